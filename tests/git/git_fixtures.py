@@ -13,9 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from reconciler.git.reader.reader_messages import CommitManifests, PollResult
-from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.repository_url import parse_location
+from reconciler.git.reader.reader_messages import CommitManifests, PollResult, ReadRules
+from reconciler.git.reader.repository_poller import DEFAULT_READ_TIMEOUT_S, RepositoryPoller
+from reconciler.git.repository_url import GitCredentials, parse_location
 
 GIT_ENV = {
     "PATH": os.environ["PATH"],
@@ -38,9 +38,12 @@ async def poll_url(
     *,
     branch: str = "main",
     path: str = "/",
-    **kwargs: Any,
+    credentials: GitCredentials | None = None,
+    deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+    **rules: Any,
 ) -> PollResult:
-    return await poller.poll(parse_location(url), branch, path, last, **kwargs)
+    options = {"credentials": credentials, "deadline_s": deadline_s, "rules": ReadRules(**rules)}
+    return await poller.poll(parse_location(url), branch, path, last, **options)
 
 
 async def poll_for_commit(

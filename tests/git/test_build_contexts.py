@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.errors import Unavailable, Unprocessable
 from reconciler.git.local_build_context import LocalBuildContext
-from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, GitQuery
+from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, SendBuildContext
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.oci.build_context import LfsPointer
@@ -47,7 +47,7 @@ async def test_context_has_same_hash_on_disk_and_in_commit_and_streams_completel
     on_disk = LocalBuildContext(repository.directory / "app", ["Dockerfile"])
     assert kind == "sha256" or context_hash == on_disk.content_hash
 
-    target = GitQuery(
+    target = SendBuildContext(
         location=parse_location(url),
         branch="main",
         folder=context_hash,
@@ -104,7 +104,7 @@ async def test_streaming_unknown_context_hash_fails(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:
     repository.commit(dict(FILES))
-    target = GitQuery(
+    target = SendBuildContext(
         location=parse_location(str(repository.directory)), branch="main", folder="0" * 64
     )
     with pytest.raises(Unprocessable, match="no longer in the commit"):
@@ -117,7 +117,7 @@ async def fetch_build_context(
 ) -> Path:
     """Stream the build context `app/` and unpack it into `out_dir`."""
     context_hash = commit.files["app/"].decode()
-    target = GitQuery(
+    target = SendBuildContext(
         location=parse_location(url), branch="main", folder=context_hash, commit=commit.sha
     )
     out_dir.mkdir()
@@ -202,7 +202,7 @@ async def test_dockerfile_specific_ignore_file_overrides_dockerignore(
     )
     commit = await poll_for_commit(poller, str(repository.directory))
     context_hash = commit.files["app/"].decode()
-    target = GitQuery(
+    target = SendBuildContext(
         location=parse_location(str(repository.directory)), branch="main", folder=context_hash
     )
     data = b"".join([chunk async for chunk in poller.stream_build_context(target)])

@@ -9,7 +9,7 @@ import pytest
 from reconciler.cli.commands.manifests import read_manifest_files, read_referenced_files
 from reconciler.git.local_build_context import LocalBuildContext
 from reconciler.git.reader.commit_build_contexts import LocalDirectoryAsGitCommit
-from reconciler.git.reader.reader_messages import CommitRejected, GitQuery, GitReadLimits
+from reconciler.git.reader.reader_messages import CommitRejected, GitReadLimits, SendBuildContext
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url
@@ -49,7 +49,7 @@ async def test_context_and_dockerfile_above_the_manifest_are_sent(
     files, _ = read_by_cli(repository.directory / "deploy")
     assert files[f"{repository.directory}/app/"] == name.encode()
 
-    target = GitQuery(
+    target = SendBuildContext(
         location=parse_location(url),
         branch="main",
         folder=name,
@@ -126,7 +126,7 @@ def test_directory_source_detects_hidden_files_modes_and_symlinks_in_context(
     (tmp_path / ".dockerignore").write_text(".cache\n")
     for name in (".well-known", ".cache"):
         (tmp_path / name).mkdir()
-    directory = LocalDirectoryAsGitCommit(str(tmp_path), GitReadLimits())
+    directory = LocalDirectoryAsGitCommit(str(tmp_path), GitReadLimits(), {})
     heads = [directory.compute_synthetic_commit_id()]
     (tmp_path / ".well-known/key").write_text("1")
     heads.append(directory.compute_synthetic_commit_id())

@@ -10,8 +10,9 @@ import pytest
 from reconciler.git.reader.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
-    GitQuery,
     GitReadLimits,
+    GitTarget,
+    ReadHead,
 )
 from reconciler.git.reader.remote_fetch import fetch_pack, read_branch_head
 from reconciler.git.repository_url import parse_location
@@ -32,9 +33,7 @@ def test_branches_are_read_from_reftable(tmp_path: Path, object_format: str) -> 
 
     def head(branch: str) -> object:
         location = parse_location(str(directory.parent))
-        return read_branch_head(
-            GitQuery(location=location, branch=branch, path="/"), GitReadLimits()
-        )
+        return read_branch_head(ReadHead(location=location, branch=branch), GitReadLimits())
 
     assert [head(name) for name in ("main", "HEAD", "b1", "b300", "b99")] == [
         BranchHead(commit)
@@ -49,7 +48,7 @@ def test_filter_is_sent_over_protocol_v0_if_the_server_offers_it(
     repository.commit({"web.mill": WEB_MANIFEST})
     git(repository.directory, "config", "uploadpack.allowFilter", allow_filter)
     server.only_v0 = True
-    target = GitQuery(location=parse_location(server.url(repository)), branch="main", path="/")
+    target = GitTarget(location=parse_location(server.url(repository)), branch="main")
     fetched = fetch_pack(target, GitReadLimits(), 100, b"tree:0")
     assert fetched is not None
     assert len(fetched[1]) == object_count

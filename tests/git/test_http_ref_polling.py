@@ -12,7 +12,7 @@ from dulwich.protocol import pkt_line
 
 from reconciler.git.reader.dulwich_clients import RefListTooLargeError
 from reconciler.git.reader.http_ref_polling import HttpRefPoller
-from reconciler.git.reader.reader_messages import GitQuery
+from reconciler.git.reader.reader_messages import GitTarget
 from reconciler.git.reader.remote_fetch import create_http_client, describe_git_error
 from reconciler.git.repository_url import GitCredentials, parse_location
 from tests.git.git_fixtures import GitWorkTree, git
@@ -24,7 +24,7 @@ def ref_poller():
 
 
 def read_ref(ref_poller, url, name=b"refs/heads/main", credentials=None):
-    query = GitQuery(location=parse_location(url), branch="main", credentials=credentials)
+    query = GitTarget(location=parse_location(url), branch="main", credentials=credentials)
     return ref_poller.list_refs(query, [b"refs/"])[name].decode()
 
 
@@ -136,7 +136,7 @@ def test_redirect_of_a_post_is_not_followed(ref_poller, repository, server, faul
 
 
 def test_endless_list_of_refs_ends_at_the_limit(ref_poller, faulty_server):
-    query = GitQuery(location=parse_location(faulty_server.url), branch="main")
+    query = GitTarget(location=parse_location(faulty_server.url), branch="main")
     with pytest.raises(RefListTooLargeError) as raised:
         ref_poller.list_refs(query, [b"refs/"])
     assert "list of refs that exceeds the limit of 64 MiB" in describe_git_error(

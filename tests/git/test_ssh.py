@@ -16,9 +16,10 @@ import pytest
 from reconciler.git.reader.reader_messages import (
     BranchUnchanged,
     CommitManifests,
-    GitQuery,
     GitReadLimits,
+    GitTarget,
     RepositoryUnreachable,
+    SendBuildContext,
 )
 from reconciler.git.reader.remote_fetch import fetch_pack
 from reconciler.git.reader.repository_poller import RepositoryPoller
@@ -179,7 +180,9 @@ async def test_submodules_and_lfs_files_use_same_ssh_key(
     result = await poller.poll(location, "main", "/", "", credentials=credentials)
     assert isinstance(result, CommitManifests), result
     name = result.files["./"].decode()
-    target = GitQuery(location=location, branch="main", folder=name, credentials=credentials)
+    target = SendBuildContext(
+        location=location, branch="main", folder=name, credentials=credentials
+    )
     unpack_context(
         b"".join([chunk async for chunk in poller.stream_build_context(target)]),
         tmp_path / "out",
@@ -330,10 +333,9 @@ def test_filter_is_sent_over_ssh_with_protocol_v0(sshd: SshServer, repository: G
     known_hosts_line = (
         f"{location.known_hosts_name} {sshd.authorized_keys.with_name('host.pub').read_text()}"
     )
-    target = GitQuery(
+    target = GitTarget(
         location=location,
         branch="main",
-        path="/",
         credentials=GitCredentials(private_key=key, known_hosts=known_hosts_line),
     )
     fetched = fetch_pack(target, GitReadLimits(), 100, b"tree:0")

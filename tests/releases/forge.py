@@ -13,10 +13,11 @@ from dulwich.objects import Blob, Commit, Tree
 from dulwich.repo import Repo
 
 from reconciler.git.reader.reader_messages import (
+    AnyGitQuery,
     BranchHead,
-    GitQuery,
     GitQueryResult,
     GitReadLimits,
+    ReadHead,
 )
 from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
@@ -168,17 +169,17 @@ class Forge:
     def close(self) -> None:
         self._repo.close()
 
-    async def read_head(self, query: GitQuery, _deadline_s: float) -> GitQueryResult:
-        if query.below or query.tags:
+    async def read_head(self, query: AnyGitQuery, _deadline_s: float) -> GitQueryResult:
+        if not isinstance(query, ReadHead):
             return await self.read_commit(query, _deadline_s)
         return BranchHead(self.head.sha)
 
-    async def read_commit(self, query: GitQuery, _deadline_s: float) -> GitQueryResult:
+    async def read_commit(self, query: AnyGitQuery, _deadline_s: float) -> GitQueryResult:
         """Run the query of a reader process in this process, on the local repository."""
         key = self.head.sha, msgspec.msgpack.encode(query)
         if key not in _query_results:
             query = msgspec.structs.replace(query, location=self._location, credentials=None)
-            _query_results[key] = run_query(query, GitReadLimits(), "commit")
+            _query_results[key] = run_query(query, GitReadLimits(), print)
         return _query_results[key]
 
     async def handle_request(self, request: httpx.Request) -> httpx.Response:

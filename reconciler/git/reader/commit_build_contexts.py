@@ -36,7 +36,7 @@ from reconciler.git.reader.commit_tree_reader import (
     read_blob,
     read_tree,
 )
-from reconciler.git.reader.reader_messages import NO_VARIABLES, GitQuery, GitReadLimits
+from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
 from reconciler.git.repository_url import GitLocation
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.source_text_and_errors import transcode_to_utf8
@@ -379,7 +379,7 @@ class CommitBuildContexts:
             True,
         )
 
-    def _iter_lfs_pointers(self, target: GitQuery) -> Iterator[LfsPointer]:
+    def _iter_lfs_pointers(self, target: GitTarget) -> Iterator[LfsPointer]:
         """Yield the Git LFS pointers of the context's files that come from the
         repository `target`.
         """
@@ -441,9 +441,7 @@ _SKIPPED_DIRECTORIES = frozenset({"node_modules", "__pycache__"})
 class LocalDirectoryAsGitCommit:
     """A plain directory, exposed as the git objects of a single commit."""
 
-    def __init__(
-        self, root: str, limits: GitReadLimits, variables: Mapping[str, str] = NO_VARIABLES
-    ) -> None:
+    def __init__(self, root: str, limits: GitReadLimits, variables: Mapping[str, str]) -> None:
         self._variables = variables
         self._root = root
         self._limits = limits

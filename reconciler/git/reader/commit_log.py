@@ -11,8 +11,8 @@ from dulwich.objects import Commit, ObjectID, ShaFile
 from reconciler.git.reader.reader_messages import (
     CommitHistory,
     CommitSummary,
-    GitQuery,
     GitReadLimits,
+    ReadLog,
 )
 from reconciler.git.reader.remote_fetch import (
     MAX_HISTORY_COMMITS,
@@ -25,26 +25,26 @@ from reconciler.git.reader.remote_fetch import (
 GitObjects = BaseObjectStore | dict[ObjectID, ShaFile]
 
 
-def read_commit_log(target: GitQuery, limits: GitReadLimits) -> CommitHistory:
-    """List up to `target.log` commits that `target.commit` has and `target.since` lacks."""
+def read_commit_log(target: ReadLog, limits: GitReadLimits) -> CommitHistory:
+    """List up to `target.limit` commits that `target.commit` has and `target.since` lacks."""
     if target.location.kind == "folder":
         return CommitHistory(())
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             return _list_new_commits(repo.object_store, target)
     try:
-        fetched = fetch_pack(target, limits, target.log + 1, b"tree:0")
+        fetched = fetch_pack(target, limits, target.limit + 1, b"tree:0")
     except FetchTooLargeError:  # the server ignored the filter and sent trees too
         return CommitHistory(())
     return _list_new_commits(fetched[1], target) if fetched else CommitHistory(())
 
 
-def _list_new_commits(objects: GitObjects, target: GitQuery) -> CommitHistory:
+def _list_new_commits(objects: GitObjects, target: ReadLog) -> CommitHistory:
     old = _walk(objects, target.since, (), MAX_HISTORY_COMMITS)
-    new = _walk(objects, target.commit, old, target.log + 1)
+    new = _walk(objects, target.commit, old, target.limit + 1)
     parents = {parent for commit in new.values() for parent in commit.parents}
     # The sort is stable, so commits of the same second stay in the order of their ancestry.
-    commits = sorted(new.items(), key=lambda item: -item[1].commit_time)[: target.log]
+    commits = sorted(new.items(), key=lambda item: -item[1].commit_time)[: target.limit]
     summaries = tuple(
         CommitSummary(
             sha.decode(),
@@ -56,7 +56,7 @@ def _list_new_commits(objects: GitObjects, target: GitQuery) -> CommitHistory:
     return CommitHistory(
         tuple(summary.sha for summary in summaries),
         summaries,
-        is_complete=len(new) <= target.log
+        is_complete=len(new) <= target.limit
         and target.since.encode() in parents
         and all(parent in new or parent in old for parent in parents),
     )

@@ -23,7 +23,7 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from urllib3.exceptions import HTTPError
 
 from reconciler.errors import MillError
-from reconciler.git.reader.reader_messages import GitQuery, GitReadLimits
+from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
 from reconciler.git.reader.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
 from reconciler.oci.build_context import LfsPointer, read_file_chunks
@@ -214,7 +214,7 @@ class CommitCheckout(NamedTuple):
 
     lookup: ObjectLookup
     commit: Commit
-    target: GitQuery
+    target: GitTarget
     limits: GitReadLimits
     trees_only: bool
     depth: int = 0
@@ -234,7 +234,7 @@ class CommitCheckout(NamedTuple):
             self.target.location.kind,
             self.target.location.host,
         ) and location.is_encrypted >= self.target.location.is_encrypted
-        target = GitQuery(
+        target = GitTarget(
             location=location,
             branch="",
             commit=sha.decode(),
@@ -296,7 +296,7 @@ class CommitCheckout(NamedTuple):
 class LfsClient:
     """Downloads the Git LFS files of one repository."""
 
-    def __init__(self, target: GitQuery) -> None:
+    def __init__(self, target: GitTarget) -> None:
         self._target = target
         self._http = GitHttpPool(target.location.origin, target.credentials, LFS_READ_TIMEOUT_S)
         self._server: _LfsAction | None = None

@@ -16,7 +16,7 @@ from dulwich.objects import ObjectID
 from dulwich.refs import Ref
 
 from reconciler.git.reader.dulwich_clients import HttpClient, RefListTooLargeError
-from reconciler.git.reader.reader_messages import GitQuery
+from reconciler.git.reader.reader_messages import GitTarget
 from reconciler.git.reader.transport import GitRateLimitedError
 from reconciler.git.repository_url import GitCredentials, GitLocation
 
@@ -41,7 +41,7 @@ class HttpRefPoller:
 
     def __init__(
         self,
-        create_client: Callable[[GitQuery], HttpClient],
+        create_client: Callable[[GitTarget], HttpClient],
         max_connection_age_s: float = MAX_CONNECTION_AGE_S,
     ) -> None:
         self._create_client = create_client
@@ -50,7 +50,7 @@ class HttpRefPoller:
         self._idle: list[_ReusableClient] = []
         self._capabilities: dict[GitLocation, set[bytes]] = {}
 
-    def list_refs(self, target: GitQuery, prefixes: Sequence[bytes]) -> dict[Ref, ObjectID | None]:
+    def list_refs(self, target: GitTarget, prefixes: Sequence[bytes]) -> dict[Ref, ObjectID | None]:
         """Return at least the refs with these prefixes. Raises the errors of dulwich.
 
         If a reused connection or the remembered capabilities fail, try once more without them.
@@ -73,7 +73,7 @@ class HttpRefPoller:
     def _list(
         self,
         reusable: _ReusableClient,
-        target: GitQuery,
+        target: GitTarget,
         prefixes: Sequence[bytes],
         capabilities: set[bytes],
     ) -> dict[Ref, ObjectID | None]:
@@ -85,7 +85,7 @@ class HttpRefPoller:
             self._idle = [*self._idle[1 - MAX_IDLE_CLIENTS :], reusable]
         return refs
 
-    def _open(self, key: _ClientKey, target: GitQuery) -> _ReusableClient:
+    def _open(self, key: _ClientKey, target: GitTarget) -> _ReusableClient:
         expires_at = monotonic() + self._max_connection_age_s
         return _ReusableClient(key, self._create_client(target), expires_at)
 

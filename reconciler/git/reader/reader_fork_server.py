@@ -31,6 +31,7 @@ from reconciler.git.reader.reader_messages import (
     GitReaderResponse,
     ReaderMode,
     RepositoryUnreachable,
+    SendBuildContext,
     encode_frame,
 )
 from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
@@ -282,32 +283,14 @@ def _serve_commit_jobs(jobs: BinaryIO, replies: BinaryIO) -> None:
         _set_soft_limit(
             resource.RLIMIT_CPU, int(used.ru_utime + used.ru_stime) + 1 + job.bounds.cpu_s
         )
-        if job.target.folder:
-            _send_build_context(job, replies)
-        else:
-            _run_job_and_reply(job, "commit", replies, threading.Lock())
+        _run_job_and_reply(job, replies, threading.Lock())
         signal.alarm(0)  # a parent that dies now closes the socket
-
-
-def _send_build_context(job: GitReaderRequest, replies: BinaryIO) -> None:
-    """Send a build context as length-prefixed chunks, then an empty chunk, then the reply."""
-    from reconciler.git.reader.reader_process import send_build_context
-
-    def send(chunk: bytes) -> None:
-        if chunk:
-            replies.write(LENGTH_PREFIX.pack(len(chunk)) + chunk)
-
-    result = send_build_context(job.target, job.bounds, send)
-    replies.write(LENGTH_PREFIX.pack(0) + encode_frame(GitReaderResponse(job.number, result)))
-    replies.flush()
 
 
 def _serve_head_jobs(jobs: BinaryIO, replies: BinaryIO) -> None:
     lock = threading.Lock()
     while (job := _read_job(jobs)) is not None:
-        threading.Thread(
-            target=_run_job_and_reply, args=(job, "heads", replies, lock), daemon=True
-        ).start()
+        threading.Thread(target=_run_job_and_reply, args=(job, replies, lock), daemon=True).start()
 
 
 def _read_job(jobs: BinaryIO) -> GitReaderRequest | None:
@@ -320,14 +303,20 @@ def _read_job(jobs: BinaryIO) -> GitReaderRequest | None:
     return msgspec.msgpack.decode(jobs.read(size), type=GitReaderRequest)
 
 
-def _run_job_and_reply(
-    job: GitReaderRequest, mode: ReaderMode, replies: BinaryIO, lock: threading.Lock
-) -> None:
+def _run_job_and_reply(job: GitReaderRequest, replies: BinaryIO, lock: threading.Lock) -> None:
+    """Send the reply to a job. A build context precedes it as length-prefixed chunks, of which the
+    last is empty.
+    """
+
+    def send(chunk: bytes) -> None:
+        if chunk:
+            replies.write(LENGTH_PREFIX.pack(len(chunk)) + chunk)
+
     try:
         # Import here, so that a broken installation yields an error reply and not a silent exit.
         from reconciler.git.reader import reader_process
 
-        result = reader_process.run_query(job.target, job.bounds, mode)
+        result = reader_process.run_query(job.query, job.bounds, send)
     except MemoryError:
         # Other threads may be affected too: the parent retries all jobs in new children.
         os._exit(3)
@@ -337,5 +326,7 @@ def _run_job_and_reply(
         )
     data = encode_frame(GitReaderResponse(job.number, result))
     with lock:
+        if isinstance(job.query, SendBuildContext):
+            replies.write(LENGTH_PREFIX.pack(0))
         replies.write(data)
         replies.flush()

@@ -7,16 +7,13 @@ credential appears in an argument list or an environment.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
-from types import MappingProxyType
-from typing import Literal
+from typing import ClassVar, Generic, Literal, TypeVar, get_args
 
 import msgspec
 
-from reconciler.git.repository_url import GitCredentials, GitLocation
+from reconciler.git.repository_url import HEAD, GitCredentials, GitLocation
 
 MIB = 1 << 20
-NO_VARIABLES: Mapping[str, str] = MappingProxyType({})
 
 
 class GitReadLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,43 +36,21 @@ class GitReadLimits(msgspec.Struct, frozen=True, kw_only=True):
     head_s: float = 15.0
 
 
-class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to a reader process, about a branch of a repository and a directory in it.
+class ReadRules(msgspec.Struct, frozen=True, kw_only=True):
+    """What a commit must satisfy to be read, and the variables that its file names may contain.
 
-    `since`: the branch's head when it was last seen.
-    `linear`: reject a head that does not descend from `since`.
+    `since`: the branch's head when it was last seen. A commit that does not descend from it is
+    marked as a rewrite, or rejected if `linear` is set.
     `signers`: the keys allowed to sign the commit; "" requires no signature.
-    `commit`: read this commit instead of the branch's head.
-    `variables`: the manifests' variables, which file names may contain.
-    `edits`: new contents of existing files, to commit on top of `commit` with `message`; no branch
-    is moved if `branch` is "".
-    `below`: list the refs with these prefixes instead of reading the branch.
-    `tags`: list only the highest tag that matches this pattern, instead of reading the branch.
-    `ancestry`: only check that `commit` descends from `since`.
-    `first_parents`: list this many of the commits before `commit` on its branch.
-    `log`: describe up to this many of the commits that `commit` has and `since` lacks.
-    `times_of`: return the timestamps of these commits.
-    `folder`: send the files of the build context with this content hash.
     """
 
-    location: GitLocation
-    branch: str
-    path: str = "/"
-    credentials: GitCredentials | None = None
     since: str = ""
     linear: bool = False
     signers: str = ""
-    commit: str = ""
     variables: dict[str, str] = {}
-    edits: dict[str, bytes] = {}
-    message: str = ""
-    below: tuple[str, ...] = ()
-    tags: str = ""
-    ancestry: bool = False
-    first_parents: int = 0
-    log: int = 0
-    times_of: tuple[str, ...] = ()
-    folder: str = ""
+
+
+NO_RULES = ReadRules()
 
 
 class BranchHead(msgspec.Struct, frozen=True, tag="head"):
@@ -153,14 +128,20 @@ class CommitSummary(msgspec.Struct, frozen=True):
 
 
 class CommitHistory(msgspec.Struct, frozen=True, tag="history"):
-    """The ids of the commits that `first_parents` or `log` selects, newest first.
+    """The ids of commits, newest first.
 
-    Only a `log` has `summaries`. It `is_complete` if it has every commit since the query's `since`.
+    Only the result of `ReadLog` has `summaries`. It `is_complete` if it has every new commit.
     """
 
     commits: tuple[str, ...]
     summaries: tuple[CommitSummary, ...] = ()
     is_complete: bool = False
+
+
+class Ancestry(msgspec.Struct, frozen=True, tag="ancestry"):
+    """Whether a commit is known to descend from another. It is not if the history is too long."""
+
+    is_descendant: bool
 
 
 PollResult = (
@@ -175,10 +156,122 @@ GitQueryResult = (
     | RefListing
     | CommitTimestamps
     | CommitHistory
+    | Ancestry
 )
-
+R = TypeVar("R", bound=GitQueryResult)
 
 ReaderMode = Literal["heads", "commit"]
+"""`heads`: the long-lived reader, which only lists refs. `commit`: a reader for one repository."""
+
+
+class GitTarget(msgspec.Struct, frozen=True, kw_only=True):
+    """A repository, and in it `commit`, or else the head of `branch`."""
+
+    location: GitLocation
+    credentials: GitCredentials | None = None
+    branch: str = HEAD
+    commit: str = ""
+
+
+class GitQuery(GitTarget, Generic[R], frozen=True, kw_only=True, tag=True):
+    """An operation of a reader process. Its result is `R` or `RepositoryUnreachable`."""
+
+    mode: ClassVar[ReaderMode] = "commit"
+
+    def check_result(self, result: GitQueryResult) -> R | RepositoryUnreachable:
+        """Return a reader's result with this query's type."""
+        expected: type[R] = get_args(self.__orig_bases__[0])[0]  # type: ignore[attr-defined]
+        assert isinstance(result, (expected, RepositoryUnreachable)), (
+            f"internal error: {type(self).__name__} returned {type(result).__name__}"
+        )
+        return result
+
+
+class ReadHead(GitQuery[BranchHead | BranchOrPathMissing], frozen=True, kw_only=True):
+    """Read the id of a branch's head."""
+
+    mode = "heads"
+
+
+class ListRefs(GitQuery[RefListing], frozen=True, kw_only=True):
+    """List the refs whose full names start with one of `prefixes`."""
+
+    mode = "heads"
+    prefixes: tuple[str, ...]
+
+
+class FindHighestTag(GitQuery[RefListing], frozen=True, kw_only=True):
+    """List only the highest tag that matches `pattern`."""
+
+    mode = "heads"
+    pattern: str
+
+
+class ReadCommit(
+    GitQuery[CommitManifests | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
+):
+    """Read the manifests in the directory `path`."""
+
+    path: str
+    rules: ReadRules
+
+
+class CheckAncestry(GitQuery[Ancestry], frozen=True, kw_only=True):
+    """Check that the commit descends from `ancestor`."""
+
+    ancestor: str
+
+
+class ListFirstParents(GitQuery[CommitHistory], frozen=True, kw_only=True):
+    """List up to `limit` commits before the commit on its branch."""
+
+    limit: int
+
+
+class ReadLog(GitQuery[CommitHistory], frozen=True, kw_only=True):
+    """Describe up to `limit` of the commits that the commit has and `since` lacks."""
+
+    since: str
+    limit: int
+
+
+class ReadCommitTimes(GitQuery[CommitTimestamps], frozen=True, kw_only=True):
+    """Read the timestamps of `commits`, omitting any that cannot be fetched."""
+
+    commits: tuple[str, ...]
+
+
+class WriteCommit(GitQuery[BranchHead | CommitRejected], frozen=True, kw_only=True):
+    """Commit new contents of existing files on top of the commit, and move the branch unless it
+    is "".
+    """
+
+    edits: dict[str, bytes]
+    message: str
+
+
+class SendBuildContext(
+    GitQuery[BranchHead | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
+):
+    """Send the files of the build context with the content hash `folder`, before the result."""
+
+    folder: str
+    path: str = "/"
+    variables: dict[str, str] = {}
+
+
+AnyGitQuery = (
+    ReadHead
+    | ListRefs
+    | FindHighestTag
+    | ReadCommit
+    | CheckAncestry
+    | ListFirstParents
+    | ReadLog
+    | ReadCommitTimes
+    | WriteCommit
+    | SendBuildContext
+)
 
 MAX_CONCURRENT_POLLS = 16
 """Enforced by the parent, to limit the number of threads in a reader process."""
@@ -192,7 +285,7 @@ class GitReaderRequest(msgspec.Struct, frozen=True):
     """
 
     number: int
-    target: GitQuery
+    query: AnyGitQuery
     bounds: GitReadLimits
     alarm_s: int = 0
 

@@ -36,17 +36,26 @@ from reconciler.git.reader.commit_tree_reader import (
     read_tree,
 )
 from reconciler.git.reader.reader_messages import (
+    AnyGitQuery,
     BranchHead,
     BranchOrPathMissing,
+    CheckAncestry,
     CommitHistory,
     CommitRejected,
     CommitTimestamps,
-    GitQuery,
+    FindHighestTag,
     GitQueryResult,
     GitReadLimits,
-    ReaderMode,
+    ListFirstParents,
+    ListRefs,
+    ReadCommit,
+    ReadCommitTimes,
+    ReadHead,
+    ReadLog,
     RefListing,
     RepositoryUnreachable,
+    SendBuildContext,
+    WriteCommit,
 )
 from reconciler.git.reader.reftable import read_refs, uses_reftable
 from reconciler.git.reader.remote_fetch import (
@@ -72,38 +81,45 @@ MAX_REFS = 5_000
 """The limit on matching refs. A repository with more needs a narrower branch pattern."""
 
 
-def run_query(target: GitQuery, limits: GitReadLimits, mode: ReaderMode) -> GitQueryResult:
-    """Run a git repository query in the reader process, and return its result.
+def run_query(
+    query: AnyGitQuery, limits: GitReadLimits, send: Callable[[bytes], object]
+) -> GitQueryResult:
+    """Run a query in the reader process. Errors are returned as results, except MemoryError.
 
-    Queries for a build context are not handled here. Errors are returned as results, except
-    MemoryError.
+    `send` receives the chunks of a build context.
     """
     try:
-        if target.edits:
-            return _write_commit(target, limits)
-        if target.below:
-            return _read_refs(target)
-        if target.tags:
-            return read_highest_tag(target)
-        if target.ancestry:
-            return check_ancestry(target, limits)
-        if target.log:
-            return read_commit_log(target, limits)
-        if target.first_parents:
-            return _read_first_parents(target, limits)
-        if target.times_of:
-            return _read_commit_times(target, limits)
-        return read_branch_head(target, limits) if mode == "heads" else read_commit(target, limits)
+        match query:
+            case ReadHead():
+                return read_branch_head(query, limits)
+            case ListRefs():
+                return _read_refs(query)
+            case FindHighestTag():
+                return read_highest_tag(query)
+            case ReadCommit():
+                return read_commit(query, limits)
+            case CheckAncestry():
+                return check_ancestry(query, limits)
+            case ListFirstParents():
+                return _read_first_parents(query, limits)
+            case ReadLog():
+                return read_commit_log(query, limits)
+            case ReadCommitTimes():
+                return _read_commit_times(query, limits)
+            case WriteCommit():
+                return _write_commit(query, limits)
+            case SendBuildContext():
+                return _send_build_context(query, limits, send)
     except MemoryError:
         raise
     # an untrusted server can make dulwich raise anything
     except Exception as error:  # noqa: BLE001
-        return unreachable_result_from_error(error, target)
+        return unreachable_result_from_error(error, query)
 
 
-def _read_refs(target: GitQuery) -> GitQueryResult:
-    """List the refs with the prefixes `target.below`, in one request."""
-    prefixes = tuple(prefix.encode() for prefix in target.below)
+def _read_refs(target: ListRefs) -> RefListing | RepositoryUnreachable:
+    """List the refs with the prefixes `target.prefixes`, in one request."""
+    prefixes = tuple(prefix.encode() for prefix in target.prefixes)
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             refs = read_refs(repo)
@@ -123,13 +139,13 @@ def _read_refs(target: GitQuery) -> GitQueryResult:
     return RefListing(commits)
 
 
-def _read_first_parents(target: GitQuery, limits: GitReadLimits) -> CommitHistory:
+def _read_first_parents(target: ListFirstParents, limits: GitReadLimits) -> CommitHistory:
     """List the commits before `target.commit`, as far as they can be fetched."""
 
     def walk(objects: BaseObjectStore | dict[ObjectID, ShaFile]) -> CommitHistory:
         commits: list[str] = []
         sha = ObjectID(target.commit.encode())
-        while len(commits) < target.first_parents and sha in objects:
+        while len(commits) < target.limit and sha in objects:
             commit = objects[sha]
             if not isinstance(commit, Commit) or not commit.parents:
                 break
@@ -143,17 +159,14 @@ def _read_first_parents(target: GitQuery, limits: GitReadLimits) -> CommitHistor
         with open_local_repo(target) as repo:
             return walk(repo.object_store)
     try:
-        fetched = fetch_pack(target, limits, target.first_parents, b"tree:0")
+        fetched = fetch_pack(target, limits, target.limit, b"tree:0")
     except FetchTooLargeError:  # the server ignored the filter and sent trees too
         return CommitHistory(())
     return walk(fetched[1]) if fetched else CommitHistory(())
 
 
-def _read_commit_times(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
-    """Return the timestamps of the commits `target.times_of`, omitting any that cannot
-    be fetched.
-    """
-    object_ids = {commit_id: ObjectID(commit_id.encode()) for commit_id in target.times_of}
+def _read_commit_times(target: ReadCommitTimes, limits: GitReadLimits) -> CommitTimestamps:
+    object_ids = {commit_id: ObjectID(commit_id.encode()) for commit_id in target.commits}
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             store = repo.object_store
@@ -162,7 +175,7 @@ def _read_commit_times(target: GitQuery, limits: GitReadLimits) -> GitQueryResul
             }
     else:
         try:
-            fetched = fetch_pack(target, limits, filter_=b"tree:0")
+            fetched = fetch_pack(target, limits, filter_=b"tree:0", commits=target.commits)
         except FetchTooLargeError:  # the server ignored the filter and sent trees too
             return CommitTimestamps({})
         objects = fetched[1] if fetched else {}
@@ -197,14 +210,10 @@ def _is_printable_ref(name: bytes) -> bool:
 _MANIFEST_LIMITS = GitReadLimits()
 
 
-def send_build_context(
-    target: GitQuery, limits: GitReadLimits, send: Callable[[bytes], object]
-) -> GitQueryResult:
-    """Stream the files of a commit's build context to `send`, and return `BranchHead` once all are
-    sent.
-
-    `target.folder` is the context's content hash.
-    """
+def _send_build_context(
+    target: SendBuildContext, limits: GitReadLimits, send: Callable[[bytes], object]
+) -> BranchHead | BranchOrPathMissing | CommitRejected | RepositoryUnreachable:
+    """Stream the files of a build context to `send`, and return `BranchHead` once all are sent."""
     try:
         with _open_commit_objects(target, limits) as resolved:
             if resolved is None:
@@ -227,15 +236,10 @@ def send_build_context(
         )
     except ContentUnavailableError as error:
         return RepositoryUnreachable(str(error))
-    except MemoryError:
-        raise
-    # an untrusted server can make dulwich raise anything
-    except Exception as error:  # noqa: BLE001
-        return unreachable_result_from_error(error, target)
 
 
 def _build_context_chunks(
-    lookup: ObjectLookup, sha: ObjectID, target: GitQuery, limits: GitReadLimits
+    lookup: ObjectLookup, sha: ObjectID, target: SendBuildContext, limits: GitReadLimits
 ) -> Iterator[bytes] | None:
     commit = lookup(sha)
     while isinstance(commit, Tag):
@@ -248,7 +252,7 @@ def _build_context_chunks(
 
 @contextmanager
 def _open_commit_objects(
-    target: GitQuery, limits: GitReadLimits
+    target: SendBuildContext, limits: GitReadLimits
 ) -> Iterator[tuple[ObjectID, ObjectLookup] | None]:
     if target.location.kind == "folder":
         directory = LocalDirectoryAsGitCommit(
@@ -274,7 +278,7 @@ class BranchMovedError(Exception):
     """Another push has moved the branch since it was read."""
 
 
-def _write_commit(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
+def _write_commit(target: WriteCommit, limits: GitReadLimits) -> BranchHead | CommitRejected:
     """Commit `target.edits` on top of `target.commit`. Return the new head, or the reason for the
     failure.
     """
@@ -292,7 +296,7 @@ def _write_commit(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
         return CommitRejected("the branch was updated by another push")
 
 
-def _commit_locally(repo: Repo, target: GitQuery, old: ObjectID) -> GitQueryResult:
+def _commit_locally(repo: Repo, target: WriteCommit, old: ObjectID) -> BranchHead | CommitRejected:
     if not repo.bare:
         return CommitRejected(
             f"cannot commit to {target.location.display_name}: its work tree would become "
@@ -317,7 +321,9 @@ def _commit_locally(repo: Repo, target: GitQuery, old: ObjectID) -> GitQueryResu
     return BranchHead(new_objects[-1].id.decode())
 
 
-def _push_commit(target: GitQuery, old: ObjectID, new_objects: list[ShaFile]) -> GitQueryResult:
+def _push_commit(
+    target: WriteCommit, old: ObjectID, new_objects: list[ShaFile]
+) -> BranchHead | CommitRejected:
     ref, new = full_ref_name(target), new_objects[-1].id
 
     def update(refs: dict[Ref, ObjectID]) -> dict[Ref, ObjectID]:
@@ -350,7 +356,9 @@ def _push_commit(target: GitQuery, old: ObjectID, new_objects: list[ShaFile]) ->
     return BranchHead(new.decode())
 
 
-def _build_commit_objects(lookup: ObjectLookup, old: ObjectID, target: GitQuery) -> list[ShaFile]:
+def _build_commit_objects(
+    lookup: ObjectLookup, old: ObjectID, target: WriteCommit
+) -> list[ShaFile]:
     """Return the new objects for a commit of `target.edits`, with the commit last."""
     parent = lookup(old)
     assert isinstance(parent, Commit), "manifests were read from it"

@@ -30,7 +30,6 @@ from dulwich.refs import Ref
 from dulwich.repo import MemoryRepo, Repo
 
 from reconciler.git.allowed_commit_signers import PGP_PUBLIC_KEY_RE
-from reconciler.git.reader import reader_messages
 from reconciler.git.reader.commit_build_contexts import (
     LocalDirectoryAsGitCommit,
     add_referenced_files,
@@ -46,13 +45,19 @@ from reconciler.git.reader.commit_tree_reader import (
 from reconciler.git.reader.dulwich_clients import HttpClient, RefListTooLargeError, SshClient
 from reconciler.git.reader.http_ref_polling import HttpRefPoller
 from reconciler.git.reader.reader_messages import (
+    Ancestry,
     BranchHead,
     BranchOrPathMissing,
+    CheckAncestry,
+    CommitManifests,
     CommitRejected,
-    GitQuery,
-    GitQueryResult,
     GitReadLimits,
+    GitTarget,
+    ReadCommit,
+    ReadHead,
+    ReadRules,
     RepositoryUnreachable,
+    WriteCommit,
 )
 from reconciler.git.reader.reftable import read_refs
 from reconciler.git.reader.transport import (
@@ -82,11 +87,11 @@ class FetchTooLargeError(Exception):
     """The server sent more data than the fetch limit allows."""
 
 
-def read_branch_head(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
+def read_branch_head(target: ReadHead, limits: GitReadLimits) -> BranchHead | BranchOrPathMissing:
     """Return a branch's head, using one small request and fetching no objects."""
     if target.location.kind == "folder":
         return BranchHead(
-            LocalDirectoryAsGitCommit(target.location.path, limits, target.variables)
+            LocalDirectoryAsGitCommit(target.location.path, limits, {})
             .compute_synthetic_commit_id()
             .decode()
         )
@@ -100,12 +105,14 @@ def read_branch_head(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
     )
 
 
-def read_commit(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
+def read_commit(
+    target: ReadCommit, limits: GitReadLimits
+) -> CommitManifests | BranchOrPathMissing | CommitRejected | RepositoryUnreachable:
     """Read the newest commit of a branch and its manifests."""
-    sha = ""
+    sha, rules = "", target.rules
     try:
         if target.location.kind == "folder":
-            directory = LocalDirectoryAsGitCommit(target.location.path, limits, target.variables)
+            directory = LocalDirectoryAsGitCommit(target.location.path, limits, rules.variables)
             head = directory.compute_synthetic_commit_id()
             return _load_commit_manifests(directory.get_git_object, head, target, limits)
         if target.location.kind == "local":
@@ -119,20 +126,24 @@ def read_commit(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
                 )
                 return _check_rewrite(
                     manifests,
-                    target,
+                    rules,
                     lambda: detect_history_rewrite(
-                        sha, target.since, lambda object_id: _find_local_object(repo, object_id)
+                        sha, rules.since, lambda object_id: _find_local_object(repo, object_id)
                     ),
                 )
         # Fetch the history concurrently with the manifests, so that it does not delay the deploy.
         with ThreadPoolExecutor(1) as pool:
-            history = pool.submit(_detect_remote_rewrite, target, limits) if target.since else None
+            history = (
+                pool.submit(_detect_remote_rewrite, target, rules.since, limits)
+                if rules.since
+                else None
+            )
             fetched = fetch_pack(target, limits)
             if fetched is None:
                 return _missing_branch_result(target)
             sha = fetched[0].decode()
             manifests = _load_commit_manifests(fetched[1].__getitem__, fetched[0], target, limits)
-            return _check_rewrite(manifests, target, lambda: history.result() if history else False)
+            return _check_rewrite(manifests, rules, lambda: history.result() if history else False)
     except PathMissingError as error:
         return BranchOrPathMissing(f"the commit has no directory {error}", sha)
     except TreeRejectedError as error:
@@ -150,49 +161,45 @@ def read_commit(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:
 
 
 def _check_rewrite(
-    manifests: reader_messages.CommitManifests,
-    target: GitQuery,
+    manifests: CommitManifests,
+    rules: ReadRules,
     check_history: Callable[[], bool | None],
-) -> reader_messages.CommitManifests | CommitRejected:
+) -> CommitManifests | CommitRejected:
     """Check whether a branch was force-pushed, and if so, record the previous head in the commit's
     result.
 
     An undetermined history is not reported as a rewrite, but is rejected if the source forbids
     rewrites.
     """
-    if not target.since or target.since == manifests.sha:
+    if not rules.since or rules.since == manifests.sha:
         return manifests
     try:
         is_rewritten = check_history()
     except Exception:  # noqa: BLE001  # an untrusted server, and the manifests were already read
         is_rewritten = None
-    if target.linear and is_rewritten is not False:
+    if rules.linear and is_rewritten is not False:
         how = "does not descend from" if is_rewritten else "cannot be verified to descend from"
         return CommitRejected(
             f"the branch was rewritten, which this source does not allow: "
-            f"{manifests.sha[:7]} {how} {target.since[:7]}",
+            f"{manifests.sha[:7]} {how} {rules.since[:7]}",
             manifests.sha,
         )
-    return msgspec.structs.replace(manifests, rewrites=target.since) if is_rewritten else manifests
+    return msgspec.structs.replace(manifests, rewrites=rules.since) if is_rewritten else manifests
 
 
-def check_ancestry(target: GitQuery, limits: GitReadLimits) -> BranchHead | CommitRejected:
-    """Return `target.commit` if it descends from `target.since`. Reject it if it does not, or if
-    the history is too long to tell.
-    """
+def check_ancestry(target: CheckAncestry, limits: GitReadLimits) -> Ancestry:
+    """Check whether `target.commit` descends from `target.ancestor`."""
     try:
         if target.location.kind == "local":
             with open_local_repo(target) as repo:
                 is_unrelated = detect_history_rewrite(
-                    target.commit, target.since, lambda sha: _find_local_object(repo, sha)
+                    target.commit, target.ancestor, lambda sha: _find_local_object(repo, sha)
                 )
         else:
-            is_unrelated = _detect_remote_rewrite(target, limits)
+            is_unrelated = _detect_remote_rewrite(target, target.ancestor, limits)
     except FetchTooLargeError:
         is_unrelated = None
-    if is_unrelated is False:
-        return BranchHead(target.commit)
-    return CommitRejected(f"it is not known to descend from {target.since}", target.commit)
+    return Ancestry(is_descendant=is_unrelated is False)
 
 
 def _find_local_object(repo: Repo, sha: ObjectID) -> ShaFile | None:
@@ -202,21 +209,21 @@ def _find_local_object(repo: Repo, sha: ObjectID) -> ShaFile | None:
         return None  # a shallow clone ends there
 
 
-def _detect_remote_rewrite(target: GitQuery, limits: GitReadLimits) -> bool | None:
-    """Return True if the head does not descend from `target.since`, or None if that is unknown.
+def _detect_remote_rewrite(target: GitTarget, since: str, limits: GitReadLimits) -> bool | None:
+    """Return True if the head does not descend from `since`, or None if that is unknown.
     Fetches commits without their trees.
     """
     for depth in HISTORY_FETCH_DEPTHS:
         fetched = fetch_pack(target, limits, depth, b"tree:0")
         if fetched is None:
             return False
-        is_rewritten = detect_history_rewrite(fetched[0].decode(), target.since, fetched[1].get)
+        is_rewritten = detect_history_rewrite(fetched[0].decode(), since, fetched[1].get)
         if is_rewritten is not None:
             return is_rewritten
     return None
 
 
-def unreachable_result_from_error(error: Exception, target: GitQuery) -> RepositoryUnreachable:
+def unreachable_result_from_error(error: Exception, target: GitTarget) -> RepositoryUnreachable:
     """Convert an exception from a git query into a `RepositoryUnreachable` result, with a readable
     reason and the server's retry delay.
     """
@@ -227,7 +234,7 @@ def unreachable_result_from_error(error: Exception, target: GitQuery) -> Reposit
     return RepositoryUnreachable(describe_git_error(error, target), wait_s)
 
 
-def _list_branches(target: GitQuery) -> list[str]:
+def _list_branches(target: GitTarget) -> list[str]:
     """Return the repository's branch names for an error message, or [] if they cannot be listed."""
     try:
         if target.location.kind == "local":
@@ -243,7 +250,7 @@ def _list_branches(target: GitQuery) -> list[str]:
     return sorted(sanitize_first_line(name.encode()) for name in names)
 
 
-def _missing_branch_result(target: GitQuery, others: Sequence[str] = ()) -> BranchOrPathMissing:
+def _missing_branch_result(target: GitTarget, others: Sequence[str] = ()) -> BranchOrPathMissing:
     if target.commit:
         return BranchOrPathMissing(f"the repository has no commit {target.commit}")
     if target.branch == HEAD:
@@ -256,14 +263,14 @@ def _missing_branch_result(target: GitQuery, others: Sequence[str] = ()) -> Bran
     )
 
 
-def full_ref_name(target: GitQuery) -> Ref:
+def full_ref_name(target: GitTarget) -> Ref:
     """Return the full ref name of the query's branch. A preview's branch may be any ref."""
     is_full_name = target.branch == HEAD or target.branch.startswith("refs/")
     return Ref(target.branch.encode() if is_full_name else b"refs/heads/" + target.branch.encode())
 
 
 @contextmanager
-def open_local_repo(target: GitQuery) -> Iterator[Repo]:
+def open_local_repo(target: GitTarget) -> Iterator[Repo]:
     """Open a repository on this machine, and close it on exit."""
     repo = Repo(target.location.path)
     try:
@@ -272,7 +279,7 @@ def open_local_repo(target: GitQuery) -> Iterator[Repo]:
         repo.close()
 
 
-def resolve_commit_in_local_repo(repo: Repo, target: GitQuery) -> ObjectID | None:
+def resolve_commit_in_local_repo(repo: Repo, target: GitTarget) -> ObjectID | None:
     """Return the requested commit or the branch's head, or None if it does not exist."""
     if target.commit:
         sha = ObjectID(target.commit.encode())
@@ -293,7 +300,7 @@ def peel_tag(lookup: ObjectLookup, sha: ObjectID) -> ObjectID:
     return sha
 
 
-def list_remote_refs(target: GitQuery, *prefixes: bytes) -> dict[Ref, ObjectID]:
+def list_remote_refs(target: GitTarget, *prefixes: bytes) -> dict[Ref, ObjectID]:
     """Return the commits of the refs with these prefixes. Older servers send all refs."""
     if target.location.kind == "ssh":
         path = target.location.path.encode()
@@ -303,7 +310,7 @@ def list_remote_refs(target: GitQuery, *prefixes: bytes) -> dict[Ref, ObjectID]:
     return {name: sha for name, sha in refs.items() if sha and name.startswith(prefixes)}
 
 
-def create_git_client(target: GitQuery) -> SshClient | HttpClient:
+def create_git_client(target: GitTarget) -> SshClient | HttpClient:
     """Create a client for the server of this repository."""
     if target.location.kind == "ssh":
         url = urlsplit(target.location.origin)
@@ -320,7 +327,7 @@ def create_git_client(target: GitQuery) -> SshClient | HttpClient:
     return create_http_client(target)
 
 
-def create_http_client(target: GitQuery) -> HttpClient:
+def create_http_client(target: GitTarget) -> HttpClient:
     """Create a client for the HTTP server of this repository."""
     origin = target.location.origin
     return HttpClient(
@@ -337,18 +344,22 @@ _http_ref_poller = HttpRefPoller(create_http_client)
 
 
 def fetch_pack(
-    target: GitQuery, limits: GitReadLimits, depth: int = 1, filter_: bytes = b""
+    target: GitTarget,
+    limits: GitReadLimits,
+    depth: int = 1,
+    filter_: bytes = b"",
+    commits: Sequence[str] = (),
 ) -> tuple[ObjectID, dict[ObjectID, ShaFile]] | None:
-    """Fetch the head and the objects of its newest commits, without large blobs. Return None if the
-    branch does not exist.
+    """Fetch `commits`, or else the target, with `depth` commits of history and without large blobs.
+    Return None if the branch does not exist.
     """
     heads: list[ObjectID] = []
     pack = io.BytesIO()
 
     def wants(refs: Mapping[Ref, ObjectID], depth: int | None = None) -> list[ObjectID]:
         heads.extend(
-            [ObjectID(object_id.encode()) for object_id in target.times_of]
-            if target.times_of
+            [ObjectID(object_id.encode()) for object_id in commits]
+            if commits
             else [ObjectID(target.commit.encode())]
             if target.commit
             else [sha for name, sha in refs.items() if name == full_ref_name(target)]
@@ -404,19 +415,20 @@ def _unpack_objects(
 
 
 def _load_commit_manifests(
-    lookup: ObjectLookup, sha: ObjectID, target: GitQuery, limits: GitReadLimits
-) -> reader_messages.CommitManifests:
+    lookup: ObjectLookup, sha: ObjectID, target: ReadCommit, limits: GitReadLimits
+) -> CommitManifests:
     git_object = lookup(peel_tag(lookup, sha))
     if not isinstance(git_object, Commit):
         kind = "tag" if target.branch.startswith(TAG_REF_PREFIX) else "branch"
         raise TreeRejectedError(f"the {kind} does not point at a commit")
-    if target.signers and (problem := find_signature_problem(git_object, target.signers)):
+    rules = target.rules
+    if rules.signers and (problem := find_signature_problem(git_object, rules.signers)):
         raise TreeRejectedError(f"commit {sha.decode()[:7]} was rejected: {problem}")
     files = read_manifests(lookup, git_object, split_manifest_path(target.path), limits)
     files = add_referenced_files(
-        CommitCheckout(lookup, git_object, target, limits, trees_only=True), files, target.variables
+        CommitCheckout(lookup, git_object, target, limits, trees_only=True), files, rules.variables
     )
-    return reader_messages.CommitManifests(
+    return CommitManifests(
         sha.decode(),
         files,
         author=sanitize_first_line(git_object.author),
@@ -432,7 +444,7 @@ def sanitize_first_line(text: bytes) -> str:
     ]
 
 
-def describe_git_error(error: BaseException, target: GitQuery) -> str:
+def describe_git_error(error: BaseException, target: GitTarget) -> str:
     """Return a readable, stable message for an error, without memory addresses, ports
     or secrets.
     """
@@ -447,7 +459,7 @@ def describe_git_error(error: BaseException, target: GitQuery) -> str:
             or f"{display_name} closed the connection: "
             f"{sanitize_first_line(first_error_line(str(error)).encode())}"
         )
-    if target.edits and target.credentials and "http resp 403" in str(error):
+    if isinstance(target, WriteCommit) and target.credentials and "http resp 403" in str(error):
         return (
             f"{display_name} does not allow the source's credentials to push; give them write "
             "access"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from dulwich.refs import Ref
 
-from reconciler.git.reader.reader_messages import GitQuery, RefListing
+from reconciler.git.reader.reader_messages import FindHighestTag, RefListing
 from reconciler.git.reader.reftable import read_refs
 from reconciler.git.reader.remote_fetch import (
     PEELED_SUFFIX,
@@ -24,20 +24,22 @@ from reconciler.language.image_tags import newest_matching_tag
 MAX_EXAMPLE_TAG_CHARS = 80
 
 
-def read_highest_tag(target: GitQuery) -> RefListing:
-    """Return the highest tag that matches `target.tags` with its commit, or an empty listing."""
+def read_highest_tag(target: FindHighestTag) -> RefListing:
+    """Return the highest tag that matches `target.pattern` with its commit, or an empty listing."""
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             local_refs = read_refs(repo)
             names = list(local_refs.allkeys())
-            ref = _find_highest_ref(target.tags, names)
+            ref = _find_highest_ref(target.pattern, names)
             commit = peel_tag(repo.object_store.__getitem__, local_refs[ref]) if ref else None
     else:
-        refs = list_remote_refs(target, (TAG_REF_PREFIX + target.tags.partition("*")[0]).encode())
-        ref = _find_highest_ref(target.tags, refs)
+        refs = list_remote_refs(
+            target, (TAG_REF_PREFIX + target.pattern.partition("*")[0]).encode()
+        )
+        ref = _find_highest_ref(target.pattern, refs)
         commit = refs.get(Ref(ref + PEELED_SUFFIX), refs[ref]) if ref else None
         names = list(refs)
-        if not ref and not _find_example_tag(names) and not target.tags.startswith("*"):
+        if not ref and not _find_example_tag(names) and not target.pattern.startswith("*"):
             names = list(list_remote_refs(target, TAG_REF_PREFIX.encode()))
     if ref and commit:
         return RefListing({ref.decode(): commit.decode()})

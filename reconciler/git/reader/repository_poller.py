@@ -11,10 +11,11 @@ import contextlib
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Protocol, assert_never
+from typing import Any, Protocol, cast
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.git.reader.reader_fork_server import GitForkServer, GitReaderProcess
@@ -22,25 +23,39 @@ from reconciler.git.reader.reader_messages import (
     LENGTH_PREFIX,
     MAX_CONCURRENT_POLLS,
     MIB,
-    NO_VARIABLES,
+    NO_RULES,
+    Ancestry,
+    AnyGitQuery,
     BranchHead,
-    BranchOrPathMissing,
     BranchUnchanged,
+    CheckAncestry,
     CommitHistory,
     CommitManifests,
     CommitRejected,
     CommitTimestamps,
+    FindHighestTag,
     GitQuery,
     GitQueryResult,
     GitReaderRequest,
     GitReaderResponse,
     GitReadLimits,
+    GitTarget,
+    ListFirstParents,
+    ListRefs,
     PollResult,
+    R,
+    ReadCommit,
+    ReadCommitTimes,
+    ReadHead,
+    ReadLog,
+    ReadRules,
     RefListing,
     RepositoryUnreachable,
+    SendBuildContext,
+    WriteCommit,
     encode_frame,
 )
-from reconciler.git.repository_url import HEAD, GitCredentials, GitLocation
+from reconciler.git.repository_url import GitCredentials, GitLocation
 from reconciler.oci.build_context import MAX_CONTEXT_BYTES
 from reconciler.versioned_structs import DECODE_ERRORS
 
@@ -135,15 +150,9 @@ class RepositoryPoller:
         *,
         credentials: GitCredentials | None = None,
         deadline_s: float = DEFAULT_READ_TIMEOUT_S,
-        since: str = "",
-        linear: bool = False,
-        signers: str = "",
-        variables: Mapping[str, str] = NO_VARIABLES,
+        rules: ReadRules = NO_RULES,
     ) -> PollResult:
         """Read the head of `branch`, or return `BranchUnchanged` if it is the commit `last`.
-
-        A commit that does not descend from `since` is marked as a rewrite, or rejected if `linear`
-        is set. A commit that none of `signers` has signed is rejected.
 
         Repository failures are returned, never raised. `deadline_s` limits the whole call, except
         the wait for other polls.
@@ -152,52 +161,23 @@ class RepositoryPoller:
             location = await self._resolve_location(location)
         except MillError as error:
             return RepositoryUnreachable(error.what)
-        target = GitQuery(
-            location=location,
-            branch=branch,
-            path=path,
-            credentials=credentials,
-            since=since,
-            linear=linear,
-            signers=signers,
-            variables=dict(variables),
-        )
+        query = ReadHead(location=location, credentials=credentials, branch=branch)
         loop = asyncio.get_running_loop()
         async with self._poll_slots:
             started = loop.time()
-            head_query = msgspec.structs.replace(target, variables={})
-            head = await self._run_head_query(head_query, min(self._limits.head_s, deadline_s))
-        remaining_s = deadline_s - (loop.time() - started)
-        match head:
-            case BranchHead(sha):
-                if sha == last:
-                    return BranchUnchanged(sha)
-            case BranchOrPathMissing() | RepositoryUnreachable():
-                return head
-            case _:
-                raise AssertionError(
-                    "internal error: polling the git repository returned an "
-                    f"unexpected result: {type(head).__name__}"
-                )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, max(remaining_s, 1.0))
-        match result:
-            case CommitRejected(reason, ""):
-                # Name the commit, so that each poll does not reread it.
-                return CommitRejected(reason, head.sha)
-            case (
-                CommitManifests()
-                | BranchOrPathMissing()
-                | RepositoryUnreachable()
-                | CommitRejected()
-            ):
-                return result
-            case BranchHead() | RefListing() | CommitTimestamps() | CommitHistory():
-                raise AssertionError(
-                    "internal error: the git fetch returned something other than a commit"
-                )
-            case _:
-                assert_never(result)
+            head = query.check_result(await self._run_head_query(query, deadline_s))
+        if not isinstance(head, BranchHead):
+            return head
+        if head.sha == last:
+            return BranchUnchanged(last)
+        remaining_s = max(deadline_s - (loop.time() - started), 1.0)
+        result = await self.read_commit(
+            location, branch, path, credentials=credentials, deadline_s=remaining_s, rules=rules
+        )
+        if isinstance(result, CommitRejected) and not result.head:
+            # Name the commit, so that each poll does not reread it.
+            return CommitRejected(result.reason, head.sha)
+        return result
 
     async def read_commit(
         self,
@@ -208,35 +188,18 @@ class RepositoryPoller:
         *,
         credentials: GitCredentials | None = None,
         deadline_s: float = DEFAULT_READ_TIMEOUT_S,
-        since: str = "",
-        linear: bool = False,
-        signers: str = "",
-        variables: Mapping[str, str] = NO_VARIABLES,
+        rules: ReadRules = NO_RULES,
     ) -> PollResult:
-        """Read a commit or the head of any branch, even if it was seen before. Applies the same
-        checks as `poll`.
-        """
-        try:
-            location = await self._resolve_location(location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        target = GitQuery(
+        """Read a commit or the head of any branch, even if it was seen before."""
+        query = ReadCommit(
             location=location,
-            branch=branch,
-            path=path,
             credentials=credentials,
+            branch=branch,
             commit=commit,
-            since=since,
-            linear=linear,
-            signers=signers,
-            variables=dict(variables),
+            path=path,
+            rules=rules,
         )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, deadline_s)
-        assert not isinstance(result, BranchHead | RefListing | CommitTimestamps | CommitHistory), (
-            "internal error: the git fetch returned something other than a commit"
-        )
-        return result
+        return await self._run(query, deadline_s)
 
     async def is_ancestor(
         self,
@@ -248,23 +211,15 @@ class RepositoryPoller:
         credentials: GitCredentials | None = None,
     ) -> bool | RepositoryUnreachable:
         """Return whether the commit `descendant` is known to descend from `ancestor`."""
-        try:
-            location = await self._resolve_location(location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        target = GitQuery(
+        query = CheckAncestry(
             location=location,
-            branch=branch,
             credentials=credentials,
+            branch=branch,
             commit=descendant,
-            since=ancestor,
-            ancestry=True,
+            ancestor=ancestor,
         )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
-        return (
-            result if isinstance(result, RepositoryUnreachable) else isinstance(result, BranchHead)
-        )
+        result = await self._run(query)
+        return result.is_descendant if isinstance(result, Ancestry) else result
 
     async def list_earlier_commits(
         self,
@@ -276,22 +231,11 @@ class RepositoryPoller:
         credentials: GitCredentials | None = None,
     ) -> tuple[str, ...] | RepositoryUnreachable:
         """Return up to `limit` commits before `commit`, following first parents, newest first."""
-        try:
-            location = await self._resolve_location(location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        target = GitQuery(
-            location=location,
-            branch=branch,
-            credentials=credentials,
-            commit=commit,
-            first_parents=limit,
+        query = ListFirstParents(
+            location=location, credentials=credentials, branch=branch, commit=commit, limit=limit
         )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
-        if isinstance(result, RepositoryUnreachable):
-            return result
-        return result.commits if isinstance(result, CommitHistory) else ()
+        result = await self._run(query)
+        return result.commits if isinstance(result, CommitHistory) else result
 
     async def list_commits_between(
         self,
@@ -302,23 +246,15 @@ class RepositoryPoller:
         credentials: GitCredentials | None,
     ) -> CommitHistory | RepositoryUnreachable:
         """Describe the commits that `commit` has and `since` lacks, newest first."""
-        try:
-            location = await self._resolve_location(location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        target = GitQuery(
+        query = ReadLog(
             location=location,
-            branch=branch,
             credentials=credentials,
+            branch=branch,
             commit=commit,
             since=since,
-            log=MAX_LISTED_COMMITS,
+            limit=MAX_LISTED_COMMITS,
         )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
-        if isinstance(result, CommitHistory | RepositoryUnreachable):
-            return result
-        return CommitHistory(())
+        return await self._run(query)
 
     async def write_commit(
         self,
@@ -330,13 +266,13 @@ class RepositoryPoller:
         *,
         credentials: GitCredentials | None = None,
         deadline_s: float = DEFAULT_READ_TIMEOUT_S,
-    ) -> BranchHead | BranchOrPathMissing | CommitRejected | RepositoryUnreachable:
+    ) -> BranchHead | CommitRejected | RepositoryUnreachable:
         """Commit new file contents on top of `head`, if the branch still points there."""
         hosted = self._hosted if location.kind == "own" else None
         try:
             # The branches of a hosted repository are cluster state, so do not move them on this
             # disk.
-            target = GitQuery(
+            query = WriteCommit(
                 location=await self._resolve_location(location),
                 branch="" if hosted else branch,
                 credentials=credentials,
@@ -344,11 +280,7 @@ class RepositoryPoller:
                 edits=dict(edits),
                 message=message,
             )
-            async with self._fetch_slots:
-                result = await self._run_commit_query(target, deadline_s)
-            assert not isinstance(
-                result, CommitManifests | RefListing | CommitTimestamps | CommitHistory
-            ), "nothing was to be read"
+            result = await self._run(query, deadline_s)
             if hosted is not None and isinstance(result, BranchHead):
                 await hosted.update_branch(location.path, branch, head, result.sha)
         except MillError as error:
@@ -363,28 +295,15 @@ class RepositoryPoller:
         credentials: GitCredentials | None = None,
     ) -> RefListing | RepositoryUnreachable:
         """Return the commit of each ref whose full name starts with one of `prefixes`."""
-        return await self._query_refs(
-            GitQuery(location=location, branch=HEAD, credentials=credentials, below=tuple(prefixes))
-        )
+        query = ListRefs(location=location, credentials=credentials, prefixes=tuple(prefixes))
+        return await self._run(query)
 
     async def find_highest_tag(
         self, location: GitLocation, pattern: str, *, credentials: GitCredentials | None = None
     ) -> RefListing | RepositoryUnreachable:
         """Return the highest tag that matches `pattern` with its commit, or an empty listing."""
-        return await self._query_refs(
-            GitQuery(location=location, branch=HEAD, credentials=credentials, tags=pattern)
-        )
-
-    async def _query_refs(self, target: GitQuery) -> RefListing | RepositoryUnreachable:
-        try:
-            location = await self._resolve_location(target.location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        target = msgspec.structs.replace(target, location=location)
-        async with self._poll_slots:
-            result = await self._run_head_query(target, self._limits.head_s)
-        assert isinstance(result, RefListing | RepositoryUnreachable), "refs were asked for"
-        return result
+        query = FindHighestTag(location=location, credentials=credentials, pattern=pattern)
+        return await self._run(query)
 
     async def read_commit_times(
         self,
@@ -392,27 +311,33 @@ class RepositoryPoller:
         commits: Sequence[str],
         *,
         credentials: GitCredentials | None = None,
-        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
     ) -> CommitTimestamps | RepositoryUnreachable:
         """Return the timestamps of commits, omitting any that cannot be fetched."""
+        query = ReadCommitTimes(location=location, credentials=credentials, commits=tuple(commits))
+        return await self._run(query)
+
+    async def _run(
+        self, query: GitQuery[R], deadline_s: float = DEFAULT_READ_TIMEOUT_S
+    ) -> R | RepositoryUnreachable:
+        """Run a query in the kind of reader that it needs, once a slot is free."""
         try:
-            location = await self._resolve_location(location)
+            query = replace(query, location=await self._resolve_location(query.location))
         except MillError as error:
             return RepositoryUnreachable(error.what)
-        target = GitQuery(
-            location=location, branch=HEAD, credentials=credentials, times_of=tuple(commits)
-        )
-        async with self._fetch_slots:
-            result = await self._run_commit_query(target, deadline_s)
-        assert isinstance(result, CommitTimestamps | RepositoryUnreachable), "times were asked for"
-        return result
+        if query.mode == "heads":
+            async with self._poll_slots:
+                result = await self._run_head_query(query, deadline_s)
+        else:
+            async with self._fetch_slots:
+                result = await self._run_commit_query(query, deadline_s)
+        return query.check_result(result)
 
-    async def stream_build_context(self, target: GitQuery) -> AsyncGenerator[bytes, None]:
+    async def stream_build_context(self, target: SendBuildContext) -> AsyncGenerator[bytes, None]:
         """Stream the files of the build context `target.folder`. Raises Unprocessable or
         Unavailable if the stream is incomplete.
         """
         location = await self._resolve_location(target.location)
-        target = msgspec.structs.replace(target, location=location)
+        target = replace(target, location=location)
         async with self._fetch_slots:
             child = self._idle_readers.pop(location, None) or await self._spawn_commit_reader(
                 BUILD_CONTEXT_LIMITS, BUILD_CONTEXT_TIMEOUT_S
@@ -424,7 +349,7 @@ class RepositoryPoller:
                         await child.stdout.readexactly(LENGTH_PREFIX.size)
                     )[0]:
                         yield await child.stdout.readexactly(size)
-                    result = (await _read_reply(child, self._limits)).answer
+                    result = target.check_result((await _read_reply(child, self._limits)).answer)
             except TimeoutError as error:
                 raise Unavailable(_timeout_result(target).reason) from error
             except (GitReaderExitedError, OSError, asyncio.IncompleteReadError) as error:
@@ -437,9 +362,7 @@ class RepositoryPoller:
         if isinstance(result, RepositoryUnreachable):
             raise Unavailable(result.reason)
         if not isinstance(result, BranchHead):
-            raise Unprocessable(
-                result.reason if isinstance(result, BranchOrPathMissing | CommitRejected) else ""
-            )
+            raise Unprocessable(result.reason)
 
     async def _resolve_location(self, location: GitLocation) -> GitLocation:
         """Resolve a cluster-hosted repository to its local copy. Other locations are returned
@@ -452,12 +375,12 @@ class RepositoryPoller:
             "local", "", str(await self._hosted.get_up_to_date_local_path(location.path))
         )
 
-    async def _run_head_query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+    async def _run_head_query(self, target: GitQuery[Any], deadline_s: float) -> GitQueryResult:
         """Read a branch's head through the long-lived git reader process, or through a new one if
         another poll made it exit.
         """
         loop = asyncio.get_running_loop()
-        started = loop.time()
+        started, deadline_s = loop.time(), min(deadline_s, self._limits.head_s)
         try:
             return await self._head_reader.query(target, deadline_s)
         except GitReaderExitedError:
@@ -473,7 +396,7 @@ class RepositoryPoller:
                 _report_reader_death(target) if isinstance(result, GitReaderExitedError) else result
             )
 
-    async def _run_commit_query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+    async def _run_commit_query(self, target: GitQuery[Any], deadline_s: float) -> GitQueryResult:
         """Run a commit query in an idle git reader process that has just read the same repository,
         or else in a new one.
         """
@@ -494,7 +417,7 @@ class RepositoryPoller:
         )
 
     async def _query_reader(
-        self, child: GitReaderProcess, target: GitQuery, deadline_s: float
+        self, child: GitReaderProcess, target: GitQuery[Any], deadline_s: float
     ) -> GitQueryResult | GitReaderExitedError:
         """Run one query in a reader.
 
@@ -551,7 +474,7 @@ class _HeadReader:
         self._last_job_number = 0
         self._start_lock = asyncio.Lock()
 
-    async def query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+    async def query(self, target: GitQuery[Any], deadline_s: float) -> GitQueryResult:
         """Return a branch's head, or `RepositoryUnreachable` on timeout. Raises
         GitReaderExitedError if the child exits.
         """
@@ -563,7 +486,9 @@ class _HeadReader:
         self._pending[number] = future
         try:
             async with asyncio.timeout(deadline_s):
-                child.stdin.write(encode_frame(GitReaderRequest(number, target, self._limits)))
+                child.stdin.write(
+                    encode_frame(GitReaderRequest(number, cast(AnyGitQuery, target), self._limits))
+                )
                 await child.stdin.drain()
                 return await future
         except TimeoutError:
@@ -620,14 +545,16 @@ class _HeadReader:
 
 
 async def _send_job(
-    child: GitReaderProcess, target: GitQuery, limits: GitReadLimits, deadline_s: float
+    child: GitReaderProcess, target: GitQuery[Any], limits: GitReadLimits, deadline_s: float
 ) -> None:
     """Send a job to a reader that runs one at a time. A dead reader is detected when its reply is
     read.
     """
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
         child.stdin.write(
-            encode_frame(GitReaderRequest(0, target, limits, _child_timeout_s(deadline_s)))
+            encode_frame(
+                GitReaderRequest(0, cast(AnyGitQuery, target), limits, _child_timeout_s(deadline_s))
+            )
         )
         await child.stdin.drain()
 
@@ -637,7 +564,7 @@ def _child_timeout_s(deadline_s: float) -> int:
     return int(deadline_s) + 5
 
 
-def _report_reader_death(target: GitQuery) -> RepositoryUnreachable:
+def _report_reader_death(target: GitTarget) -> RepositoryUnreachable:
     log.warning("git_reader_died", at=target.location.display_name)
     return RepositoryUnreachable(
         f"reading {target.location.display_name} exceeded the memory or CPU time limit"
@@ -661,6 +588,6 @@ async def _read_reply(child: GitReaderProcess, limits: GitReadLimits) -> GitRead
         raise GitReaderExitedError from error
 
 
-def _timeout_result(target: GitQuery) -> RepositoryUnreachable:
+def _timeout_result(target: GitTarget) -> RepositoryUnreachable:
     # Omit the duration: the remaining timeout differs each time, and the reason must be stable.
     return RepositoryUnreachable(f"reading {target.location.display_name} timed out")

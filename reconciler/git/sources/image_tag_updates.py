@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple, Protocol
 
 import structlog
@@ -22,10 +21,12 @@ from reconciler.fsm.environment_names import stored_secret_name, stored_workload
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import (
+    NO_RULES,
     BranchHead,
     BranchOrPathMissing,
     CommitManifests,
     CommitRejected,
+    ReadRules,
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
@@ -189,12 +190,8 @@ class ImageUpdateController:
     async def _update_images(self, source: Source) -> str:
         """Commit the newer tags of a source. Return a summary, or "" if there are none."""
         # Never commit on top of a head that the source rejects.
-        read_commit = (
-            partial(self._read_commit, since=source.applied, linear=True)
-            if source.no_rewrites
-            else self._read_commit
-        )
-        commit = await self._sources.read_commit(source.name, "", "", read_commit)
+        rules = ReadRules(since=source.applied, linear=True) if source.no_rewrites else NO_RULES
+        commit = await self._sources.read_commit(source.name, "", "", self._read_commit, rules)
         reading = await self._parse_manifests(commit.files, dict(source.variables))
         if commit.sha != source.head or reading.problems:
             return ""  # the next check will see another head

@@ -6,7 +6,7 @@ checks and the commit history again, and finds approvals in the log.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from reconciler.errors import MillError
@@ -24,6 +24,7 @@ from reconciler.git.reader.reader_messages import (
     CommitManifests,
     CommitRejected,
     PollResult,
+    ReadRules,
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation
@@ -61,8 +62,7 @@ class CommitHistoryReader(Protocol):
         commit: str = "",
         *,
         credentials: GitCredentials | None = None,
-        signers: str = "",
-        variables: Mapping[str, str] = ...,
+        rules: ReadRules = ...,
     ) -> PollResult:
         """Read the manifests of a commit."""
         ...
@@ -274,8 +274,7 @@ class ReleaseGateEvaluator:
             source.path,
             commit,
             credentials=credentials,
-            signers=source.require_signed,
-            variables=dict(source.variables),
+            rules=ReadRules(signers=source.require_signed, variables=dict(source.variables)),
         )
         if isinstance(result, CommitManifests) and result.sha != commit:  # a directory has changed
             return BranchOrPathMissing(f"the repository has no commit {commit}")

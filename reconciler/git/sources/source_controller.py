@@ -28,13 +28,14 @@ from reconciler.fsm.state_records import (
     hosted_repository_name,
 )
 from reconciler.git.reader.reader_messages import (
-    NO_VARIABLES,
+    NO_RULES,
     BranchOrPathMissing,
     BranchUnchanged,
     CommitHistory,
     CommitManifests,
     CommitRejected,
     PollResult,
+    ReadRules,
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import (
@@ -120,10 +121,7 @@ class ReadCommitCallback(Protocol):
         *,
         credentials: GitCredentials | None = None,
         deadline_s: float = 60.0,
-        since: str = "",
-        linear: bool = False,
-        signers: str = "",
-        variables: Mapping[str, str] = NO_VARIABLES,
+        rules: ReadRules = NO_RULES,
     ) -> PollResult:
         """Read a commit, or the head of any branch."""
         ...
@@ -141,10 +139,7 @@ class PollBranchCallback(Protocol):
         *,
         credentials: GitCredentials | None = None,
         deadline_s: float = 60.0,
-        since: str = "",
-        linear: bool = False,
-        signers: str = "",
-        variables: Mapping[str, str] = NO_VARIABLES,
+        rules: ReadRules = NO_RULES,
     ) -> PollResult:
         """Read the head of the branch, unless it is still the commit `last`."""
         ...
@@ -367,7 +362,12 @@ class SourceController:
         return await reader(location, source.branch, source.applied, commit, credentials)
 
     async def read_commit(
-        self, name: str, branch: str, commit: str, reader: ReadCommitCallback
+        self,
+        name: str,
+        branch: str,
+        commit: str,
+        reader: ReadCommitCallback,
+        rules: ReadRules = NO_RULES,
     ) -> CommitManifests:
         """Read a commit, or the head of any branch, from a source's repository. Raises NotFound,
         Unprocessable or Unavailable on failure.
@@ -390,7 +390,7 @@ class SourceController:
             source.path,
             commit,
             credentials=credentials,
-            variables=dict(source.variables),
+            rules=msgspec.structs.replace(rules, variables=dict(source.variables)),
         )
         match poll_result:
             case CommitManifests():
@@ -771,10 +771,12 @@ class SourceController:
             source.path,
             last,
             credentials=credentials,
-            since=source.applied if source.no_rewrites else source.head,
-            linear=source.no_rewrites,
-            signers=source.require_signed,
-            variables=dict(source.variables),
+            rules=ReadRules(
+                since=source.applied if source.no_rewrites else source.head,
+                linear=source.no_rewrites,
+                signers=source.require_signed,
+                variables=dict(source.variables),
+            ),
         )
 
     @asynccontextmanager

@@ -11,6 +11,7 @@ from reconciler.git.reader.reader_messages import (
     BranchUnchanged,
     CommitRejected,
     PollResult,
+    ReadRules,
     RefListing,
     RepositoryUnreachable,
 )
@@ -74,11 +75,13 @@ class TagPoller:
             source.path,
             tag.commit,
             credentials=credentials,
-            # Releases are often tagged on separate branches, which is not a rewrite.
-            since=source.applied if source.no_rewrites else "",
-            linear=source.no_rewrites,
-            signers=source.require_signed,
-            variables=dict(source.variables),
+            rules=ReadRules(
+                # Releases are often tagged on separate branches, which is not a rewrite.
+                since=source.applied if source.no_rewrites else "",
+                linear=source.no_rewrites,
+                signers=source.require_signed,
+                variables=dict(source.variables),
+            ),
         )
         if isinstance(result, CommitRejected):
             return CommitRejected(f"cannot deploy tag {tag.name}: {result.reason}", tag.commit)

@@ -72,6 +72,7 @@ from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     CommitManifests,
     CommitRejected,
+    ReadRules,
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
@@ -207,7 +208,7 @@ class GitServer:
                     parse_location(source.url),
                     source.branch,
                     source.path,
-                    variables=dict(source.variables),
+                    rules=ReadRules(variables=dict(source.variables)),
                 )
             )
             self._warmup_tasks.add(reading)
@@ -621,10 +622,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
             move.ref if source.tags else source.branch,
             source.path,
             move.new,
-            since=source.applied if source.no_rewrites and not source.history_changed else "",
-            linear=source.no_rewrites,
-            signers=source.require_signed,
-            variables=dict(source.variables),
+            rules=ReadRules(
+                since=source.applied if source.no_rewrites and not source.history_changed else "",
+                linear=source.no_rewrites,
+                signers=source.require_signed,
+                variables=dict(source.variables),
+            ),
         )
         match result:
             case CommitManifests():
