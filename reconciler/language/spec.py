@@ -367,8 +367,31 @@ class ProjectAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True, sin
     original_name: str
 
 
-class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The container settings shared by services and tasks.
+class ContainerSettings(VersionedStruct, frozen=True, kw_only=True):
+    """The settings that pass unchanged from a manifest to its containers.
+
+    A workload's spec, the request to an agent and the agent's description of a container all derive
+    from this class, so a field that is declared here reaches the container.
+
+    `no_new_privileges` stops programs such as sudo from gaining privileges. `privileged` grants all
+    the rights of root on the host. `groups` are further supplementary groups, by GID or by name in
+    the image.
+    """
+
+    shm_bytes: int = added_in_format(2, DEFAULT_SHM_BYTES)
+    no_new_privileges: bool = added_in_format(2, False)
+    ulimits: tuple[Ulimit, ...] = added_in_format(3, ())
+    capabilities: tuple[str, ...] = added_in_format(3, ())
+    drop_capabilities: tuple[str, ...] = added_in_format(3, ())
+    devices: tuple[Device, ...] = added_in_format(3, ())
+    privileged: bool = added_in_format(3, False)
+    memory_max_bytes: int = added_in_format(6, 0)
+    sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
+    groups: tuple[str, ...] = added_in_format(8, ())
+
+
+class Workload(ContainerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The settings shared by services and tasks.
 
     `cpu_milli` is the container's weight, and is guaranteed if the manifest states it. Idle CPU may
     be used up to `cpu_max_milli` (0: unlimited).
@@ -393,17 +416,10 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
     env: tuple[EnvVar, ...] = ()
     files: tuple[FileBlock, ...] = ()
     volumes: tuple[Volume, ...] = ()
-    shm_bytes: int = added_in_format(2, DEFAULT_SHM_BYTES)
-    no_new_privileges: bool = added_in_format(2, False)
     network: str = added_in_format(3, "")
     follow: str = added_in_format(3, "")
-    ulimits: tuple[Ulimit, ...] = added_in_format(3, ())
-    capabilities: tuple[str, ...] = added_in_format(3, ())
-    drop_capabilities: tuple[str, ...] = added_in_format(3, ())
-    devices: tuple[Device, ...] = added_in_format(3, ())
     hosts: tuple[ExtraHostsEntry, ...] = added_in_format(3, ())
     init: bool = added_in_format(3, False)
-    privileged: bool = added_in_format(3, False)
     cpu_max_milli: int = added_in_format(5, 0)
     guise: PreviewOriginalName | None = added_in_format(4, None)
     build: ImageBuildSpec | None = added_in_format(4, None)
@@ -411,11 +427,8 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
     seccomp: Seccomp = added_in_format(5, "")
     nodes: tuple[str, ...] = added_in_format(6, ())
     folders: tuple[HostFolderMount, ...] = added_in_format(6, ())
-    memory_max_bytes: int = added_in_format(6, 0)
-    sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
     environment: EnvironmentAlias | None = added_in_format(7, None)
     """Set for the workloads of an environment such as staging, never by a manifest."""
-    groups: tuple[str, ...] = added_in_format(8, ())
     cpu_origin: CpuOrigin = added_in_format(8, "")
     """Set only if `cpu_milli` has the default value: see `plan/cpu_origin.py`."""
     project: ProjectAlias | None = added_in_format(8, None)
@@ -633,7 +646,7 @@ class Manifest(VersionedStruct, frozen=True, forbid_unknown_fields=True):
 
 
 # The field order of the first release. A spec's hash is computed from its encoding, so this order
-# must never change; newer fields follow these.
+# must never change. `_ADDED_FIELD_ORDER` follows it, and then any newer field.
 _CANONICAL_FIELD_ORDER: dict[type[Workload], tuple[str, ...]] = {
     ServiceSpec: (
         "name",
@@ -687,14 +700,19 @@ _CANONICAL_FIELD_ORDER: dict[type[Workload], tuple[str, ...]] = {
         "volumes",
     ),
 }
+_ADDED_FIELD_ORDER = (
+    *("shm_bytes", "no_new_privileges", "network", "follow", "ulimits", "capabilities"),
+    *("drop_capabilities", "devices", "hosts", "init", "privileged", "cpu_max_milli", "guise"),
+    *("build", "hostname", "seccomp", "nodes", "folders", "memory_max_bytes", "sysctls"),
+    *("environment", "groups"),
+)
 
 
 def encode_canonical_spec(spec: Workload) -> bytes:
     """Encode a spec canonically: as a msgpack map of its fields, in an order that never changes."""
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(spec))
-    return msgspec.msgpack.encode(
-        {name: fields[name] for name in _CANONICAL_FIELD_ORDER[type(spec)]} | fields
-    )
+    order = (*_CANONICAL_FIELD_ORDER[type(spec)], *_ADDED_FIELD_ORDER)
+    return msgspec.msgpack.encode({name: fields[name] for name in order if name in fields} | fields)
 
 
 def decode_service_spec(data: bytes) -> ServiceSpec:

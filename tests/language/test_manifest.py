@@ -8,7 +8,7 @@ import pytest
 
 from reconciler.language.read import SourcePosition, read_manifest
 from reconciler.language.source_text_and_errors import InvalidManifestError
-from reconciler.language.spec import can_update_without_replacing_containers, spec_hash
+from reconciler.language.spec import TaskSpec, can_update_without_replacing_containers, spec_hash
 from tests.language.manifests import (
     SAMPLE_MANIFEST,
     problem_position,
@@ -361,3 +361,10 @@ def test_manifest_with_1000_large_services_is_valid():
 
 def test_empty_manifest_is_valid():
     assert read_texts().require_valid() == read_texts("# nothing\n").require_valid()
+
+
+def test_hash_of_a_spec_does_not_depend_on_the_class_that_declares_a_field() -> None:
+    spec = TaskSpec(
+        name="a", image="a", network="n", init=True, privileged=True, nodes=("n",), groups=("g",)
+    )
+    assert spec_hash(spec) == "87d564d065f462d9e45bdaebe425765aafe85b61e7b714765f91739ebe9bfb6c"

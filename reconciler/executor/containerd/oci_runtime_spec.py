@@ -26,7 +26,7 @@ from reconciler.language.container_settings import (
     CAPABILITIES,
     DEFAULT_CAPABILITIES,
 )
-from reconciler.language.spec import DEFAULT_SHM_BYTES, Device, Sysctl, Ulimit
+from reconciler.language.spec import ContainerSettings, Device, Ulimit
 from reconciler.oci.image import ImageConfig
 
 CPU_PERIOD_US = 100_000
@@ -117,12 +117,12 @@ class ContainerUser(msgspec.Struct, frozen=True):
         return ContainerUser(self.uid, self.gid, tuple(sorted({*self.groups, *group_ids})))
 
 
-class ContainerSpec(msgspec.Struct, frozen=True):
+class ContainerSpec(ContainerSettings, frozen=True, kw_only=True):
     """The complete description of a container that the agent wants to run.
 
     `entrypoint` and `command` replace the image's unless they are None. `env` holds `KEY=VALUE`
     pairs that override the image's. `user` is 'UID', 'UID:GID' or a name in the image; None means
-    the image's user. `groups` are further supplementary groups, by GID or by name in the image.
+    the image's user.
 
     `cpu_milli` is the CPU share under contention. `cpu_max_milli` and `memory_bytes` are limits; 0
     means unlimited. `cgroup` is the full path, such as /mill-ab12/web-k3x9q1. `netns` is the path
@@ -134,9 +134,7 @@ class ContainerSpec(msgspec.Struct, frozen=True):
     the image. `init` is a host program that runs as PID 1, with the container's program as its
     child. `leaves` preserves the data in the image's unmounted volumes after removal.
 
-    `no_new_privileges` stops programs such as sudo from gaining privileges. `privileged` grants all
-    the rights of root on the host. `confined` restricts system calls to those in
-    `build_seccomp_profile`.
+    `confined` restricts system calls to those in `build_seccomp_profile`.
     """
 
     id: str
@@ -157,23 +155,13 @@ class ContainerSpec(msgspec.Struct, frozen=True):
     cpu_max_milli: int = 0
     memory_bytes: int = 0
     netns: str = ""
-    labels: dict[str, str] = {}
-    shm_bytes: int = DEFAULT_SHM_BYTES
-    no_new_privileges: bool = False
+    labels: dict[str, str] = {}  # noqa: RUF012  # copied for each instance
     stdin: str = ""
     scratch: tuple[str, ...] = ()
     files: tuple[MountedFile, ...] = ()
-    ulimits: tuple[Ulimit, ...] = ()
-    capabilities: tuple[str, ...] = ()
-    drop_capabilities: tuple[str, ...] = ()
-    devices: tuple[Device, ...] = ()
     init: str = ""
-    privileged: bool = False
     leaves: bool = False
     confined: bool = True
-    memory_max_bytes: int = 0
-    sysctls: tuple[Sysctl, ...] = ()
-    groups: tuple[str, ...] = ()
 
 
 def resolve_container_argv(

@@ -12,15 +12,7 @@ from typing import Literal
 import msgspec
 
 from reconciler.fsm.state_records import BackupSnapshot
-from reconciler.language.spec import (
-    DEFAULT_SHM_BYTES,
-    Device,
-    ExtraHostsEntry,
-    ListenProtocol,
-    Seccomp,
-    Sysctl,
-    Ulimit,
-)
+from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
 from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 AGENT_SERVICE = "mill.agent.v1.Agent"
@@ -135,7 +127,7 @@ class PullRequest(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     auth: EncryptedSecret | None = None
 
 
-class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
+class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     """A request to run an allocation. A higher `restarts` (the incarnation) restarts it.
 
     `once`: a task run, which is never restarted.
@@ -168,21 +160,14 @@ class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     stop_timeout_ms: int = 10_000
     restarts: int = 0
     auth: EncryptedSecret | None = None
-    shm_bytes: int = added_in_format(2, DEFAULT_SHM_BYTES)
-    no_new_privileges: bool = added_in_format(2, False)
     once: bool = added_in_format(3, False)
     timeout_ms: int = added_in_format(3, 0)
     mounts: tuple[ContainerMount, ...] = added_in_format(3, ())
     alone: bool = added_in_format(3, False)
     leased: bool = added_in_format(3, False)
     files: tuple[ContainerFile, ...] = added_in_format(3, ())
-    ulimits: tuple[Ulimit, ...] = added_in_format(3, ())
-    capabilities: tuple[str, ...] = added_in_format(3, ())
-    drop_capabilities: tuple[str, ...] = added_in_format(3, ())
-    devices: tuple[Device, ...] = added_in_format(3, ())
     hosts: tuple[ExtraHostsEntry, ...] = added_in_format(3, ())
     init: bool = added_in_format(3, False)
-    privileged: bool = added_in_format(3, False)
     terminal: bool = added_in_format(3, False)
     network: str = added_in_format(3, "")
     hostname: str = added_in_format(1, "")
@@ -190,9 +175,6 @@ class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     seccomp: Seccomp = added_in_format(5, "")
     host_mounts: tuple[HostMount, ...] = added_in_format(6, ())
     cpu_max_milli: int = added_in_format(1, 0)
-    memory_max_bytes: int = added_in_format(6, 0)
-    sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
-    groups: tuple[str, ...] = added_in_format(8, ())
     local_restarts: int = added_in_format(9, 0)
 
 
