@@ -338,14 +338,12 @@ def publish_figures(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> N
     """Publish the comparisons with `ctr run` and, if it ran, with Docker Swarm."""
     first_s, update = samples["mill seed"]["done"], samples["mill update"]
     publish(
-        for_readme(
-            compare_durations(
-                "first deploy of two services, POST to `done`",
-                first_s,
-                "the same containers with `ctr run`",
-                samples["floor seed"]["done"],
-                f"{TARGET_RATIO}",
-            )
+        compare_durations(
+            "first deploy of two services, POST to `done`",
+            first_s,
+            "the same containers with `ctr run`",
+            samples["floor seed"]["done"],
+            f"{TARGET_RATIO}",
         )
     )
     for size in sizes:
@@ -370,11 +368,13 @@ def publish_figures(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> N
     )
     if swarm_s := samples["swarm 1 s"].get("done"):
         publish(
-            compare_durations(
-                "first deploy of two services",
-                first_s,
-                "Docker Swarm, probes every second",
-                swarm_s,
+            for_readme(
+                compare_durations(
+                    "first deploy of two services",
+                    first_s,
+                    "Docker Swarm, probes every second",
+                    swarm_s,
+                )
             )
         )
         publish(

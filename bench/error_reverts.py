@@ -78,10 +78,11 @@ async def main(rounds: int) -> int:
     publish(
         Figure(
             "a version that fails 30 % of 50 requests a second, from its switch to the finished "
-            "[rollback](../reference/deploys.md#detection-time-and-false-positives)",
+            "rollback",
             f"{format_duration(durations)}; the slowest of {rounds}: "
             f"{format_duration([max(durations)])}",
             target=f"{LIMIT_S:g} s",
+            in_readme=True,
         )
     )
     return 1 if max(durations) > LIMIT_S else 0

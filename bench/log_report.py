@@ -116,7 +116,7 @@ def publish_comparisons(
         ("a part of that write: an HTTP request that does nothing", "nothing"),
     ):
         publish(compare_durations(what, latencies_s(name), "etcd's write", latencies_s("etcd 1")))
-    publish(for_readme(compare_throughput("32 writers, through the API", "api 32")))
+    publish(compare_throughput("32 writers, through the API", "api 32"))
     publish(compare_throughput("32 writers, inside the leader", "log 32"))
     mill_s, etcd_s = ([statistics.median(samples)] for samples in failovers)
     publish(

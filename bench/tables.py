@@ -14,6 +14,8 @@ from bench.figures import Figure
 START_MARKER = "<!-- `make bench` writes from here -->"
 END_MARKER = "<!-- to here -->"
 _GENERATED_RE = re.compile(f"{re.escape(START_MARKER)}.*?{re.escape(END_MARKER)}", re.DOTALL)
+README_ORDER = ("push_to_response", "deploy", "error_reverts", "log", "recovery", "idle")
+"""The benchmarks with a figure in the README, beginning with those that a user feels most often."""
 
 FiguresByBenchmark = Mapping[str, Sequence[Figure]]
 
@@ -54,7 +56,12 @@ def write_tables(root: Path, conditions: str, figures: FiguresByBenchmark) -> No
     )
     headlines = _format_table(
         "| what | mill | compared with |\n|---|--:|---|",
-        ((f.what, f.measured, f.baseline) for f, _ in rows if f.in_readme),
+        (
+            (f.what, f.measured, f.baseline)
+            for name in README_ORDER
+            for f in figures.get(name, ())
+            if f.in_readme
+        ),
     )
     _replace_generated_part(
         root / "docs/internals/benchmarks.md",

@@ -39,6 +39,15 @@ def test_readme_repeats_figures_of_the_benchmark_page():
     assert headlines <= published
 
 
+def test_every_benchmark_with_a_headline_has_a_place_in_the_readme():
+    with_headline = {
+        path.stem.removesuffix("_report")
+        for path in (ROOT / "bench").glob("*.py")
+        if "for_readme(" in path.read_text() or "in_readme=" in path.read_text()
+    }
+    assert with_headline - {"figures"} <= set(tables.README_ORDER)
+
+
 def test_published_figures_replace_only_the_generated_tables(tmp_path, monkeypatch):
     (tmp_path / "docs/internals").mkdir(parents=True)
     for page in ("README.md", "docs/internals/benchmarks.md"):
