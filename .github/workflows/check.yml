@@ -1,0 +1,24 @@
+# Gitea and Forgejo also read this directory. Their runner needs the label `ubuntu-latest`.
+name: check
+on:
+  pull_request:
+  push:
+    branches: [main]
+permissions:
+  contents: read
+jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    # Debian 12 as root, which `make install` needs, with the Node.js that actions need on Gitea and Forgejo.
+    container: node:22-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases from the history
+          persist-credentials: false
+      - name: Trust the checkout, which may belong to the runner's user
+        run: git config --global --add safe.directory "$PWD"
+      - run: make install
+      - run: make check
+      - run: make unit
