@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -78,6 +79,52 @@ def test_pure_packages_import_nothing_that_does_io() -> None:
         and layer_of(imported) not in allowed
         and imported not in PURE_MODULES
     ] == []
+
+
+def test_only_the_packages_that_start_raft_or_manage_its_members_import_it() -> None:
+    assert {
+        importer.rpartition(".")[0]
+        for importer, imported in IMPORTS
+        if layer_of(imported) == "raft"
+    } == {"ledger", "node", "machine", "executor.leader.nodes"}
+
+
+def list_files_matching(pattern: str, *packages: str) -> set[str]:
+    return {
+        str(file.relative_to(PACKAGE))
+        for package in packages
+        for file in (PACKAGE / package).rglob("*.py")
+        if re.search(pattern, file.read_text())
+    }
+
+
+def test_only_the_app_of_the_web_ui_reads_the_ledger() -> None:
+    assert list_files_matching(r"\.ledger\b", "ui") == {"ui/app.py"}
+
+
+def test_pure_core_reads_only_the_time_zone_database() -> None:
+    modules = (
+        "asyncio|importlib|os|pathlib|random|secrets|socket|subprocess|threading|time|zoneinfo"
+    )
+    pattern = rf"(?m)^ *(import|from) ({modules})\b|(?<![\w.])open\(|\.now\("
+    assert list_files_matching(pattern, "language", "plan", "fsm") == {
+        "language/cron.py",
+        "plan/tasks.py",
+    }
+
+
+def test_queues_have_a_maximum_except_those_that_the_architecture_page_names() -> None:
+    unbounded = list_files_matching(r"Queue(\[.*\])?\(\)", ".")
+    assert {file for file in unbounded if "/rehearsal/" not in file} == {
+        "edge/envoy/xds.py",
+        "api/server/handlers/deploys/stream.py",
+    }
+
+
+def test_packages_have_a_test_directory_except_those_that_the_architecture_page_names() -> None:
+    packages = {file.parent.name for file in PACKAGE.glob("*/*.py")}
+    untested = {name for name in packages if not (PACKAGE.parent / "tests" / name).is_dir()}
+    assert untested == {"ledger", "companion", "machine", "dev", "buildkitd"}
 
 
 def test_only_rehearsals_run_the_agent_on_the_leader() -> None:
