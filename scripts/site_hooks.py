@@ -19,6 +19,9 @@ SEARCH_BOOSTS = {
     "internals/": 0.01,
 }
 """Search ranks the pages to read above the reference, and the pages for developers below it."""
+SEARCH_TAGS = {"guides/rollbacks-and-hotfixes.md": ["rollback"]}
+"""Words that must find a page first, although its title spells them differently."""
+_ATTRIBUTE_TABLE_RE = re.compile(r"<table>(?=\s*<thead>\s*<tr>\s*<th>attribute</th>\s*<th>type<)")
 _LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
 
 
@@ -43,12 +46,17 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     for prefix, boost in SEARCH_BOOSTS.items():
         if page.file.src_uri.startswith(prefix):
             page.meta["search"] = {"boost": boost}
+    if tags := SEARCH_TAGS.get(page.file.src_uri):
+        page.meta["tags"] = tags
     markdown = markdown.replace("](../../examples/", "](../examples/")
     return _indent_list_items(markdown.replace("](../../docs/", "](../../"))
 
 
 def on_page_content(html: str, **_: object) -> str:
-    """Remove the backslash that a forge needs before `|` in the code of a table cell."""
+    """Mark the tables of attributes for `site.css`, and remove the backslash that a forge needs
+    before `|` in the code of a table cell.
+    """
+    html = _ATTRIBUTE_TABLE_RE.sub("<table data-attributes>", html)
     return re.sub(r"<td[ >].*?</td>", lambda cell: cell[0].replace("\\|", "|"), html)
 
 

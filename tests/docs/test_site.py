@@ -50,26 +50,31 @@ def test_no_file_of_the_site_loads_from_another_host(site: Path) -> None:
     assert {path: matches for path, matches in found.items() if matches} == {}
 
 
-def test_search_finds_a_page_with_requests_only_to_the_site(site_url: str) -> None:
+def test_search_finds_pages_with_requests_only_to_the_site(site_url: str) -> None:
     with launch_browser("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as page:
         page.set_viewport(1280, 800)
         page.navigate(f"{site_url}index.html?q=quorum")
         page.wait_until("document.querySelector('.md-search-result__link[href*=machines]')")
         requested = page.evaluate("performance.getEntriesByType('resource').map(e => e.name)")
+        page.navigate(f"{site_url}index.html?q=rollback")
+        page.wait_until("document.querySelector('.md-search-result__link[href*=rollback]')")
+        first = page.evaluate("document.querySelector('.md-search-result__link').pathname")
+    assert first == "/guides/rollbacks-and-hotfixes.html"
     assert requested
     assert [url for url in requested if not url.startswith(site_url)] == []
 
 
-def test_tables_of_attributes_fit_a_laptop_screen(site_url: str) -> None:
+def test_tables_of_attributes_fit_a_laptop_and_a_phone(site_url: str) -> None:
     with launch_browser() as page:
-        page.set_viewport(1280, 800)
         page.navigate(f"{site_url}reference/language.html")
-        page.wait_until("document.querySelector('.md-typeset__scrollwrap')")
-        clipped = page.evaluate(
-            "[...document.querySelectorAll('.md-typeset__scrollwrap')]"
-            ".filter(e => e.scrollWidth > e.clientWidth).map(e => e.innerText.slice(0, 80))"
-        )
-    assert clipped == []
+        page.wait_until("document.querySelector('.md-typeset__scrollwrap [data-attributes]')")
+        for width, tables in ((1280, "table"), (390, "[data-attributes]")):
+            page.set_viewport(width, 800)
+            clipped = page.evaluate(
+                f"[...document.querySelectorAll('.md-typeset__scrollwrap:has({tables})')]"
+                ".filter(e => e.scrollWidth > e.clientWidth).map(e => e.innerText.slice(0, 80))"
+            )
+            assert clipped == [], width
 
 
 def test_broken_link_and_anchor_fail_the_build(tmp_path: Path) -> None:
