@@ -15,7 +15,6 @@ from tests.docs.pages import ROOT, parse_python
 
 PROSE_WORDS = frozenset(
     {
-        "cluster",
         "is",
         "itself",
         "makes",
@@ -33,7 +32,7 @@ PROSE_WORDS = frozenset(
 )
 """Words that follow `mill` when it names the program instead of starting a command."""
 _MILL_COMMAND_RE = re.compile(
-    r"(?<![\w/.-])mill(?: +(?:--?[a-z][\w-]*|[a-z][\w-]*|[A-Z][A-Z_]*|\{\}))+"
+    r"(?<![\w/.-])mill(?! cluster CA)(?: +(?:--?[a-z][\w-]*|[a-z][\w-]*|[A-Z][A-Z_]*|\{\}))+"
 )
 _GLOBAL_FLAGS = {flag for option in global_options(hidden=False) for flag in option.opts}
 
