@@ -43,7 +43,7 @@ async def test_staging_guide_is_set_up_through_a_follower(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:
     _, follower = await find_leader_and_follower(cluster)
-    text = GUIDE_FILE.replace("cluster {}", f'cluster {{ store = "{tmp_path}/backups" }}')
+    text = GUIDE_FILE.replace("cluster {}", f'cluster {{ store = "{tmp_path}" }}')
     async with cluster.client(follower) as client:
         await client.call(ApplyClusterFile(ClusterFileRequest(text="cluster {}", prune=True)))
         applied = await client.call(ApplyClusterFile(ClusterFileRequest(text=text)))
@@ -51,7 +51,7 @@ async def test_staging_guide_is_set_up_through_a_follower(
         assert (prod.gates.after, prod.gates.approval) == ("staging", True)
         assert (await client.source("staging")).environment_host == "staging.localhost"
         assert len(applied.backup_password) == 35
-        assert list((tmp_path / "backups").rglob("config"))
+        assert list(tmp_path.rglob("config"))
         exported = (await client.call(ExportClusterFile())).text
         assert not (await client.call(ApplyClusterFile(ClusterFileRequest(text=exported)))).changes
 
