@@ -34,7 +34,7 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
                 name,
                 "now",
                 f"{name} is failing requests: {episode.errors} of {episode.requests} "
-                f"({share}) ended in an HTTP error{paths}",
+                f"({share}) ended in an HTTP error when it began or last changed{paths}",
                 since_ms=episode.since_ms,
                 cause=next(
                     (down[other] for other in (name, *spec.depends_on) if other in down), ""

@@ -21,6 +21,7 @@ BASELINE_FACTOR = 2
 before the switch does not roll back its own fix.
 """
 MAX_REPORTED_PATHS = 3
+DROPPED_REASON = "the service closed the connection without a response"
 
 
 class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
@@ -41,19 +42,22 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     """Some of the errors had no 5xx status."""
     total_errors: int = added_in_format(1, 0)
     """Like `total_requests`. It is reported only for a single allocation."""
+    dropped: int = added_in_format(1, 0)
+    """The errors for which the service closed the connection without a response."""
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
     """Sum the HTTP request and error counts of several allocations or nodes, keeping only a few
     sample clients and paths.
     """
-    requests = errors = total_requests = 0
+    requests = errors = total_requests = dropped = 0
     has_other_errors = False
     clients: set[str] = set()
     paths: Counter[str] = Counter()
     for part in parts:
         requests += part.requests
         errors += part.errors
+        dropped += part.dropped
         total_requests += part.total_requests
         has_other_errors |= part.has_other_errors
         clients.update(part.clients)
@@ -65,6 +69,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         paths=tuple(paths.most_common(4 * MAX_REPORTED_PATHS)),
         total_requests=total_requests,
         has_other_errors=has_other_errors,
+        dropped=dropped,
     )
 
 
@@ -92,9 +97,12 @@ def describe_error_rate_rollback(
         else "the previous version had no requests"
     )
     kinds = "HTTP 5xx, gRPC errors or no complete response" if new.has_other_errors else "HTTP 5xx"
+    cause = f"with {kinds}"
+    if new.dropped:
+        cause = ("" if new.dropped == new.errors else f"{cause}, or ") + f"because {DROPPED_REASON}"
     paths = ", ".join(path for path, _ in new.paths[:MAX_REPORTED_PATHS])
     return (
-        f"{service} failed {_format_rate(new)} with {kinds}, above watch_errors = "
+        f"{service} failed {_format_rate(new)} {cause}, above watch_errors = "
         f"{limit_percent}; {before} in its last minute"
         + (f"; most frequent failing paths: {paths}" if paths else "")
     )

@@ -33,8 +33,8 @@ RECOVERY_EXPECTED_ERRORS = 40
 """A recovery is judged over enough requests to have had this many errors at the episode's rate.
 With 10, a steady rate of 8 % looked recovered about once an hour."""
 REFRESH_FACTOR = 2
-"""The stored counts are replaced only if the error rate changes by this factor, since each
-replacement is a log entry."""
+"""The stored counts are replaced only if the error rate or the number of errors changes by this
+factor, since each replacement is a log entry."""
 
 
 class ResponseSample(NamedTuple):
@@ -84,7 +84,10 @@ def decide_episode(
     if current is None:
         return episode
     rates = sorted((current.errors / current.requests, episode.errors / episode.requests))
-    if is_replaced or rates[1] >= REFRESH_FACTOR * rates[0]:
+    has_changed = (
+        rates[1] >= REFRESH_FACTOR * rates[0] or current.errors >= REFRESH_FACTOR * episode.errors
+    )
+    if is_replaced or has_changed:
         return replace(current, since_ms=episode.since_ms)
     return episode
 

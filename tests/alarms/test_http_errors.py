@@ -81,6 +81,14 @@ def _with_node_format(state: State, node_format: int) -> State:
     return replace(state, nodes=nodes)
 
 
+async def test_numbers_are_updated_once_the_errors_have_doubled() -> None:
+    site = Site()
+    await site.serve(good=3, bad=27, polls=3)
+    assert "81 of 90" in site.alarm.what
+    await site.serve(good=0, bad=30, polls=2 * POLLS_PER_MINUTE)
+    assert "81 of 90" not in site.alarm.what
+
+
 async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> None:
     site = Site()
     await site.serve(good=45, polls=20)
@@ -88,7 +96,8 @@ async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> Non
     alarm = site.alarm
     assert alarm is not None
     assert (
-        alarm.what == "web is failing requests: 45 of 135 (33%) ended in an HTTP error, mostly /pay"
+        alarm.what == "web is failing requests: 45 of 135 (33%) ended in an HTTP error when it "
+        "began or last changed, mostly /pay"
     )
     assert (alarm.severity, alarm.who) == ("now", "clients of shop.example.com")
     assert "web" in find_last_change_before_each_alarm(site.state, [alarm])[alarm.id].services

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.commands import RollBackDeploy
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange
 from reconciler.language.spec import Route
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
@@ -144,6 +145,16 @@ async def test_deploy_reports_a_blocking_deploy_and_fails_with_no_wait(
         f"  waiting for {blocking_deploy}: it has service web",
         "  no changes",
     ]
+
+
+async def test_deploy_show_prints_the_last_lines_of_a_container_that_exited(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    node = cluster.nodes[0]
+    deploy_id = await node.deploys.start(DeployRequest(files={"a.mill": b"service web"}))
+    failure = DeployFailure(reason="exited with code 1", service="web", logs=("no DATABASE_URL",))
+    await node.ledger.propose_command(RollBackDeploy(deploy_id, failure))
+    assert (await mill.run_async("deploy-show", deploy_id)).lines[-1] == "    no DATABASE_URL"
 
 
 async def test_followed_deploy_labels_a_removed_service_from_the_deploy_record(

@@ -177,7 +177,7 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
             else ""
         )
         output.append(f"  {sanitize_line(service.name)}: {service.action}{revisions}")
-    if record.reverts and record.logs:
+    if record.logs:
         output += ["  last log lines:", *(f"    {sanitize_line(line)}" for line in record.logs)]
     return output
 

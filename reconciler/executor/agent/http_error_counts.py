@@ -21,6 +21,7 @@ from reconciler.executor.agent.request_outcomes import (
     MIN_STALL_MS,
     AccessLogEntry,
     classify_request,
+    is_dropped_by_service,
 )
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.plan.error_rate_rollback import (
@@ -102,6 +103,7 @@ class _AllocationResponses:
         self._seconds = array("q", [0]) * RING_S
         self._requests = array("I", [0]) * RING_S
         self._errors = array("I", [0]) * RING_S
+        self._dropped = array("I", [0]) * RING_S
         self._total_requests = self._total_errors = 0
         self.last_request_s = 0
         self._last_other_error_s = -RING_S
@@ -130,6 +132,7 @@ class _AllocationResponses:
         slot = at_s % RING_S
         if self._seconds[slot] != at_s:
             self._seconds[slot], self._requests[slot], self._errors[slot] = at_s, 0, 0
+            self._dropped[slot] = 0
         self._requests[slot] += 1
         self._total_requests += 1
         self.last_request_s = max(self.last_request_s, at_s)
@@ -137,6 +140,7 @@ class _AllocationResponses:
     def mark_failed(self, at_s: int, entry: AccessLogEntry) -> None:
         """Mark the request that was just added as an error."""
         self._errors[at_s % RING_S] += 1
+        self._dropped[at_s % RING_S] += is_dropped_by_service(entry.status, entry.why, entry.alloc)
         self._total_errors += 1
         self._failed_paths.append((at_s, _printable_path(entry.path)))
         if entry.status < 500:
@@ -153,6 +157,7 @@ class _AllocationResponses:
         return ResponseCounts(
             requests=sum(self._requests[slot] for slot in slots),
             errors=sum(self._errors[slot] for slot in slots),
+            dropped=sum(self._dropped[slot] for slot in slots),
             clients=tuple(
                 client for client, at_s in self._last_error_by_client.items() if at_s in window
             ),

@@ -49,6 +49,16 @@ class AccessLogEntry(msgspec.Struct):
         return 0 if self.upload_ms is None else self.duration_ms - self.upload_ms
 
 
+def is_dropped_by_service(status: int, why: str, alloc: str) -> bool:
+    """Return True if the edge answered, because the container closed the connection instead.
+
+    After a reset, the only script that can still answer is that of `extended_retries.py`.
+    """
+    resets = ("{connection_termination", "{remote_reset")
+    is_reset = why == "lua_response" or any(reset in why for reset in resets)
+    return status == 503 and bool(alloc) and is_reset
+
+
 def classify_request(entry: AccessLogEntry) -> RequestOutcome:
     """Return the outcome of a request.
 

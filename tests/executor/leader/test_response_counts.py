@@ -192,3 +192,16 @@ def test_reason_has_both_rates_and_printable_paths_without_queries() -> None:
 def test_watch_errors_that_could_never_act_is_rejected(body: str, message: str) -> None:
     (problem,) = read_texts(f'service "s" {{ image = "a"; port = 1; {body} }}').problems
     assert message in problem.message
+
+
+def test_reason_says_that_the_service_closed_the_connections() -> None:
+    def describe() -> str:
+        counts = report(responses)
+        return describe_error_rate_rollback("web", counts.new, counts.old, 5)
+
+    responses, closed = RecentResponseCounter(), "the service closed the connection without"
+    for why in ("lua_response", "upstream_reset_before_response_started{connection_termination}"):
+        responses.record(SWITCH_S + 2, AccessLogEntry(alloc="new", status=503, why=why))
+    assert f"2 of 2 requests (100.0%) because {closed}" in describe()
+    responses.record(SWITCH_S + 2, AccessLogEntry(alloc="new", status=503, why="via_upstream"))
+    assert f"with HTTP 5xx, or because {closed}" in describe()

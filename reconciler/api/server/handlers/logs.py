@@ -33,10 +33,12 @@ from reconciler.executor.agent.logfile import (
     split_log_block_into_chunks,
 )
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
+from reconciler.executor.agent.request_outcomes import is_dropped_by_service
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.plan.error_rate_rollback import DROPPED_REASON
 from reconciler.versioned_structs import DataFormatRequirement
 
 log = structlog.get_logger()
@@ -698,6 +700,8 @@ def _convert_envoy_line(line: str, node: str) -> str:
     # Envoy cluster names are SERVICE/PROTOCOL; names with a colon are internal to the node.
     service = "" if ":" in entry.service else entry.service.partition("/")[0]
     alloc = entry.alloc if service else ""
+    if entry.why == "lua_response" and is_dropped_by_service(entry.status, entry.why, alloc):
+        entry = replace(entry, why=DROPPED_REASON)
     return msgspec.json.encode(replace(entry, node=node, service=service, alloc=alloc)).decode()
 
 
