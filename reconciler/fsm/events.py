@@ -234,6 +234,8 @@ NOTES: dict[str, str] = {
     "image_restored": "an image that no node had was restored from a backup; `message`: its digest",
     "run_failed": "a task run failed; `message`: the reason",
     "run_stopped": "a task run was stopped by a user, or together with its deploy",
+    "task_paused": "a user paused its schedule; `message`: the reason",
+    "task_resumed": "a user resumed its schedule",
     "task_missed": "a scheduled task run was missed; `message`: the reason",
     "volume_moving": "a volume is moving to another node, and its containers are stopped; "
     "`message`: the source node",

@@ -371,6 +371,14 @@ class TaskChange(ImmutableRecord, frozen=True, kw_only=True):
     keeps_hotfix_if_digest: str = added_in_format(10, "")
 
 
+class SchedulePause(ImmutableRecord, frozen=True, since=10):
+    """A user's pause of a task's schedule."""
+
+    by: str
+    at_ms: int
+    reason: str = ""
+
+
 class Task(ImmutableRecord, frozen=True, kw_only=True):
     """A deployed task and the progress of its schedule.
 
@@ -396,6 +404,8 @@ class Task(ImmutableRecord, frozen=True, kw_only=True):
     missed: int = 0
     missed_ms: int = 0
     missed_reason: str = ""
+    pause: SchedulePause | None = added_in_format(10, None)
+    """It lasts through deploys and rollbacks, until a user resumes the schedule."""
 
 
 class TaskRun(ImmutableRecord, frozen=True, kw_only=True):

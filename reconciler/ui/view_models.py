@@ -324,6 +324,8 @@ def describe_schedule(task: TaskRow) -> str:
     """Describe when a task runs: `daily at 07:00, Europe/Berlin`. Other cron expressions are shown
     as is.
     """
+    if task.paused:
+        return f"paused by {task.paused.by}"
     if task.run:
         return f"{task.run} a deploy that changes it"
     if not task.schedule:

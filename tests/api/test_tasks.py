@@ -87,6 +87,25 @@ async def test_task_shows_next_due_time_and_last_run_result(
     assert (await api.get("/v1/tasks/nobody")).status_code == 404
 
 
+async def test_hint_for_a_task_leads_to_a_pause_that_its_token_may_set(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    async def make_client(service: str) -> httpx.AsyncClient:
+        body = {"role": "deploy", "services": [service], "name": "ada"}
+        return cluster.client(token=(await api.post("/v1/tokens", json=body)).json()["token"])
+
+    await _deploy_task(cluster.nodes[0].ledger)
+    refused = await api.post("/v1/services/report/scale", json={"replicas": 0})
+    assert refused.json()["hint"].endswith("mill tasks report --pause")
+    assert (await (await make_client("web")).post("/v1/tasks/report/pause")).status_code == 403
+    ada = await make_client("report")
+    task = (await ada.post("/v1/tasks/report/pause", params={"reason": "wrong totals"})).json()
+    assert (task["paused"]["by"], task["paused"]["reason"]) == ("ada", "wrong totals")
+    assert task["next_due"] is None
+    assert "paused" not in (await ada.post("/v1/tasks/report/resume")).json()
+    assert (await api.post("/v1/tasks/nobody/pause")).status_code == 404
+
+
 async def test_stopping_or_spawning_a_run_requires_access_to_its_task(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:

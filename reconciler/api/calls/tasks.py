@@ -21,3 +21,18 @@ class ShowTaskOrRun(Call[TaskResponse | TaskRunResponse], frozen=True):
     route = Route("GET", "/v1/tasks/{id}", role="read")
     id: str
     wait: Annotated[str, Query("Wait up to this long for the run to finish", is_duration=True)] = ""
+
+
+class PauseTaskSchedule(Call[TaskResponse], frozen=True):
+    """Pause a task's schedule."""
+
+    route = Route("POST", "/v1/tasks/{id}/pause", role="deploy", checks_service_scope=True)
+    id: str
+    reason: Annotated[str, Query("Reason for the pause, shown with the task")] = ""
+
+
+class ResumeTaskSchedule(Call[TaskResponse], frozen=True):
+    """Resume a task's schedule."""
+
+    route = Route("POST", "/v1/tasks/{id}/resume", role="deploy", checks_service_scope=True)
+    id: str

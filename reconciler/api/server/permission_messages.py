@@ -18,6 +18,8 @@ _ACTION_PHRASES = {
     "POST /v1/services/{name}/scale": "scale a service",
     "GET /v1/exec/{alloc}": "run commands in containers",
     "POST /v1/tasks/spawn": "start a task",
+    "POST /v1/tasks/{id}/pause": "pause a task",
+    "POST /v1/tasks/{id}/resume": "resume a task",
     "DELETE /v1/tasks/{id}": "stop a task",
     "GET /v1/secrets/{name}": "read a secret",
     "DELETE /v1/secrets/{name}": "delete a secret",

@@ -59,7 +59,16 @@ def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
 def require_accessible_service(ctx: RequestContext, name: str) -> str:
     """Check that a service exists and is within the token's scope, and return its name."""
     check_services_in_token_scope(ctx, (name,))
-    if name not in ctx.local_cluster_state.services:
+    state = ctx.local_cluster_state
+    if (task := state.tasks.get(name)) and name not in state.services:
+        is_scheduled = state.task_specs[task.spec_hash].schedule
+        raise NotFound(
+            f"service {name} not found: {name} is a task",
+            hint=f"to pause its schedule, run: mill tasks {name} --pause"
+            if is_scheduled
+            else f"list its runs with: mill tasks {name}",
+        )
+    if name not in state.services:
         raise NotFound(f"service {name} not found", hint="list them with: mill services")
     return name
 

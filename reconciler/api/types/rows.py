@@ -379,6 +379,14 @@ class TaskRunResponse(TaskRunRow, frozen=True, kw_only=True):
     index: int
 
 
+class SchedulePauseRow(msgspec.Struct, frozen=True):
+    """Who paused a task's schedule, when and why."""
+
+    by: str
+    at: str
+    reason: str
+
+
 class TaskRow(msgspec.Struct, frozen=True, kw_only=True):
     """A deployed task. `run` tells whether it runs `before` or `after` a deploy that changes it.
     `missed` counts the scheduled runs that were not started, and `missed_reason` explains the
@@ -400,6 +408,7 @@ class TaskRow(msgspec.Struct, frozen=True, kw_only=True):
     missed_reason: str
     environment: str | UnsetType = UNSET
     """Its environment, such as `staging`; absent in production."""
+    paused: SchedulePauseRow | UnsetType = UNSET
 
 
 class TaskResponse(TaskRow, frozen=True, kw_only=True):

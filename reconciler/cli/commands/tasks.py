@@ -13,7 +13,12 @@ import msgspec
 
 from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.calls.task_runs import StartTaskRun, StopTaskRun
-from reconciler.api.calls.tasks import ListTasks, ShowTaskOrRun
+from reconciler.api.calls.tasks import (
+    ListTasks,
+    PauseTaskSchedule,
+    ResumeTaskSchedule,
+    ShowTaskOrRun,
+)
 from reconciler.api.types.rows import TaskResponse, TaskRunResponse
 from reconciler.cli.api_requests import (
     Reply,
@@ -275,17 +280,38 @@ def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
 @click.command("tasks", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @project_filter_option
+@click.option("--pause", is_flag=True, help="Start no more scheduled runs of the task")
+@click.option("--resume", is_flag=True, help="Resume the task's schedule from now")
+@click.option("--reason", default="", metavar="TEXT", help="Reason for --pause")
 @pass_settings
-def list_tasks(settings: CliSettings, name: str | None, project: str | None) -> None:
+def list_tasks(
+    settings: CliSettings,
+    name: str | None,
+    project: str | None,
+    pause: bool,
+    resume: bool,
+    reason: str,
+) -> None:
     """List tasks, their schedules and last results.
 
     Arguments:
-      NAME: List the runs of this task or service instead
+      NAME: List the runs of this task or service instead, or pause or resume this task
 
     Examples:
       mill tasks
       mill tasks report
+      mill tasks report --pause --reason 'wrong totals'
     """
+    if reason and not pause:
+        raise click.UsageError("--reason requires --pause")
+    if pause or resume:
+        if name is None or pause == resume:
+            raise click.UsageError("specify a task, and either --pause or --resume")
+        reject_options("project", beside="a task's name")
+        call = PauseTaskSchedule(name, reason=reason) if pause else ResumeTaskSchedule(name)
+        task, raw = send_call(settings, call)
+        print_success(settings, raw, lambda: _format_pause_result(task))
+        return
     if name is not None:
         reject_options("project", beside="a task's name")
         _show_task(settings, name)
@@ -306,11 +332,24 @@ def list_tasks(settings: CliSettings, name: str | None, project: str | None) -> 
     others = [
         row
         for row in response.runs
-        if row.status not in FINISHED_STATUSES or row.name not in task_names
+        if row.status not in FINISHED_STATUSES
+        or (row.name not in task_names and row.cause == "manual")
     ]
     if others and not settings.quiet:
         output += ["", *_format_run_table(settings, others)]
     print_lines(output)
+
+
+def _format_pause_result(task: TaskResponse) -> list[str]:
+    if not task.paused:
+        return [sanitize_line(f"  {task.name}: its schedule applies from now")]
+    lines = [f"  {task.name}: paused; to resume it, run: mill tasks {task.name} --resume"]
+    lines += [
+        f"  {run.id} is still running; to stop it, run: mill kill {run.id}"
+        for run in task.runs
+        if run.status not in FINISHED_STATUSES
+    ]
+    return [sanitize_line(line) for line in lines]
 
 
 def _show_task(settings: CliSettings, name: str) -> None:
@@ -338,6 +377,11 @@ def _show_task(settings: CliSettings, name: str) -> None:
         f"{sanitize_line(response.name)}: {sanitize_line(response.image)}",
         f"  runs         {sanitize_line(_format_schedule(response))}",
     ]
+    if paused := response.paused:
+        reason = f": {paused.reason}" if paused.reason else ""
+        output.append(
+            sanitize_line(f"  paused       {format_age(paused.at)} ago by {paused.by}{reason}")
+        )
     if response.next_due:
         output.append(f"  next due     {sanitize_line(response.next_due)}")
     if response.missed:
@@ -538,7 +582,7 @@ def _task_row(row: TaskRow) -> tuple[str, ...]:
     return (
         row.name,
         _format_schedule(row),
-        format_time_until(row.next_due),
+        "paused" if row.paused else format_time_until(row.next_due),
         format_age(last.started_at) if last else "-",
         _format_run_result(last) if last else "-",
         str(row.missed or "-"),

@@ -9,6 +9,7 @@ import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.tasks.controller import scheduled_run_id
+from reconciler.fsm.commands import SetTaskSchedulePause
 from reconciler.fsm.state_records import Task
 from tests.executor.world import ExecutorCluster, task, virtual_time_world
 
@@ -53,6 +54,22 @@ async def test_due_time_starts_one_run_across_leader_changes(tmp_path: Path) -> 
         await _wait_for_task(w, "report", lambda t: t.last_due_ms == due + 2 * HOUR_MS)
         assert len(w.ledger.state.runs) == 2
         assert w.ledger.state.tasks["report"].missed == 0
+
+
+async def test_paused_schedule_starts_no_run_after_a_deploy_and_misses_none(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        due = (await _deploy_scheduled_task(w)).next_due_ms
+        await w.ledger.propose_command(SetTaskSchedulePause("report", True, "ada", "wrong totals"))
+        await w.has_ended(await w.deploy(tasks=(task("report", "done", schedule="0 * * * *"),)))
+        _set_clocks(w, due + HOUR_MS + 1_000)
+        await asyncio.sleep(120)  # virtual time
+        assert w.ledger.state.tasks["report"].pause.reason == "wrong totals"
+        await w.ledger.propose_command(SetTaskSchedulePause("report", False, "ada"))
+        resumed = await _wait_for_task(w, "report", lambda t: t.next_due_ms)
+        assert (resumed.next_due_ms, resumed.missed) == (due + 2 * HOUR_MS, 0)
+        assert not w.ledger.state.runs
+        _set_clocks(w, resumed.next_due_ms + 1_000)
+        await w.until(lambda s: s.runs)
 
 
 async def test_single_clock_jump_starts_no_run(tmp_path: Path) -> None:

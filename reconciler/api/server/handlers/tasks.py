@@ -23,10 +23,18 @@ from reconciler.api.server.scope import (
     check_services_in_token_scope,
     reject_service_scoped_token,
 )
-from reconciler.api.types.rows import TaskList, TaskResponse, TaskRow, TaskRunResponse, TaskRunRow
-from reconciler.errors import NotFound
+from reconciler.api.types.rows import (
+    SchedulePauseRow,
+    TaskList,
+    TaskResponse,
+    TaskRow,
+    TaskRunResponse,
+    TaskRunRow,
+)
+from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
 from reconciler.fsm.apply_tasks import latest_run_per_workload
+from reconciler.fsm.commands import SetTaskSchedulePause
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
@@ -35,6 +43,7 @@ from reconciler.util.containment import map_contained
 MAX_LISTED_RUNS = 200
 """How many of the newest runs a list contains."""
 MAX_WAIT_S = 60.0
+MAX_REASON_CHARS = 200
 
 
 async def list_tasks(ctx: RequestContext, call: calls.ListTasks) -> TaskList:
@@ -67,16 +76,7 @@ async def show_task_or_run(
     name = call.id
     task = state.tasks.get(name)
     if task is not None:
-        runs = sorted(
-            (run for run in state.runs.values() if run.name == name), key=_newest_first_key
-        )
-        row = build_task_row(state, task, runs[0] if runs else None)
-        return TaskResponse(
-            **msgspec.structs.asdict(row),
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            runs=tuple(map(build_task_run_row, runs)),
-        )
+        return _task_response(ctx, state, task)
     run = state.runs.get(name)
     wait_ms = parse_bounded_duration_ms(call.wait)
     if run is not None and wait_ms and not run.has_ended:
@@ -85,6 +85,33 @@ async def show_task_or_run(
     if run is None:
         raise NotFound(f"task or run {name[:64]} not found", hint="list them with: mill tasks")
     return _run_response(ctx, run)
+
+
+async def set_schedule_pause(
+    ctx: RequestContext, call: calls.PauseTaskSchedule | calls.ResumeTaskSchedule
+) -> TaskResponse:
+    """Pause or resume a task's schedule. Like a rollback, this needs no admin."""
+    check_services_in_token_scope(ctx, (call.id,))
+    state, is_paused = ctx.local_cluster_state, isinstance(call, calls.PauseTaskSchedule)
+    reason = call.reason if isinstance(call, calls.PauseTaskSchedule) else ""
+    task = state.tasks.get(call.id)
+    if task is None:
+        raise NotFound(f"task {call.id[:64]} not found", hint="list them with: mill tasks")
+    if is_paused and not state.task_specs[task.spec_hash].schedule:
+        raise Conflict(
+            f"cannot pause {task.name}: it has no schedule",
+            hint=f"to stop a run, find it with: mill tasks {task.name}",
+        )
+    if len(reason) > MAX_REASON_CHARS or not reason.isprintable():
+        raise Unprocessable(
+            f"cannot pause {task.name}: the reason is too long, or contains control characters",
+            hint=f"write one line of at most {MAX_REASON_CHARS} characters",
+        )
+    await ctx.server_dependencies.ledger.propose_command(
+        SetTaskSchedulePause(task.name, is_paused, ctx.caller_name, reason)
+    )
+    state = ctx.local_cluster_state
+    return _task_response(ctx, state, state.tasks.get(task.name, task))
 
 
 async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun) -> TaskRunResponse:
@@ -141,7 +168,7 @@ async def stop_task_run(ctx: RequestContext, call: task_run_calls.StopTaskRun) -
 
 def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
     """Build the API description of a task, with its schedule and last run."""
-    spec = state.task_specs[task.spec_hash]
+    spec, pause = state.task_specs[task.spec_hash], task.pause
     return TaskRow(
         name=task.name,
         image=spec.image,
@@ -153,7 +180,10 @@ def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
         schedule=spec.schedule,
         timezone=spec.timezone,
         environment=spec.environment.name if spec.environment else UNSET,
-        next_due=responses.format_optional_timestamp(task.next_due_ms),
+        next_due=responses.format_optional_timestamp(0 if pause else task.next_due_ms),
+        paused=SchedulePauseRow(pause.by, responses.format_rfc3339(pause.at_ms), pause.reason)
+        if pause
+        else UNSET,
         last=build_task_run_row(last) if last else None,
         missed=task.missed,
         missed_at=responses.format_optional_timestamp(task.missed_ms),
@@ -183,6 +213,18 @@ def build_task_run_row(run: TaskRun) -> TaskRunRow:
     )
 
 
+def _task_response(ctx: RequestContext, state: State, task: Task) -> TaskResponse:
+    runs = sorted(
+        (run for run in state.runs.values() if run.name == task.name), key=_newest_first_key
+    )
+    return TaskResponse(
+        **msgspec.structs.asdict(build_task_row(state, task, runs[0] if runs else None)),
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        runs=tuple(map(build_task_run_row, runs)),
+    )
+
+
 def _run_response(ctx: RequestContext, run: TaskRun) -> TaskRunResponse:
     row = build_task_run_row(run)
     return TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index)
@@ -200,6 +242,8 @@ def _task_operations(ctx: RequestContext) -> TaskOperations:
 CALLS = bind(
     calls.ListTasks.handled_by(list_tasks),
     calls.ShowTaskOrRun.handled_by(show_task_or_run),
+    calls.PauseTaskSchedule.handled_by(set_schedule_pause),
+    calls.ResumeTaskSchedule.handled_by(set_schedule_pause),
     task_run_calls.StartTaskRun.handled_by(start_task_run),
     task_run_calls.StopTaskRun.handled_by(stop_task_run),
 )

@@ -39,6 +39,7 @@ from reconciler.executor.leader.admission.rollbacks import (
     require_live_service,
 )
 from reconciler.executor.leader.admission.shared_forward_auth import share_production_auth_services
+from reconciler.executor.leader.admission.source_protection import is_protected
 from reconciler.executor.leader.admission.stack_identity import (
     build_stack_record,
     takeover_warnings,
@@ -199,7 +200,7 @@ def _read_removal(request: RemovalRequest, state: State) -> DeployIntent:
         if name.startswith(LOG_EXPORT_PREFIX):
             check_log_export_removable(name, state, request.origin)
         elif alarm is None:
-            _check_removable(state.tasks.get(name) or require_live_service(state, name)[0])
+            _check_removable(state.tasks.get(name) or require_live_service(state, name)[0], state)
         elif alarm.owner != MANUAL_OWNER:
             raise Conflict(
                 f"cannot delete alarm {name}: it is managed by source {alarm.owner}",
@@ -217,11 +218,16 @@ def _read_removal(request: RemovalRequest, state: State) -> DeployIntent:
     return DeployIntent(request.origin, remove=names)
 
 
-def _check_removable(service: Service | Task) -> None:
-    if service.owner != MANUAL_OWNER:
-        raise Conflict(
-            f"cannot delete {service.name}: it is managed by source {service.owner}, "
-            "which would recreate it",
-            hint="remove it from the repository; to stop it until then: "
-            f"mill scale {service.name}=0",
-        )
+def _check_removable(workload: Service | Task, state: State) -> None:
+    if workload.owner == MANUAL_OWNER:
+        return
+    name, hint = workload.name, "remove it from the repository"
+    if isinstance(workload, Service):
+        user = "an admin can run" if is_protected(state.sources.get(workload.owner)) else "run"
+        hint += f"; to stop it until then, {user}: mill scale {name}=0"
+    elif state.task_specs[workload.spec_hash].schedule:
+        hint += f"; to stop it until then, run: mill tasks {name} --pause"
+    raise Conflict(
+        f"cannot delete {name}: it is managed by source {workload.owner}, which would recreate it",
+        hint=hint,
+    )

@@ -155,7 +155,8 @@ class TaskRunController(msgspec.Struct):
             if spec
             else None
         )
-        if isinstance(target, str):
+        task = state.tasks.get(run.name)
+        if isinstance(target, str) and not (task and task.pause):
             await self.ledger.propose_command(
                 c.StartRun(
                     run=deterministic_run_id(run.name, run.id),
@@ -298,6 +299,7 @@ class TaskScheduleController(msgspec.Struct):
                 task
                 for task in state.tasks.values()
                 if state.task_specs[task.spec_hash].schedule
+                and task.pause is None
                 and _needs_schedule_update(task, now_ms)
             ]
             for offset in range(0, len(ready), SCHEDULE_BATCH_SIZE):
@@ -318,7 +320,11 @@ class TaskScheduleController(msgspec.Struct):
     async def _wait_for_next_due(self, state: State, now_ms: int) -> None:
         """Wait until a task is due or the tasks change."""
         due = min(
-            (task.next_due_ms for task in self.ledger.state.tasks.values() if task.next_due_ms),
+            (
+                task.next_due_ms
+                for task in self.ledger.state.tasks.values()
+                if task.next_due_ms and not task.pause
+            ),
             default=0,
         )
         max_wait_s = self.agents.timings.clock_check_interval_s
