@@ -9,6 +9,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import LOG_EXPORT_PREFIX
+from reconciler.plan.releases.next_step import describe_undone_rollback
+from reconciler.plan.rollback import list_lasting_effects
 from reconciler.util.containment import contain
 
 ROLLBACK_ALARM_DURATION_MS = 24 * 3_600_000
@@ -40,13 +42,14 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 and _is_revert_open(state, deploy, now_ms)
             ):
                 reason = deploy.failure.reason if deploy.failure else ""
-                text = f"{deploy.id} reverted {deploy.reverts} after the traffic switch: {reason}"
+                text = f"{_describe_revert(state, deploy)}: {reason}"
                 yield make_alarm(
                     AlarmKind.DEPLOY,
                     deploy.reverts,
                     "failed",
                     text,
                     since_ms=deploy.started_ms,
+                    who="; ".join(list_lasting_effects(deploy)),
                     hint="fix the cause and deploy again",
                     line=f"mill deploy-show {deploy.id}",
                 )
@@ -71,18 +74,21 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
 def _is_revert_open(state: State, revert: Deploy, now_ms: int) -> bool:
     """Return whether an automatically reverted deploy should still raise an alarm.
 
-    Going back to the previous manifest changes nothing, so no later deploy records the fix.
+    Going back to the previous manifest changes nothing, so no later deploy records the fix. The
+    alarm of a source reports its reverted commit, and the undone rollback that holds it.
     """
     reverted = state.deploys.get(revert.reverts)
-    if reverted is None or reverted.origin.kind != "git":
-        return now_ms - revert.started_ms < ROLLBACK_ALARM_DURATION_MS
-    source = state.sources.get(reverted.origin.source)
-    return (
-        source is not None
-        and source.name not in state.previewed
-        and source.head == reverted.origin.commit
-        and source.status != "synced"
+    is_reported_by_source = reverted is not None and (
+        reverted.origin.kind == "git" or reverted.hold is not None
     )
+    return not is_reported_by_source and now_ms - revert.started_ms < ROLLBACK_ALARM_DURATION_MS
+
+
+def _describe_revert(state: State, revert: Deploy) -> str:
+    reverted = state.deploys.get(revert.reverts)
+    if reverted is not None and reverted.origin.kind == "rollback":
+        return describe_undone_rollback(state, "", reverted)
+    return f"{revert.id} reverted {revert.reverts} after the traffic switch"
 
 
 def _is_recent_rollback(deploy: Deploy, now_ms: int) -> bool:

@@ -10,8 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, group_by_root_cause
+from reconciler.alarms.rollback_announcements import RollbackAnnouncement
 from reconciler.fsm.state_records import SentNotification
-from reconciler.language.alarm_kinds import get_alarm_traits
+from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.language.spec import AlarmSpec
 from reconciler.util.clock import format_rfc3339
 
@@ -92,24 +93,44 @@ def build_due_notification(
     now_s: float,
     notify_delay_s: float,
     resolve_delay_s: float = RESOLVE_DELAY_S,
+    rollbacks: Iterable[RollbackAnnouncement] = (),
 ) -> AlarmNotification | None:
     """Return the notification of new and resolved alarms that should be sent to `receiver` now, or
     None.
 
     An alarm is included only after it has lasted for `notify_delay_s`, so that its symptoms can be
-    reported in the same notification.
+    reported in the same notification. Each of `rollbacks` is included once, in place of its alarm.
     """
     active_alarms, silences = list(active_alarms), frozenset(silenced)
     active_ids = {record.id for record in active_alarms}
     previous_records = {
         record.alarm: record for record in sent_records.values() if record.to == receiver
     }
-    firing, records, occurrence = [], [], []
+    unannounced = [
+        item
+        for item in rollbacks
+        if item.id not in previous_records
+        and (
+            _is_subscribed(item.alarm, spec)
+            or (item.is_automatic and AlarmKind.DEPLOY in spec.only)
+        )
+        and not is_alarm_silenced(item.alarm, silences)
+    ]
+    due = [item for item in unannounced if now_ms - item.alarm.since_ms >= 1000 * notify_delay_s]
+    due = due[:MAX_CAUSES]
+    firing = [RootCauseAlarmGroup(item.alarm) for item in due]
+    occurrence = [item.alarm.since_ms for item in due]
+    records = [
+        record
+        for item in due
+        for record in _record_announcement(receiver, item, active_alarms, now_ms)
+    ]
     for group in group_by_root_cause(active_alarms):
         root = group[0]
         previous = previous_records.get(root.id)
         if (
             not _is_subscribed(root, spec)
+            or any(item.alarm.id == root.id for item in unannounced)
             or is_alarm_silenced(root, silences)
             or root.id == f"message:{receiver}"
             or now_s - observations[root.id].first_s < notify_delay_s
@@ -160,6 +181,25 @@ def build_due_notification(
         told=(*records, *resolved_records),
         occurrence=tuple(occurrence),
     )
+
+
+def _record_announcement(
+    receiver: str, rollback: RollbackAnnouncement, active_alarms: Sequence[Alarm], now_ms: int
+) -> list[SentNotification]:
+    """Return the record that a rollback was announced, which is never resolved. If its alarm is
+    active, also return a record for that, so that only the alarm's end is sent.
+    """
+    alarm = rollback.alarm
+    record = SentNotification(
+        to=receiver,
+        alarm=alarm.id,
+        severity=alarm.severity,
+        what=sanitize_to_single_line(alarm.what),
+        at_ms=now_ms,
+        since_ms=alarm.since_ms,
+    )
+    is_active = any(active.id == alarm.id for active in active_alarms)
+    return [replace(record, alarm=rollback.id, over_ms=now_ms), *([record] if is_active else [])]
 
 
 def is_alarm_silenced(alarm: Alarm, silences: frozenset[str]) -> bool:

@@ -33,6 +33,7 @@ from reconciler.alarms.notifications import (
     build_due_notification,
     is_alarm_silenced,
 )
+from reconciler.alarms.rollback_announcements import list_rollback_announcements
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.commands import RecordSentNotifications
@@ -251,6 +252,7 @@ class AlarmNotifier(msgspec.Struct):
             self.ledger.clock.monotonic(),
             self.timings.notify_delay_s,
             self.timings.resolve_delay_s,
+            list_rollback_announcements(state, receiver.name, self.now_ms()),
         )
         if message is None:
             return None

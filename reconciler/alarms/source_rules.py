@@ -6,14 +6,18 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.alarms.rollback_announcements import describe_impact_of_failure, describe_rollback
 from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source, hosted_repository_name
+from reconciler.fsm.state_records import Deploy, Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan.releases.next_step import find_next_step_for_source
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
@@ -59,53 +63,70 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     """
     for name, source in sorted(state.sources.items()):
         with contain("source", name):
-            if source.status == "gated":
+            if source.status == "gated" and not source.is_suspended:
                 yield from _forge_alarms(source, now_ms)
                 yield from _approval_alarms(source)
-            step = find_next_step_for_source(state, source)
-            if step is not None and source.hold is not None and source.status != "unreachable":
-                yield make_alarm(
-                    AlarmKind.SOURCE,
-                    name,
-                    "soon",
-                    step.situation,
-                    since_ms=source.hold.at_ms,
-                    line=step.command,
-                    hint=step.advice,
-                )
-                continue
-            if (
-                name in state.previewed
-                or source.status not in _HINTS_BY_STATUS
-                or _has_no_push(source)
-            ):
-                continue
-            since_ms = _problem_since_ms(state, source, now_ms)
-            if since_ms is None:
-                continue
-            summary = f"source {name} is {source.status}"
-            reason = (
-                format_stored_reason_for_display(source.reason)
-                or "its latest commit is not deployed yet"
-            )
-            if source.status == "deploying":
-                reason = f"{reason} is retrying after an earlier problem"
-            yield Alarm(
-                kind=AlarmKind.SOURCE,
-                subject=name,
-                severity="failed",
-                since_ms=since_ms,
-                what=f"{summary}: {reason}",
-                told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
-                who="none: the previous version is still running",
-                headline=f"new commits of {name} are not being deployed",
-                line=step.command if step and source.hold is None else f"mill git show {name}",
-                hint=step.advice
-                if step and source.hold is None
-                else _HINTS_BY_STATUS[source.status].format(
-                    target="a higher tag" if source.tags else f"to {source.branch}"
-                ),
-            )
+            if alarm := _find_source_alarm(state, source, now_ms):
+                yield alarm
+
+
+def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | None:
+    name, step = source.name, find_next_step_for_source(state, source)
+    is_unreachable = source.status == "unreachable" and not source.is_suspended
+    if step is not None and source.hold is not None and not is_unreachable:
+        return make_alarm(
+            AlarmKind.SOURCE,
+            name,
+            "failed" if find_undone_hold(state, source) else "soon",
+            step.situation,
+            since_ms=source.hold.at_ms,
+            line=step.command,
+            hint=step.advice,
+        )
+    if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
+        return None
+    step = step if source.hold is None else None
+    if (revert := _find_revert_of_head(state, source)) and (
+        alarm := describe_rollback(state, source, revert, now_ms)
+    ):
+        return replace(alarm, line=step.command, hint=step.advice) if step else alarm
+    since_ms = None if source.is_suspended else _problem_since_ms(state, source, now_ms)
+    if since_ms is None:
+        return None
+    summary = f"source {name} is {source.status}"
+    reason = _summarize_reason(source.reason) or "its latest commit is not deployed yet"
+    if source.status == "deploying":
+        reason = f"{reason} is retrying after an earlier problem"
+    target = "a higher tag" if source.tags else f"to {source.branch}"
+    return Alarm(
+        kind=AlarmKind.SOURCE,
+        subject=name,
+        severity="failed",
+        since_ms=since_ms,
+        what=f"{summary}: {reason}",
+        told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
+        who=describe_impact_of_failure(state, source),
+        headline=f"new commits of {name} are not being deployed",
+        line=step.command if step else f"mill git show {name}",
+        hint=step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target),
+    )
+
+
+def _find_revert_of_head(state: State, source: Source) -> Deploy | None:
+    """Return the automatic rollback because of which a source is failing, if there is one."""
+    releases = find_release_history(state, source.name).releases.values()
+    release = next((item for item in reversed(releases) if item.commit == source.head), None)
+    if source.status != "failing" or release is None or not release.is_reverted:
+        return None
+    return state.deploys.get(release.rolled_back_by) if source.head in source.quarantined else None
+
+
+def _summarize_reason(stored: str) -> str:
+    """Return a reason's first line and a count of the others, such as a manifest's errors."""
+    first, *others = format_stored_reason_for_display(stored).split("\n")
+    omitted = re.fullmatch(r"and (\d+) more", others[-1]) if others else None
+    count = len(others) - 1 + int(omitted[1]) if omitted else len(others)
+    return f"{first} (and {count} more)" if count else first
 
 
 def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:

@@ -119,7 +119,8 @@ def _belongs_to_unresolved_deploy(
     return (
         source is not None
         and source.head == deploy.origin.commit
-        and source.status not in ("synced", "suspended")
+        and source.status != "synced"
+        and not source.is_suspended
     )
 
 

@@ -121,9 +121,10 @@ def _find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
         deploy
         for deploy in state.deploys.values()
         if (deploy.origin.source, deploy.origin.commit) == (source.name, source.head)
+        and deploy.origin.kind == "git"
     ]
     newest = max(attempts, key=lambda deploy: deploy.started_ms, default=None)
-    return newest if newest and newest.outcome == "rolled_back" else None
+    return newest if newest and (newest.outcome == "rolled_back" or newest.reverted_by) else None
 
 
 def _format_sentence(text: str, names: Iterable[str]) -> str:

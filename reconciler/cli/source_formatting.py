@@ -49,6 +49,19 @@ def describe_out_of_sync_services(source: SourceRow) -> str:
     return f"out of sync: {', '.join(rows)}" if rows else ""
 
 
+def format_other_conditions(source: SourceRow) -> list[str]:
+    """Return the lines for who suspended a source, and for what its status does not show."""
+    conditions = source.conditions or ()
+    lines = [
+        f"  by         {item.by}" for item in conditions if item.status == "suspended" and item.by
+    ]
+    for item in conditions[1:]:
+        reason = item.reason.partition("\n")[0]
+        text = reason if reason.startswith(item.status) else f"{item.status}: {reason}"
+        lines.append(f"  also       {text.removesuffix(': ')}")
+    return [sanitize_line(line) for line in lines]
+
+
 def describe_next_step(source: SourceRow) -> str:
     """Return the server's advice for a held source, with the command to start with."""
     step = source.next_step

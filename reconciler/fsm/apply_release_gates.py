@@ -117,6 +117,21 @@ def approve_commit(state: State, command: c.ApproveCommit) -> State:
     )
 
 
+def withdraw_approval(state: State, command: c.WithdrawApproval) -> State:
+    """Remove the approval of one commit. Does nothing if it has none."""
+    source = _require_source(state, command.source)
+    if find_approval(source, command.commit) is None:
+        return state
+    progress = source.gate_progress
+    approvals = tuple(item for item in progress.approvals if item.commit != command.commit)
+    note = ClusterEventData(
+        kind="approval_withdrawn", subject=source.name, message=command.commit, by=command.by
+    )
+    return emit_event(
+        _put_progress(state, source, replace(progress, approvals=approvals)), "", note
+    )
+
+
 def bypass_release_gates(state: State, command: c.BypassReleaseGates) -> State:
     """Let the next deploy of one commit start although its gates are closed."""
     source = _require_source(state, command.source)

@@ -44,6 +44,7 @@ from reconciler.fsm.state_records import (
     RefUpdate,
     Service,
     Source,
+    SourceSuspension,
     Task,
     hosted_repository_name,
     is_repository_tracked,
@@ -128,6 +129,43 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
             message=command.reason or updated.head,
         ),
     )
+
+
+def suspend_source(state: State, command: c.SuspendSource) -> State:
+    """Suspend a source, or move a suspension that only its status records into its own field."""
+    source = before = require_source(state, command.source)
+    suspension = SourceSuspension(by=command.by, reason=command.reason, at_ms=state.time_ms)
+    if source.status == "suspended":
+        if not command.by:
+            suspension = SourceSuspension(reason=source.reason, at_ms=source.since_ms)
+        source = _awaiting_poll(state, source)
+    source = replace(source, suspension=source.suspension or suspension)
+    state = replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))
+    note = ClusterEventData(
+        kind="source_suspended", subject=source.name, message=command.reason, by=command.by
+    )
+    return state if before.is_suspended else emit_event(state, "", note)
+
+
+def end_source_suspension(state: State, command: c.EndSourceSuspension) -> State:
+    """End a source's suspension. Does nothing if it has none."""
+    source = require_source(state, command.source)
+    if not source.is_suspended:
+        return state
+    # A new leader finds an unrecorded deploy by the status `deploying`.
+    if source.status != "deploying":
+        source = _awaiting_poll(state, source)
+    source = replace(source, suspension=None)
+    return emit_event(
+        replace(state, sources=copy_mapping_with_key(state.sources, source.name, source)),
+        "",
+        ClusterEventData(kind="source_resumed", subject=source.name, by=command.by),
+    )
+
+
+def _awaiting_poll(state: State, source: Source) -> Source:
+    status, reason = source_status_including_deploy_hold(source, "waiting", "")
+    return replace(source, status=status, reason=reason, since_ms=state.time_ms)
 
 
 def release_source_hold(state: State, command: c.ReleaseSourceHold) -> State:

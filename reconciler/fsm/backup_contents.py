@@ -206,7 +206,7 @@ def _list_running_sources(state: State) -> tuple[str, ...]:
         name
         for name, source in sorted(state.sources.items())
         if name not in state.previewed
-        and (source.status != "suspended" or is_suspended_only_by_restore(state, source))
+        and (not source.is_suspended or is_suspended_only_by_restore(state, source))
     )
 
 

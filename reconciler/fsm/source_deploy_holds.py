@@ -18,6 +18,9 @@ from reconciler.fsm.state_records import (
 
 HOLDS_FORMAT = 6
 """The first data format that supports holds."""
+SOURCE_STATE_FORMAT = 10
+"""The first data format that stores suspensions and the tasks of earlier releases, and in which a
+watch survives a deploy that keeps its containers."""
 
 
 def describe_source_hold(hold: SourceDeployHold) -> str:

@@ -344,6 +344,8 @@ class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
     """Good revisions to retain in addition to the newest ones."""
     keeps_hotfix_if_digest: str = added_in_format(10, "")
     """If the build produces this image, the commit has changed nothing, and the hotfix stays."""
+    built_spec_hash: str = added_in_format(10, "")
+    """For a built image, the hash of the spec without the inputs of the build."""
 
 
 TaskRunPhase = Literal["", "before", "after"]
@@ -369,6 +371,8 @@ class TaskChange(ImmutableRecord, frozen=True, kw_only=True):
     owner: str = "manual"
     diverged: bool = False
     keeps_hotfix_if_digest: str = added_in_format(10, "")
+    built_spec_hash: str = added_in_format(10, "")
+    """For a built image, the hash of the spec without the inputs of the build."""
 
 
 class SchedulePause(ImmutableRecord, frozen=True, since=10):
@@ -575,7 +579,8 @@ class SentNotification(ImmutableRecord, frozen=True, kw_only=True, since=5):
 
 
 class SourceDeployHold(ImmutableRecord, frozen=True, kw_only=True, since=6):
-    """A pause of a git source's deploys, which keeps it from undoing a rollback of `services`.
+    """A pause of a git source's deploys, which keeps it from undoing a rollback of `services`,
+    which may include tasks.
 
     `commit` is the target of the rollback, or "" if single services were rolled back. `replaced` is
     the commit that was applied until then.
@@ -650,6 +655,9 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     stack: StackRecord | None = added_in_format(8, None)
     """The record to store once the deploy has succeeded."""
     log_exports: tuple[LogExportChange, ...] = added_in_format(9, ())
+    checks_builds: bool = added_in_format(10, False)
+    """Cancel the deploy if its builds produce a version that was rolled back."""
+    watch_ended_early: bool = added_in_format(10, False)
 
     @property
     def is_finished(self) -> bool:
@@ -868,8 +876,26 @@ class WorkloadMoveBetweenSources(ImmutableRecord, frozen=True, order=True, since
     receiver: str
 
 
+class SourceSuspension(ImmutableRecord, frozen=True, kw_only=True, since=10):
+    """A user's pause of a source. `by` is "" if the user is unknown, as after a restore."""
+
+    by: str = ""
+    reason: str = ""
+    at_ms: int = 0
+
+
+class KeptTaskVersion(ImmutableRecord, frozen=True, order=True, since=10):
+    """The spec and image of a task in a release that a rollback may return to."""
+
+    spec_hash: str
+    digest: str
+
+
 class Source(ImmutableRecord, frozen=True, kw_only=True):
     """A git repository whose manifests the cluster deploys, and its sync status.
+
+    Users set `suspension`, `hold` and the approvals. `status`, `reason`, `head` and `applied` are
+    what the last poll recorded; `plan/releases/status.py` derives what users see from both.
 
     - `rewritten`, `rewritten_ms`: the branch's head before the last force-push, and when that push
       was detected.
@@ -932,6 +958,13 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     pending_sync: PendingSync | None = added_in_format(8, None)
     stage_traffic: tuple[StageTraffic, ...] = added_in_format(8, ())
     """The requests that the source in the gate `after` has served with its latest commits."""
+    suspension: SourceSuspension | None = added_in_format(10, None)
+    kept_tasks: tuple[KeptTaskVersion, ...] = added_in_format(10, ())
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the source is suspended. Before format 10, only its status said so."""
+        return self.suspension is not None or self.status == "suspended"
 
 
 class PreviewApprovalDecision(ImmutableRecord, frozen=True, since=4):

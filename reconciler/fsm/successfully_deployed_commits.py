@@ -41,7 +41,7 @@ def find_successfully_deployed_commits(
     return SuccessfullyDeployedCommits(_replay_deploys(state, source, now_ms, _HotfixTrace()))
 
 
-def find_promotable_commits(state: State, name: str, now_ms: int) -> SuccessfullyDeployedCommits:
+def find_unmasked_commits(state: State, name: str, now_ms: int) -> SuccessfullyDeployedCommits:
     """Return the successfully deployed commits of a source that no hotfix masked while they ran."""
     deployed = find_successfully_deployed_commits(state, name, now_ms)
     if not deployed.commits:

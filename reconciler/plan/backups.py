@@ -281,7 +281,7 @@ def missing_image_hints(state: State) -> dict[str, str]:
             "mill deploy (in the directory of its manifest)"
             if source is None
             else f"mill git resume {source.name}"
-            if source.status == "suspended"
+            if source.is_suspended
             else f"mill git sync {source.name}"
         )
         hints[name] = (

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.fsm.certificate_hosts import certificate_secret_names
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -78,6 +79,7 @@ from reconciler.plan.rollout_strategy import (
     finalize_rollout_strategy,
     plan_post_deploy_watch_periods,
 )
+from reconciler.plan.same_version import hash_built_spec
 from reconciler.plan.tasks import (
     DesiredTask,
     TaskDiff,
@@ -290,6 +292,7 @@ def make_deploy_plan(
             choices[change_diff.service],
             slots.get(change_diff.service, ()),
             watch_ms.get(change_diff.service, 0),
+            _hash_built_spec(state, change_diff.spec),
         )
         for change_diff in diffs
         if change_diff.is_recorded
@@ -313,7 +316,10 @@ def make_deploy_plan(
         ),
         task_diffs,
         tuple(
-            to_task_change(change_diff, task_nodes.get(change_diff.task, ""))
+            replace(
+                to_task_change(change_diff, task_nodes.get(change_diff.task, "")),
+                built_spec_hash=_hash_built_spec(state, change_diff.spec),
+            )
             for change_diff in task_diffs
             if change_diff.is_recorded
         ),
@@ -546,8 +552,17 @@ def _capacity_hint(
     return hint
 
 
+def _hash_built_spec(state: State, spec: Workload | None) -> str:
+    # An older node would reject the field.
+    return hash_built_spec(spec) if state.all_nodes_support_format(SOURCE_STATE_FORMAT) else ""
+
+
 def _to_service_change(
-    change_diff: ServiceDiff, choice: StrategyChoice, slots: tuple[ReplicaSlot, ...], watch_ms: int
+    change_diff: ServiceDiff,
+    choice: StrategyChoice,
+    slots: tuple[ReplicaSlot, ...],
+    watch_ms: int,
+    built_spec_hash: str,
 ) -> ServiceChange:
     return ServiceChange(
         service=change_diff.service,
@@ -565,6 +580,7 @@ def _to_service_change(
         keeps_hotfix_if_digest=change_diff.keeps_hotfix_if_digest,
         batch=choice.batch,
         watch_ms=watch_ms,
+        built_spec_hash=built_spec_hash,
     )
 
 

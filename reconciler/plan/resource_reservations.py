@@ -438,7 +438,7 @@ def compute_deploy_resource_claims(
         if change.action in ("create", "remove"):
             created_or_removed.add(f"service {change.service}")
         required |= _dependency_claims(new)
-        exclusive |= _address_claims(new) ^ _address_claims(
+        exclusive |= list_address_claims(new) ^ list_address_claims(
             old
         )  # unchanged addresses cannot conflict
         exclusive |= _volume_claims(new) | _volume_claims(old)
@@ -483,7 +483,7 @@ def resource_claims_for_reverting_deploy(deploy: Deploy, state: State) -> Deploy
             created_or_removed.add(f"service {change.service}")
         if revision is not None and change.action != "unchanged":
             old = state.specs.get(revision.spec_hash)
-            exclusive |= _address_claims(old) | _volume_claims(old)
+            exclusive |= list_address_claims(old) | _volume_claims(old)
             required |= _dependency_claims(old)
     return DeployResourceClaims(
         frozenset(exclusive), frozenset(created_or_removed), frozenset(required - exclusive)
@@ -505,7 +505,7 @@ def _volume_claims(spec: Workload | None) -> set[str]:
     return {f"volume {volume.name}" for volume in persistent_volumes(spec)}
 
 
-def _address_claims(spec: Workload | None) -> set[str]:
+def list_address_claims(spec: Workload | None) -> set[str]:
     names = {f"the name {name} in {namespace}" for namespace, name in list_project_names(spec)}
     return names | (
         {

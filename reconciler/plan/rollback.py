@@ -1,12 +1,13 @@
-"""Plan the rollback of a source's services to an earlier commit, from retained revisions only.
-Pure.
+"""Plan the rollback of a source to an earlier commit, and the warnings of every rollback. Pure.
 
-The repository is not read and nothing is built, so this works while the forge is down.
+Only retained revisions and tasks are used. The repository is not read and nothing is built, so this
+works while the forge is down.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterable, Iterator, Sequence, Set
 
 import msgspec
 from msgspec.structs import replace
@@ -14,22 +15,41 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Revision, Service, ServiceChange, Source
-from reconciler.language.spec import container_secret_names
-from reconciler.plan.diff import DesiredService
-from reconciler.plan.releases.history import Release, find_release_history
+from reconciler.fsm.state_records import (
+    Deploy,
+    Revision,
+    Service,
+    ServiceChange,
+    Source,
+    persistent_volumes,
+)
+from reconciler.language.spec import TaskSpec, Workload, container_secret_names
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import DesiredService, ServiceDiff
+from reconciler.plan.releases.history import (
+    Release,
+    deploy_number,
+    find_release_history,
+    get_version,
+    has_taken_effect,
+    list_deploys_of_source,
+)
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import (
     MAX_LISTED_COMMITS,
     find_source_rollback_target,
     list_rolled_back_services,
 )
+from reconciler.plan.same_version import is_same_version_and_scale
+from reconciler.plan.tasks import DesiredTask
+
+_LASTING_EFFECT_RE = re.compile(r" is not (undone|rolled back|restored)\b")
 
 
 class CommitRollback(msgspec.Struct, frozen=True):
-    """A plan for rolling back a git source's services to an earlier commit.
+    """A plan for rolling back a git source's services and tasks to an earlier commit.
 
-    `revisions` are keyed by service.
+    `revisions` are keyed by service. `remove` names services and tasks.
     """
 
     target: Release
@@ -37,6 +57,7 @@ class CommitRollback(msgspec.Struct, frozen=True):
     revisions: dict[str, Revision]
     remove: tuple[str, ...]
     warnings: tuple[str, ...]
+    desired_tasks: tuple[DesiredTask, ...]
 
 
 def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollback:
@@ -59,11 +80,11 @@ def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollbac
             continue
         after, revision = (
             _changes_to_service(since, name),
-            find_revision_of_release(service, target),
+            find_revision_of_release(state, service, target),
         )
         if name not in target.services and after and after[0].action == "unchanged":
             # The source took over a running service: go back to that version.
-            revision = _find_retained_revision(service, after[:1])
+            revision = _find_retained_revision(state, service, after[:1])
         if name not in target.services and after and after[0].action == "create":
             remove.append(name)
         elif revision is not None:
@@ -77,13 +98,52 @@ def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollbac
             )
     restored = list(_restored(state, source, until, since))
     present = {*state.services, *(wish.spec.name for wish in restored)}
+    tasks, removed_tasks, task_warnings = _plan_task_rollback(state, source.name, target, since)
     return CommitRollback(
         target,
         (*desired_services, *restored),
         revisions,
-        tuple(remove),
-        (*warnings, *_not_undone_warnings(present, until, since)),
+        (*remove, *removed_tasks),
+        (*warnings, *task_warnings, *_not_restored_warnings(present, until, since)),
+        tuple(tasks),
     )
+
+
+def _plan_task_rollback(
+    state: State, source: str, target: Release, since: Sequence[Deploy]
+) -> tuple[list[DesiredTask], list[str], list[str]]:
+    """Return the tasks to restore, the names of those to remove, and warnings about the others."""
+    first_changes = {
+        c.task: c for deploy in reversed(since) for c in deploy.tasks if not c.diverged
+    }
+    owned = {name for name, task in state.tasks.items() if task.owner == source}
+    desired, remove, warnings = [], [], []
+    for name in sorted(owned | target.tasks.keys()):
+        task, version, first = (
+            state.tasks.get(name),
+            target.tasks.get(name),
+            first_changes.get(name),
+        )
+        if task is not None and (
+            name not in owned or (version and version.is_same_as(get_version(state, task)))
+        ):
+            continue
+        if version is None and (first is None or first.action == "unchanged"):
+            continue
+        if version is None and first is not None and first.action == "create":
+            remove.append(name)
+        elif (
+            version is not None
+            and isinstance(version.spec, TaskSpec)
+            and _can_start(state, version.spec, version.digest)
+        ):
+            desired.append(DesiredTask(version.spec, version.digest, restores_to=source))
+        else:
+            warnings.append(
+                f"the task {name} is not rolled back, because its earlier definition, image or "
+                "secrets are no longer kept"
+            )
+    return desired, remove, warnings
 
 
 def _restored(
@@ -96,22 +156,21 @@ def _restored(
         after = _changes_to_service(since, name)
         if name in state.services or name in state.tasks or after[0].action == "create":
             continue
-        revision = _find_retained_revision(service, _changes_to_service(until, name))
+        revision = _find_retained_revision(state, service, _changes_to_service(until, name))
         if revision is None and after[0].action == "remove" and not service.diverged:
             revision = service.find_revision(service.live)  # its deploy is no longer recorded
-        if revision is not None and _can_start(state, revision):
+        if revision and _can_start(state, state.spec_of_revision(revision), revision.digest):
             yield DesiredService(
                 state.spec_of_revision(revision), revision.digest, restores_to=source.name
             )
 
 
-def _can_start(state: State, revision: Revision) -> bool:
-    """Return whether an old revision can still start: its secrets exist, and so does its image if
+def _can_start(state: State, spec: Workload, digest: str) -> bool:
+    """Return whether an old version can still start: its secrets exist, and so does its image if
     that was stored in the cluster.
     """
-    spec = state.spec_of_revision(revision)
     return all(name in state.secrets for name in container_secret_names(spec)) and (
-        not strip_cluster_registry_prefix(spec.image) or revision.digest in state.images
+        not strip_cluster_registry_prefix(spec.image) or digest in state.images
     )
 
 
@@ -124,10 +183,12 @@ def _changes_to_service(deploys: Sequence[Deploy], service: str) -> list[Service
     ]
 
 
-def _find_retained_revision(service: Service, changes: Sequence[ServiceChange]) -> Revision | None:
+def _find_retained_revision(
+    state: State, service: Service, changes: Sequence[ServiceChange]
+) -> Revision | None:
     if not changes:
         return None
-    return find_revision_of_version(service, (changes[-1].spec_hash, changes[-1].digest))
+    return find_revision_of_version(state, service, get_version(state, changes[-1]))
 
 
 def _desired_service_for(state: State, service: Service, revision: Revision) -> DesiredService:
@@ -152,23 +213,10 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
     return DesiredService(spec, revision.digest)
 
 
-def _not_undone_warnings(
+def _not_restored_warnings(
     present: set[str], until: Sequence[Deploy], since: Sequence[Deploy]
 ) -> Iterator[str]:
-    """Yield a warning for each effect of the later commits that the rollback leaves in place."""
-    ran: dict[str, list[str]] = {}
-    changed: set[str] = set()
-    for deploy in since:
-        for task in deploy.tasks:
-            if task.run:
-                ran.setdefault(task.task, []).append(deploy.origin.commit[:7])
-            elif task.action != "unchanged":
-                changed.add(task.task)
-    for name, commits in sorted(ran.items()):
-        listed = ", ".join(commits[-MAX_LISTED_COMMITS:])
-        yield f"the migration {name} ran for {listed} and is not undone"
-    for name in sorted(changed - ran.keys()):
-        yield f"the task {name} is not rolled back"
+    """Yield a warning for each service that a later commit removed, and that stays removed."""
     removed = {change.service for deploy in (*until, *since) for change in deploy.changes}
     for name in sorted(removed - present):
         before, after = _changes_to_service(until, name), _changes_to_service(since, name)
@@ -177,3 +225,141 @@ def _not_undone_warnings(
                 f"{name} was removed and is not restored, because its revision, image or "
                 "secrets are no longer kept; use git revert to bring it back"
             )
+
+
+def has_rollback_effect(state: State, plan: DeployPlan) -> bool:
+    """Return True if a planned rollback changes what runs."""
+
+    def has_effect(diff: ServiceDiff) -> bool:
+        live = state.live_revision(diff.service)
+        if diff.spec is None or diff.old is None or live is None or not diff.keeps_containers:
+            return True
+        return not is_same_version_and_scale(diff.spec, diff.digest, diff.old, live.digest)
+
+    return (
+        any(has_effect(diff) for diff in plan.diffs if diff.action != "unchanged")
+        or any(change.action != "unchanged" for change in plan.tasks)
+        or bool(plan.secrets)
+    )
+
+
+def add_rollback_warnings(state: State, plan: DeployPlan, undone: Sequence[Deploy]) -> DeployPlan:
+    """Return the plan of a user's rollback with the warnings that every rollback has."""
+    secrets = [(c.name, c.previous_version, c.version) for c in plan.secrets if c.changes_value]
+    warnings = (*plan.warnings, *list_rollback_warnings(state, undone, plan.changes, secrets))
+    return replace(plan, warnings=warnings, view=replace(plan.view, warnings=warnings))
+
+
+def list_rollback_warnings(
+    state: State,
+    undone: Sequence[Deploy],
+    changes: Sequence[ServiceChange],
+    secrets: Iterable[tuple[str, int, int]] = (),
+) -> tuple[str, ...]:
+    """Return what a user must know about any rollback, manual or automatic, before it is applied.
+
+    `undone` are the deploys that it goes back past, and `changes` its own. `secrets` has the name,
+    the current version and the restored version of each secret whose current version it changes.
+    """
+    versions = {name: (current, restored) for name, current, restored in secrets}
+    restarts = []
+    for change in changes:
+        live = state.live_revision(change.service)
+        if change.action != "update" or live is None:
+            continue
+        running = {pin.name: pin.version for pin in live.secrets}
+        for pin in change.secrets:
+            if pin.version < running.get(pin.name, 0):
+                versions.setdefault(pin.name, (running[pin.name], pin.version))
+        keeps_containers = any(slot.keep for slot in change.slots)
+        if (
+            change.slots
+            and not keeps_containers
+            and persistent_volumes(state.spec_of_revision(live))
+        ):
+            restarts.append(
+                f"{change.service} is unavailable while it restarts, and the data in its volume is "
+                "not rolled back"
+            )
+    return (
+        *list_migration_warnings(undone),
+        *(
+            f"secret {name} returns from version {current} to version {restored}; check that "
+            "this value is still valid, and has not leaked"
+            for name, (current, restored) in sorted(versions.items())
+        ),
+        *restarts,
+    )
+
+
+def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
+    """Return a warning for each task that these deploys ran."""
+    ran: dict[str, list[str]] = {}
+    for deploy in undone:
+        for task in deploy.tasks:
+            if task.run:
+                ran.setdefault(task.task, []).append(deploy.origin.commit[:7] or deploy.id)
+    return [
+        f"the migration {name} ran for {', '.join(commits[-MAX_LISTED_COMMITS:])} and is not undone"
+        for name, commits in sorted(ran.items())
+    ]
+
+
+def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]:
+    """Return a warning for each scheduled task that a rollback of single services leaves as these
+    deploys changed it.
+    """
+    changed = {
+        change.task
+        for deploy in undone
+        for change in deploy.tasks
+        if change.action in ("create", "update") and not deploy.reverted_by
+    }
+    return [
+        f"the task {name} is not rolled back"
+        + (
+            f"; to include it, run: mill git rollback {task.owner}"
+            if task.owner in state.sources
+            else ""
+        )
+        for name, task in sorted(state.tasks.items())
+        if name in changed and state.task_specs[task.spec_hash].schedule
+    ]
+
+
+def list_lasting_effects(rollback: Deploy) -> list[str]:
+    """Return those of a rollback's recorded warnings that say what it has not undone."""
+    return [text for text in rollback.warnings if _LASTING_EFFECT_RE.search(text)]
+
+
+def list_deploys_after(
+    state: State, owner: str, deploy_id: str, services: Set[str]
+) -> list[Deploy]:
+    """Return the deploys that a rollback to `deploy_id` goes back past, oldest first.
+
+    For a source, these are all of its later deploys. Otherwise, they are those of `services`.
+    """
+    deploys = (
+        list_deploys_of_source(state, owner)
+        if owner in state.sources
+        else [d for d in state.deploys.values() if any(map(d.find_service_change, services))]
+    )
+    first = deploy_number(deploy_id or "d-0")
+    return sorted(
+        (d for d in deploys if deploy_number(d.id) > first and has_taken_effect(d)),
+        key=lambda deploy: deploy_number(deploy.id),
+    )
+
+
+def list_warnings_of_revert(
+    state: State, failed: Deploy, changes: Sequence[ServiceChange]
+) -> tuple[str, ...]:
+    """Return the warnings of the automatic rollback of `failed`."""
+    services = {change.service for change in changes}
+    later = list_deploys_after(state, failed.origin.source, failed.id, services)
+    secrets = [
+        (change.name, change.version, change.previous_version)
+        for change in failed.secrets
+        if change.action == "update"
+    ]
+    return list_rollback_warnings(state, [failed, *later], changes, secrets)

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from reconciler.fsm.apply_deploys import is_standby_allocation
+from reconciler.fsm.apply_deploys import is_standby_of_deploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, ReplicaSlot, Service, ServiceChange
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.same_version import is_same_version_and_scale
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
@@ -201,11 +202,7 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
     """Return the old allocations that a deploy replaced but keeps running for a quick revert,
     sorted by id.
     """
-    allocs = [
-        alloc
-        for alloc in state.allocations.values()
-        if is_standby_allocation(alloc) and deploy.find_service_change(alloc.service)
-    ]
+    allocs = [alloc for alloc in state.allocations.values() if is_standby_of_deploy(alloc, deploy)]
     return sorted(allocs, key=lambda alloc: alloc.id)
 
 
@@ -222,6 +219,24 @@ def plan_deploy_revert(
         _plan_service_revert(state, deploy, change, previous.get(change.service), healthy_ids)
         for change in deploy.changes
         if change.action != "unchanged"
+        and (change.watch_ms or not _still_runs_as_before(state, previous.get(change.service)))
+    )
+
+
+def _still_runs_as_before(state: State, previous: Service | None) -> bool:
+    """Return True if a service runs what its earlier record did, as after a build that produced the
+    same image. Reverting it would only restart it.
+    """
+    if previous is None:
+        return False
+    old, live = previous.find_revision(previous.live), state.live_revision(previous.name)
+    return (
+        old is not None
+        and live is not None
+        and (old.secrets, old.generation) == (live.secrets, live.generation)
+        and is_same_version_and_scale(
+            state.spec_of_revision(old), old.digest, state.spec_of_revision(live), live.digest
+        )
     )
 
 

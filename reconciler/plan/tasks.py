@@ -58,17 +58,21 @@ class NameConflictError(Conflict):
 
 
 class DesiredTask(msgspec.Struct, frozen=True):
-    """The desired spec and image of a task."""
+    """The desired spec and image of a task.
+
+    `restores_to` is the source whose rollback asks for it. A rollback runs no task.
+    """
 
     spec: TaskSpec
     digest: str
+    restores_to: str = ""
 
 
 class TaskDiff(msgspec.Struct, frozen=True, kw_only=True):
     """The difference between a task's deployed and desired state. `spec` is None for a removal.
 
-    `is_recorded`: the task is part of the deploy, even if only its owner changes. `same_run`: only
-    the inputs of its build changed, and they produced the same image.
+    `is_recorded`: the task is part of the deploy, even if only its owner changes. `same_run`: it
+    needs no run, because its build produced the same image, or because this is a rollback.
     """
 
     task: str
@@ -226,7 +230,9 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
             digest=desired.digest,
             to_revision=1,
             secrets=latest_secret_versions(spec, state),
-            owner=owner,
+            owner=desired.restores_to or owner,
+            diverged=bool(desired.restores_to),
+            same_run=bool(desired.restores_to),
         )
     if (
         owner != MANUAL_OWNER
@@ -296,9 +302,10 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
         owner=new_owner,
         diverged=diverged,
         changes=(*image, *changed_fields(old, spec)),
-        same_run=desired.digest == task.digest and is_same_task_ignoring_build(spec, old),
         keeps_hotfix_if_digest=pending,
         warnings=(warning,) if replaces_hotfix else (),
+        same_run=bool(desired.restores_to)
+        or (desired.digest == task.digest and is_same_task_ignoring_build(spec, old)),
     )
 
 

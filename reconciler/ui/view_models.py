@@ -158,8 +158,8 @@ SOURCE_STATUS_DISPLAY = {
     "unreachable": ("bad", "Repository unreachable.", "Check the repository URL and credentials."),
     "held": (
         "warn",
-        "Held: the latest commit needs approval.",
-        "Review the reason, then approve or revert.",
+        "Held: the latest commit needs confirmation.",
+        "Review the reason, then confirm or revert.",
     ),
     "gated": ("busy", "Gated: the latest commit is waiting at a release gate.", ""),
     "suspended": ("intentional", "Suspended: new commits are not deployed.", ""),
@@ -230,6 +230,8 @@ def _describe_sync_status(source: SourceRow) -> tuple[str, str, str]:
     )
     if source.status == "waiting" and source.tags and not source.tag:
         summary = "Pending."
+    if source.status == "held" and source.hold:
+        summary, advice = "New commits are not deployed.", ""
     if not names:
         return icon, summary, advice
     if source.status == "synced" or (source.status == "held" and source.hold):

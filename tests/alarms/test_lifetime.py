@@ -318,7 +318,8 @@ def test_alarm_about_an_automatic_revert_ends(cluster: PlanningCluster, kind: st
     )
     cluster.state = replace(cluster.state, deploys={"d-1": failed, "d-2": revert})
     observe_source(cluster, "failing", "taken back")
-    assert "deploy:d-1" in active_alarms(cluster)
+    assert ("deploy:d-1" in active_alarms(cluster)) == (kind == "manual")
+    assert "source:app" in active_alarms(cluster)
     observe_source(cluster, "synced", head=REVERT_COMMIT)
     assert active_alarms(cluster, later_ms=DAY_MS if kind == "manual" else 0) == {}
 

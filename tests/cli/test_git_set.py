@@ -20,7 +20,7 @@ async def test_git_set_changes_only_the_given_options(
     assert (await offline.run_async("git", "set", "app")).code == 2
     added = await offline.run_async("git", "add", "prod", "/srv/app", "--suspended")
     assert "to start deploying, run: mill git resume prod" in added.out, added.err
-    assert two_node_cluster.nodes[0].state.sources["prod"].status == "suspended"
+    assert two_node_cluster.nodes[0].state.sources["prod"].is_suspended
 
 
 async def test_git_previews_changes_only_the_given_options(mill: CliRunner) -> None:

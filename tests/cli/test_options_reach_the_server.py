@@ -41,6 +41,8 @@ NOT_SENT = {
 """Options that act in the client. In each table, an option without a command stands for all."""
 
 SENT_AS = {
+    **{f"{name} --dry-run": "!POST=*" for name in ("rollback", "git rollback", "git resume")},
+    "git approve --dry-run": "!POST=*",
     "--file": "files={}=*",
     "--forge": "forge=kind={}",
     "--forge-token": "forge=secret_ref={}",
@@ -288,7 +290,9 @@ async def find_lost_options(proxy: RecordingProxy, path: str) -> AsyncIterator[s
             line = [*path.split(), *case.words, *flag, *case.rest]
             sent, stderr = await proxy.run(*line)
             added = (sent - without) | {f"!{text}" for text in without - sent}
-            if flag:
+            if flag == ["--dry-run"] and case.words[0] == "--reason":
+                is_right = True  # a plan has no use for it
+            elif flag:
                 is_right = not sent or "has no effect" in stderr or case.is_met_by(added)
             else:
                 other_flags = {text for text in sent - without if text.endswith("=true")}

@@ -16,9 +16,9 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.fsm.successfully_deployed_commits import (
     SuccessfullyDeployedCommits,
-    find_promotable_commits,
     find_successfully_deployed_commits,
 )
+from reconciler.plan.releases.promotion import find_promotable_commits
 
 WATCH_MS = 100
 WEB = ServiceChange(service="web", action="update", owner="staging", watch_ms=WATCH_MS)

@@ -90,7 +90,7 @@ def test_status_request_uses_format_of_each_forge() -> None:
     ) == CommitStatusRequest(
         f"https://gitlab.com/api/v4/projects/group%2Fsub%2Fapp/statuses/{HEAD_SHA}",
         {"PRIVATE-TOKEN": "t0ken"},
-        {"state": "running", "name": "mill/app", "description": "mill deploy-show d-7"},
+        {"state": "running", "name": "mill/app", "description": "deploying (d-7)"},
     )
 
 

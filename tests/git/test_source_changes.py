@@ -215,7 +215,7 @@ async def test_changed_variable_redeploys_the_commit_even_during_a_deploy_or_in_
 
         await node.controller.suspend("shop")
         await node.change_source("shop", variables={"image": "app:1"})
-        assert node.state.sources["shop"].status == "suspended"
+        assert node.state.sources["shop"].is_suspended
     async with node.leading():
         await node.controller.resume("shop")
         await wait_for_image("app:1")

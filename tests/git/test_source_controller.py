@@ -382,7 +382,7 @@ async def test_finishing_deploy_does_not_resume_suspended_source(
     await leader.sources.suspend("app")
     leader.executor.finish.set()
     await leader.wait_until(lambda s: s.sources["app"].applied == sha)
-    assert leader.app_source.status == "suspended"
+    assert leader.app_source.is_suspended
     await leader.sources.resume("app")
     await leader.wait_for_status("synced", sha)
     assert leader.executor.requested_commits == [sha]

@@ -135,3 +135,21 @@ def test_only_rehearsals_run_the_agent_on_the_leader() -> None:
         and ".rehearsal." not in importer
         and layer_of(imported) == "executor.agent"
     } <= AGENT_MODULES_FOR_LEADER
+
+
+def test_only_the_poller_and_apply_decide_with_the_stored_applied_commit() -> None:
+    """Other packages ask `plan.releases.status` for the live commit, and `Source.is_suspended`.
+
+    The CLI and the web UI read API responses, in which both are derived.
+    """
+    allowed = ("fsm/", "git/", "plan/releases/", "cli/", "ui/", "executor/containerd/")
+    readers = [
+        f"{name}:{node.lineno}"
+        for path in sorted(PACKAGE.rglob("*.py"))
+        if not (name := path.relative_to(PACKAGE).as_posix()).startswith(allowed)
+        and re.search(r'\.applied\b|= "suspended"', text := path.read_text())
+        for node in ast.walk(ast.parse(text))
+        if (isinstance(node, ast.Attribute) and node.attr == "applied")
+        or (isinstance(node, ast.Compare) and ast.unparse(node).endswith("= 'suspended'"))
+    ]
+    assert not readers

@@ -21,6 +21,7 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.deploy_plan import DeployPlan, make_deploy_plan
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService
+from reconciler.plan.watches import review_built_deploy
 from reconciler.versioned_structs import FORMAT
 
 GIB = 1 << 30
@@ -113,6 +114,8 @@ class PlanningCluster:
 
     def run_deploy(self, command: c.StartDeploy) -> str:
         deploy = self.submit(command).active_deploy
+        for review in review_built_deploy(self.state, self.state.deploys[deploy]):
+            self.submit(review)
         for change in command.changes:
             self._start_new_allocs(deploy, change)
         self.submit(c.CommitDeploy(deploy))

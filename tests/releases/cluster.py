@@ -2,7 +2,7 @@
 
 `NodeServer` assembles each node's admission, leader loops, API and web UI as it does on a server.
 Only what lies outside that process is replaced: the Raft peers, sockets, child processes,
-containerd, Envoy, the registry, the clock and the sources of randomness.
+containerd, Envoy, BuildKit, the registry, the clock and the sources of randomness.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.metrics import METRICS_RPC
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.agent.server import UNLEASED_HEARTBEAT_INTERVAL_S
+from reconciler.executor.builds.builder import BUILD_IMAGE_RPC, BuildImageRequest, BuildProgress
+from reconciler.executor.leader.builds import BuildCoordinator
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     SimulatedAgentServer,
     SimulatedGrpcCall,
@@ -41,6 +43,10 @@ from reconciler.executor.leader.rehearsal.simulation_fakes import (
 )
 from reconciler.executor.rpc.messages import AgentRequest, Heartbeat, VolumeSpaceReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, LOGS_RPC, LocalRpcDispatcher
+from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.fsm.commands import PushImage
+from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.node.config import NodeConfig, PeerConfig
 from reconciler.node.node_server import NodeServer
@@ -49,11 +55,18 @@ from reconciler.ui.app import WebUiApp
 from tests.releases.event_loop import StoryEventLoop
 from tests.releases.forge import FORGE_PORT, SOPS_FIXTURE_DIR, Forge
 from tests.releases.network import MemoryNetwork, call_asgi_app
-from tests.releases.runtime import CLUSTER_KEY, OracleRuntime, Version, resolve_image_digest
+from tests.releases.runtime import (
+    CLUSTER_KEY,
+    OracleRuntime,
+    Version,
+    make_built_digest,
+    resolve_image_digest,
+)
 from tests.releases.shared_log import SharedLog
 
 ADMIN_TOKEN = "mill-admin-token"
 ELECTION_S = 1.0
+BUILD_S = 0.4
 REQUESTS_PER_SECOND = 12
 PEERS = tuple(
     PeerConfig(
@@ -118,11 +131,28 @@ class NodeProcess:
         self.node.metrics._read_machine_usage = lambda: None
         self.handlers = {
             LOGS_RPC: self.runtime.read_logs,
+            BUILD_IMAGE_RPC: self._build_image,
             METRICS_RPC: self.node.metrics.collect,
             COUNT_RESPONSES: self.node.metrics.count_responses,
             BACKUP_JOB_RPC: partial(self.runtime.run_backup_job, self.node.clock.wall_ms),
         }
         self.agent: SimulatedAgentServer | None = None
+        images = ClusterImageRegistry(peer.name, None, self.node.ledger, self.node.credentials)
+        self.node.leadership._run_builds = BuildCoordinator(images, self._read_build_context).run
+
+    async def _read_build_context(self, origin: DeployTrigger, _name: str) -> AsyncIterator[bytes]:
+        yield self.cluster.forge.find(origin.commit).files.web.encode()
+
+    async def _build_image(self, request: BuildImageRequest) -> AsyncIterator[BuildProgress]:
+        """Stand in for BuildKit: the image depends only on the file `app`."""
+        await asyncio.sleep(BUILD_S)
+        digest = make_built_digest(request.folder.decode())
+        repository, _, tag = strip_cluster_registry_prefix(request.image).partition(":")
+        nodes = tuple(peer.name for peer in PEERS)
+        await self.cluster.processes[self.cluster.log.leader].node.ledger.propose_command(
+            PushImage(repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=nodes)
+        )
+        yield BuildProgress(digest=digest)
 
     async def run(self) -> None:
         node, cluster = self.node, self.cluster

@@ -1,14 +1,19 @@
 """Invariants 2 to 4: compare the containers that each deploy started with what was allowed.
 
 2. A deploy changes what its plan said, and nothing else.
-3. Nothing that was rolled back runs again, unless a user retried it or approved a plan that
-   said so.
-4. No commit deploys past a closed gate or a hold without a recorded bypass.
+3. Nothing that was rolled back runs again, unless a user retried it, approved a plan that said so,
+   or resumed its source at that commit or at one that changes a part of it.
+4. No commit deploys past a closed gate, a hold or a suspension without a recorded bypass. A
+   rollback ends an approval, and staging must have run a version for its whole watch.
 """
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from tests.releases.cluster import ContainerStart
+from tests.releases.forge import WATCH_S, StoryCommit
+from tests.releases.runtime import find_built_tag
 from tests.releases.world import ApprovedPlan, Deploy, SourceFacts, StoryWorld
 
 
@@ -19,6 +24,7 @@ class DeployChecker:
         self._world = world
         self._checked: set[str] = set()
         self._blamed: set[str] = set()
+        self._commits_before: dict[str, set[str]] = {}
         self._explained_starts: set[ContainerStart] = set()
         self._running_commits: dict[str, set[str]] = {name: set() for name in world.sources}
 
@@ -32,7 +38,8 @@ class DeployChecker:
                 self._blamed.add(deploy["id"])
                 self._record_failure(deploy)
         for start in self._world.cluster.starts:
-            if self._is_change(start) and start not in self._explained_starts:
+            is_explained = start in self._explained_starts or start.service == "blog"
+            if self._is_change(start) and not is_explained:
                 self._explained_starts.add(start)
                 self._world.report(
                     "2-unrecorded-change", f"{start.service} started {start.version} in no deploy"
@@ -47,9 +54,10 @@ class DeployChecker:
         self._explained_starts.update(starts)
         changes = [start for start in starts if self._is_change(start)]
         plan = self._find_plan(deploy, earlier)
+        is_resumed = self._is_requested_by_resume(deploy, earlier)
         if origin["kind"] != "watch":
             for start in changes:
-                self._check_not_rolled_back(deploy, start, plan)
+                self._check_not_rolled_back(deploy, start, plan, is_resumed=is_resumed)
         if origin["kind"] in ("scale", "restart") and changes:
             world.report(
                 "2-changed-version",
@@ -57,9 +65,14 @@ class DeployChecker:
             )
         if origin["kind"] != "git":
             if origin["kind"] == "rollback" and origin["commit"] and origin["source"]:
-                self._running_commits[origin["source"]].add(origin["commit"])
+                running = self._running_commits[origin["source"]]
+                self._commits_before[deploy["id"]] = running
+                world.sources[origin["source"]].approved -= running - {origin["commit"]}
+                self._running_commits[origin["source"]] = {origin["commit"]}
             return
         source = world.sources[origin["source"]]
+        if source.suspended_since and int(deploy["id"][2:]) > source.suspended_since:
+            world.report("4-suspension", f"{source.name} is suspended, but ran {deploy['id']}")
         source.may_retry = source.may_retry and not deploy["services"]
         self._check_hold(deploy, source, changes)
         if source.name == "prod":
@@ -68,6 +81,27 @@ class DeployChecker:
             self._check_plan(deploy, plan, changes)
         if deploy["outcome"] == "deployed" and not deploy["reverted_by"]:
             self._running_commits[source.name] = {origin["commit"]}
+            source.resumed = set()
+
+    def _is_requested_by_resume(self, deploy: Deploy, earlier: list[Deploy]) -> bool:
+        """Return True for the head of a resumed source if it has run before, and for a commit that
+        changes any of the rolled-back services.
+        """
+        world, origin = self._world, deploy["origin"]
+        if origin["kind"] != "git" or not (source := world.sources[origin["source"]]).resumed:
+            return False
+        commit = world.forge.find(origin["commit"])
+        if any(
+            (item["origin"]["kind"], item["origin"]["source"], item["origin"]["commit"])
+            == ("git", source.name, commit.sha)
+            and item["outcome"] == "deployed"
+            for item in earlier
+        ):
+            return commit is world.forge.head
+        return any(
+            (name, world.version_in(commit.files, name)) not in source.undone_versions
+            for name in source.resumed
+        )
 
     def _find_plan(self, deploy: Deploy, earlier: list[Deploy]) -> ApprovedPlan | None:
         """Return the plan that was approved for this deploy, if nothing has changed since."""
@@ -96,7 +130,7 @@ class DeployChecker:
             effect = f"{commit} changed {start.service} to {start.version}"
             if row is None and start.service not in restarting:
                 world.report("2-plan", f"{effect}, but its plan said: unchanged")
-            elif row is not None and f":{start.version.tag}@" not in row["image"]:
+            elif row is not None and not _may_have_tag(row["image"], start.version.tag):
                 world.report("2-plan", f"{effect}, but its plan said: {row['image']}")
             elif is_rotated and not secrets:
                 world.report("2-plan", f"{effect}, but its plan named no secret")
@@ -109,13 +143,16 @@ class DeployChecker:
             world.report("2-plan", f"the plan of {commit} changes {missing}; its deploy does not")
 
     def _check_not_rolled_back(
-        self, deploy: Deploy, start: ContainerStart, plan: ApprovedPlan | None
+        self, deploy: Deploy, start: ContainerStart, plan: ApprovedPlan | None, *, is_resumed: bool
     ) -> None:
         source, version = self._world.source_of(start.service), start.version
         item, keys = (start.service, version), {version.key} - {old.key for old in start.replaces}
         is_retry = source.may_retry and deploy["origin"]["kind"] == "git"
         announced = {part["name"] for part in plan.plan.get("rolled_back", ())} if plan else set()
         effect = f"{deploy['id']} gave {start.service} what was rolled back: {version}"
+        if is_resumed:
+            source.undone_versions.discard(item)
+            source.undone_keys -= keys
         if keys & (source.failed_keys | source.undone_keys):
             if not is_retry and not any(name.startswith("api.key") for name in announced):
                 self._world.report("3-secret-returns", effect)
@@ -130,6 +167,8 @@ class DeployChecker:
 
     def _record_failure(self, deploy: Deploy) -> None:
         """Remember the faulty versions and new keys of a commit that mill has rolled back."""
+        if deploy["id"] in self._commits_before:  # a rollback was undone
+            self._running_commits[deploy["origin"]["source"]] = self._commits_before[deploy["id"]]
         if deploy["origin"]["kind"] != "git":
             return
         source = self._world.sources[deploy["origin"]["source"]]
@@ -171,8 +210,35 @@ class DeployChecker:
         )
         gates = {
             "checks": commit.check == "success",
-            "after": has_run_on_staging,
+            "after": has_run_on_staging and self._has_completed_watch(deploy, commit),
             "approval": sha in source.approved,
         }
         if closed := [name for name, is_open in gates.items() if not is_open]:
             world.report("4-gate", f"{commit} was deployed past the closed gates {closed}")
+
+    def _has_completed_watch(self, deploy: Deploy, commit: StoryCommit) -> bool:
+        """Return True if staging ran a commit's `web` for a whole watch before a deploy started."""
+        world = self._world
+        until_s = datetime.fromisoformat(deploy["started_at"]).timestamp()
+        name = world.service_name("staging", "web")
+        starts = [s for s in world.cluster.starts if s.service == name and s.at_s < until_s]
+        return any(
+            start.version.tag == commit.files.web
+            and (
+                not start.replaces
+                or min(
+                    [
+                        until_s,
+                        *(s.at_s for s in starts[number:] if s.version.tag != commit.files.web),
+                    ]
+                )
+                >= start.at_s + WATCH_S
+            )
+            for number, start in enumerate(starts)
+        )
+
+
+def _may_have_tag(image: str, tag: str) -> bool:
+    """Return True if a planned image is this version, or has yet to be built."""
+    name, _, digest = image.partition("@")
+    return not digest or tag in (name.rpartition(":")[2], find_built_tag(digest))

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import httpx
 import msgspec
-from dulwich.objects import Blob, Commit, Tree
+from dulwich.index import commit_tree
+from dulwich.objects import Blob, Commit
 from dulwich.repo import Repo
 
 from reconciler.git.reader.reader_messages import (
@@ -46,7 +47,7 @@ secret "api.key" { from = "secrets.${var.env}.yaml" }
 """
 WEB_MANIFEST = """
 service "web" {
-  image        = "registry.test/web:%(web)s"
+  %(web)s
   port         = 80
   bake         = "100ms"
   watch        = "%(watch)ds"
@@ -70,6 +71,18 @@ task "migrate" {
   image = "registry.test/migrate:%(worker)s"
   run   = "before"
 }
+
+task "report" {
+  image    = "registry.test/report:%(worker)s"
+  schedule = "0 3 1 1 *"
+}
+"""
+BLOG_MANIFEST = """
+service "blog" {
+  image = "registry.test/blog:v%d"
+  bake  = "100ms"
+  health { command = ["check"]; interval = "1m"; deadline = "2s" }
+}
 """
 DATABASE_MANIFEST = """
 service "db" {
@@ -87,7 +100,11 @@ service "db" {
 
 @dataclass(frozen=True)
 class Files:
-    """The contents of a commit: two image tags, and the secret of each source."""
+    """The contents of a commit: two image tags, and the secret of each source.
+
+    If `is_built`, the whole repository is the build context of `web`, but only the file `app` is
+    part of its image. `blog` is the version of another source's service, or 0 for none.
+    """
 
     web: str = "v1"
     worker: str = "v1"
@@ -96,15 +113,25 @@ class Files:
     readme: int = 0
     has_database: bool = False
     project: str = ""
+    is_built: bool = False
+    blog: int = 0
 
     def render(self) -> dict[str, bytes]:
+        if self.blog:
+            shop = {f"shop/{name}": data for name, data in replace(self, blog=0).render().items()}
+            return shop | {"blog/blog.mill": (BLOG_MANIFEST % self.blog).encode()}
         values = {
-            "web": self.web,
+            "web": "build { }" if self.is_built else f'image = "registry.test/web:{self.web}"',
             "worker": self.worker,
             "watch": WATCH_S,
             "project": f'project = "{self.project}"' if self.project else "",
         }
         return {
+            **(
+                {"Dockerfile": b"FROM scratch\nCOPY app /\n", "app": self.web.encode()}
+                if self.is_built
+                else {}
+            ),
             "README.md": b"%d\n" % self.readme,
             "app.mill": (MAIN_MANIFEST % values + DATABASE_MANIFEST * self.has_database).encode(),
             "web.mill": (WEB_MANIFEST % values).encode(),
@@ -150,17 +177,19 @@ class Forge:
         return next((commit for commit in self.commits if commit.sha.startswith(prefix)), None)
 
     def push(self, subject: str, files: Files) -> StoryCommit:
-        tree, commit = Tree(), Commit()
-        for name, data in files.render().items():
-            blob = Blob.from_string(data)
+        commit = Commit()
+        blobs = {name: Blob.from_string(data) for name, data in files.render().items()}
+        for blob in blobs.values():
             self._repo.object_store.add_object(blob)
-            tree.add(name.encode(), 0o100644, blob.id)
-        commit.tree, commit.message = tree.id, subject.encode()
+        entries = [(name.encode(), blob.id, 0o100644) for name, blob in blobs.items()]
+        commit.tree, commit.message = (
+            commit_tree(self._repo.object_store, entries),
+            subject.encode(),
+        )
         commit.parents = [item.sha.encode() for item in self.commits[-1:]]
         commit.author = commit.committer = b"Committer <committer@example.com>"
         commit.author_time = commit.commit_time = EPOCH_S + len(self.commits)
         commit.author_timezone = commit.commit_timezone = 0
-        self._repo.object_store.add_object(tree)
         self._repo.object_store.add_object(commit)
         self._repo.refs[b"refs/heads/main"] = commit.id
         self.commits.append(StoryCommit(commit.id.decode(), subject, files))

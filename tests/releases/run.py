@@ -13,6 +13,9 @@ import sys
 import time
 from functools import lru_cache, partial
 
+import pytest
+
+from tests.releases.mutants import MUTANTS
 from tests.releases.story import draw_story, run_story, shrink_story
 
 GC_THRESHOLD = 100_000
@@ -30,7 +33,10 @@ def main() -> int:
     parser.add_argument("--story", help="steps, separated by semicolons")
     parser.add_argument("--no-shrink", action="store_true", help="print only the violations")
     parser.add_argument("--only", default="", help="report only the checks that match this pattern")
+    parser.add_argument("--mutant", choices=MUTANTS, help="restore an old fault first")
     options = parser.parse_args()
+    if options.mutant:
+        MUTANTS[options.mutant](pytest.MonkeyPatch())
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     if options.story:

@@ -56,6 +56,16 @@ async def resolve_image_digest(image: str, _auth: str | None = None) -> str:
     return "sha256:" + hashlib.sha256(image.encode()).hexdigest()
 
 
+def make_built_digest(tag: str) -> str:
+    """Return the digest of the image whose file `app` has this text, which the digest spells."""
+    return "sha256:" + tag.encode().hex().ljust(64, "0")
+
+
+def find_built_tag(digest: str) -> str:
+    is_built = digest.endswith("0" * 16)
+    return bytes.fromhex(digest[7:]).rstrip(b"\0").decode() if is_built else ""
+
+
 class OracleRuntime(SimulatedContainerRuntime):
     """The containers and volumes of one machine. `on_start` gets each new container."""
 
@@ -85,7 +95,7 @@ class OracleRuntime(SimulatedContainerRuntime):
             )
             for variable in request.env
         }
-        tag = request.image.rpartition(":")[2]
+        tag = find_built_tag(request.digest) or request.image.rpartition(":")[2]
         version = self.versions[request.alloc] = Version(
             tag, env.get("MODE", ""), env.get("API_KEY", "")
         )

@@ -4,6 +4,7 @@
 5. A command that mill suggests is accepted in that state. The step `follow-advice` runs those that
    change something, and invariant 3 then covers what they bring back.
 6. No page shows success or "healthy" for something that was reverted or is failing.
+7. A suspension is shown until a user ends it, and every rollback is announced once.
 """
 
 from __future__ import annotations
@@ -40,6 +41,9 @@ class StatementChecker:
         self._check_service_list(rows)
         self._check_alarms()
         self._check_notifications()
+        for name, source in self._world.sources.items():
+            if (rows[name]["status"] == "suspended") != bool(source.suspended_since):
+                self._world.report("7-suspension", f"{name} is {rows[name]['status']}")
         for name in sources:
             self._check_source(rows[name])
         self._check_commit_statuses(deploys)
@@ -84,6 +88,9 @@ class StatementChecker:
         world = self._world
         for line in self._user.read("mill services").splitlines()[1:]:
             service, version = line.split()[0], world.running_version(line.split()[0])
+            if service == "blog":
+                self._check_blog(sources["blog"])
+                continue
             applied = sources[world.source_of(service).name]["applied"]
             commit = world.forge.find(applied) if applied else None
             if named := re.search(COMMIT_RE, line):
@@ -91,11 +98,45 @@ class StatementChecker:
             elif version and commit and world.version_in(commit.files, service) == version:
                 world.report("1-no-label", f"{service} runs {commit}; mill services names none")
 
+    def _check_blog(self, row: dict[str, Any]) -> None:
+        """Check that nothing that happens to the shop affects the other source."""
+        world = self._world
+        version = world.running_version("blog")
+        is_current = version and version.tag == f"v{world.forge.head.files.blog}"
+        if not world.is_hurried and not (is_current and row["status"] == "synced"):
+            world.report("1-other-source", f"blog is {row['status']}, and runs {version}")
+
+    def check_announcements(self, deploys: list[Deploy]) -> None:
+        """Check the messages about rollbacks, once all of them are due."""
+        world = self._world
+        # The first line is the title, which repeats the first alarm.
+        lines = [line for text in world.forge.notifications for line in text.splitlines()[1:]]
+        rollbacks = [
+            d for d in deploys if d["origin"]["kind"] == "rollback" and d["outcome"] == "deployed"
+        ]
+        announced = [
+            line
+            for line in lines
+            if re.match(r"(prod|staging): .* rolled back (to \w+ )?by ada", line)
+        ]
+        if len(announced) != len(rollbacks):
+            world.report("7-announcement", f"{len(rollbacks)} rollbacks, but the messages: {lines}")
+        for deploy in deploys:
+            origin = deploy["origin"]
+            if origin["kind"] == "git" and deploy["reverted_by"]:
+                pattern = (
+                    rf"{origin['source']}: {origin['commit'][:7]} .* by {deploy['reverted_by']}:"
+                )
+                if sum(bool(re.match(pattern, line)) for line in lines) != 1:
+                    world.report(
+                        "7-announcement", f"{deploy['id']} was reverted; messages: {lines}"
+                    )
+
     def _check_services_page(self) -> None:
         for element in self._user.open_page("/services").find_all("div", "tr"):
             if element.tag == "tr" or element.attributes.get("class") == "name":
                 link = re.search(r'href="/services/([\w-]+)"', element.html)
-                if link and (named := re.search(COMMIT_RE, element.text)):
+                if link and link[1] != "blog" and (named := re.search(COMMIT_RE, element.text)):
                     self._check_claim("1-service-label", "/services", named[0], [link[1]])
 
     def _check_sources_page(self) -> None:
@@ -174,8 +215,7 @@ class StatementChecker:
             self._check_claim(
                 "1-running-commit", f"the release of {name}", release["commit"], running
             )
-        if row["status"] != "held":
-            self._check_claim("1-running-commit", f"applied of {name}", row["applied"], services)
+        self._check_claim("1-running-commit", f"applied of {name}", row["applied"], services)
         if row["status"] != "synced":
             return
         result = self._user.run(f"mill git wait {name} --timeout 1s")

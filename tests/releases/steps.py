@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from tests.releases.forge import Files
+from tests.releases.forge import Files, StoryCommit
 from tests.releases.html import Element, parse_html
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY, Version
 from tests.releases.world import COMMIT_RE, ApprovedPlan, StoryWorld, find_form, label_of
@@ -43,6 +43,15 @@ def push(world: StoryWorld, *commits: str) -> None:
         _forget_rollbacks_of_recommitted_versions(world, before, files)
 
 
+def stage(world: StoryWorld, *commits: str) -> None:
+    """Push, and wait only until staging has switched, so that the next step meets its watch."""
+    push(world, *commits)
+    world.run(world.ada, "mill git sync staging")
+    world.cluster.wait(0.3)
+    world.wait_until_idle()
+    world.is_hurried = world.is_staging = True
+
+
 def _change_files(world: StoryWorld, files: Files, change: str) -> Files:
     match change.split("-"):
         case ["web" | "worker" as role]:
@@ -64,6 +73,8 @@ def _change_files(world: StoryWorld, files: Files, change: str) -> Files:
             }
             tags = {role: v.tag for role, v in running.items() if v and v.tag.startswith("h")}
             return replace(files, **tags)
+        case ["blog"]:
+            return replace(files, blog=files.blog and files.blog + 1)
         case ["readme"]:
             return replace(files, readme=files.readme + 1)
     raise ValueError(f"unknown change: {change}")
@@ -128,12 +139,24 @@ def retry(world: StoryWorld, source: str) -> None:
         world.sources[source].may_retry = True
 
 
-def resume(world: StoryWorld, name: str) -> None:
+def suspend(world: StoryWorld, name: str) -> None:
     source = world.sources[name]
-    if world.run(world.ada, f"mill git resume {name}").code == 0 and source.held is not None:
-        source.held = None
-        source.undone_versions.clear()
-        source.undone_keys.clear()
+    if world.run(world.admin, f"mill git suspend {name}").code == 0 and not source.suspended_since:
+        source.suspended_since = int(world.list_deploys()[-1]["id"][2:])
+
+
+def resume(world: StoryWorld, name: str) -> None:
+    user = world.admin if world.sources[name].suspended_since else world.ada
+    if world.run(user, f"mill git resume {name}").code == 0:
+        _record_resume(world, name)
+
+
+def _record_resume(world: StoryWorld, name: str) -> None:
+    source = world.sources[name]
+    if source.suspended_since:
+        source.suspended_since = None
+    elif source.held is not None:
+        source.resumed, source.held = source.held, None
 
 
 def set_mode(world: StoryWorld, name: str, mode: str) -> None:
@@ -160,7 +183,9 @@ def hotfix(world: StoryWorld, role: str, fault: str = "") -> None:
     tag = "-".join(filter(None, (world.next_tag(role, "h"), fault)))
     tags = {name: version.tag for name, version in running.items() if version} | {role: tag}
     Path("work").mkdir(exist_ok=True)
-    for name, data in replace(world.forge.head.files, **tags).render().items():
+    for name, data in (
+        replace(world.forge.head.files, is_built=False, blog=0, **tags).render().items()
+    ):
         Path("work", name).write_bytes(data)
     world.transcript.append(f"# work/{role}.mill has the image {tag}")
     result = world.run(world.bob, f"mill deploy work --var mode={running['web'].mode}")
@@ -209,7 +234,18 @@ def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
     else:
         output = world.run(world.ada, f"mill git rollback {source}").text
         preview = "".join(re.findall(r"back to \w+", output)[:1])
-    _finish_rollback(world, source, before, known, preview, list(before), has_hold=True)
+    if target := _finish_rollback(
+        world, source, before, known, preview, list(before), has_hold=True
+    ):
+        name = world.service_name(source, "report")
+        task = next(
+            row for row in world.reader.get_json("/v1/tasks")["tasks"] if row["name"] == name
+        )
+        is_undone = world.list_deploys()[-1]["origin"]["kind"] == "watch"
+        if not is_undone and not re.search(rf":{target.files.worker}(@|$)", task["image"]):
+            world.report(
+                "2-rollback-task", f"after a rollback to {target}, {name} is {task['image']}"
+            )
 
 
 def _finish_rollback(
@@ -221,13 +257,15 @@ def _finish_rollback(
     services: list[str],
     *,
     has_hold: bool,
-) -> None:
-    """Compare the result of a rollback with its preview, and record what it has undone."""
+) -> StoryCommit | None:
+    """Compare the result of a rollback with its preview, record what it has undone, and return its
+    target.
+    """
     source = world.sources[name]
     world.wait_until_idle()
     deploys = [d for d in world.list_deploys()[known_deploys:] if d["origin"]["kind"] == "rollback"]
     if not deploys or deploys[0]["outcome"] != "deployed":
-        return
+        return None
     changed = {service["name"] for service in deploys[0]["services"]}
     source.actions |= {(service, "rollback", "ada") for service in services}
     if has_hold:
@@ -244,6 +282,13 @@ def _finish_rollback(
         if start and old and start.replaces == {old} and old != new:
             source.undone_versions.add((service, old))
             source.undone_keys |= {old.key} - {start.version.key}
+    if (
+        not started
+        and not deploys[0].get("tasks")
+        and not any(kind == "scale" for _, kind, _ in source.actions)
+    ):
+        world.report("2-rollback-effect", f"{deploys[0]['id']} succeeded, but started no container")
+    return target
 
 
 def follow_advice(world: StoryWorld, number: str = "0") -> None:
@@ -267,7 +312,7 @@ def follow_advice(world: StoryWorld, number: str = "0") -> None:
         world.sources[match[1]].may_retry |= "--retry" in command
         world.sources[match[1]].bypassed |= {world.forge.head.sha} if "--now" in command else set()
     elif match := re.fullmatch(r"mill git resume (\w+)", command):
-        world.sources[match[1]].held = None
+        _record_resume(world, match[1])
 
 
 def restore(world: StoryWorld) -> None:
@@ -308,6 +353,7 @@ MODIFIERS = ("kill-leader", "hurry")
 STEPS: dict[str, Callable[..., None]] = {
     function.__name__.replace("_", "-"): function
     for function in (
+        *(stage, suspend),
         *(push, check, approve, bypass, retry, resume, set_mode, hotfix, scale, restart),
         *(rollback, rollback_source, follow_advice, restore, kill_leader, traffic, hurry, wait),
     )

@@ -17,9 +17,9 @@ from tests.releases.steps import MODIFIERS, STEPS
 from tests.releases.world import StoryWorld, Violation
 
 STEPS_PER_STORY = 9
-PROJECT_STEP = "project"
-"""As a story's first step: the manifests declare a project."""
-PROJECT_SHARE = 0.2
+SETUP_SHARES = {"project": 0.2, "build": 0.4, "second-source": 0.15}
+"""A story's first steps: the manifests declare a project, `web` has `build { }`, or another source
+follows a directory of the same repository."""
 CHANGE_WEIGHTS = {
     "web": 5,
     "worker": 2,
@@ -37,10 +37,13 @@ CHANGE_WEIGHTS = {
     "new-staging-key": 1,
     "revert": 4,
     "hotfix": 1,
+    "blog": 1,
 }
 STEP_WEIGHTS = {
     "push {change}": 24,
     "push {change} {change}": 4,
+    "stage {change}": 8,
+    "suspend {source}": 2,
     "check {check}": 3,
     "approve{ui}": 3,
     "bypass": 2,
@@ -58,7 +61,7 @@ STEP_WEIGHTS = {
     "kill-leader {delay}": 4,
     "traffic {traffic}": 3,
     "hurry": 4,
-    "wait": 1.5,
+    "wait": 2.5,
 }
 
 
@@ -99,11 +102,15 @@ def draw_story(seed: int) -> list[str]:
         if template.startswith("push") and rng.random() < 0.8:
             steps += rng.choices(([], ["hurry"], ["kill-leader 0.3"]), (10, 1, 1))[0]
             template = "approve{ui}"
+        elif template.startswith("stage") and rng.random() < 0.6:
+            template = rng.choice(("stage readme", "resume prod", "suspend staging"))
+        elif template.startswith("rollback") and rng.random() < 0.3:
+            template = rng.choice(("stage {change}", "resume {source}"))
         elif template.startswith("hotfix") and rng.random() < 0.4:
             template = "push hotfix"
         else:
             template = format(_Draw(rng, STEP_WEIGHTS))
-    return [PROJECT_STEP, *steps] if rng.random() < PROJECT_SHARE else steps
+    return [*(name for name, share in SETUP_SHARES.items() if rng.random() < share), *steps]
 
 
 class _Draw(NamedTuple):
@@ -121,7 +128,12 @@ def run_story(steps: Sequence[str]) -> StoryResult:
 
     Pages cost more than all else, so they are read only after a wait and after the last step.
     """
-    files = Files(has_database="restore" in steps, project="shop" * (PROJECT_STEP in steps))
+    files = Files(
+        has_database="restore" in steps,
+        project="shop" * ("project" in steps),
+        is_built="build" in steps,
+        blog=int("second-source" in steps),
+    )
     with tempfile.TemporaryDirectory() as directory, running_cluster(Path(directory)) as cluster:
         world = StoryWorld(cluster)
         world.set_up(files)
@@ -153,23 +165,28 @@ def _run_step(
     checks_pages: bool,
 ) -> None:
     name, *arguments = step.split()
-    if name == PROJECT_STEP:
+    if name in SETUP_SHARES:
         return
     if name in MODIFIERS:
         STEPS[name](world, *arguments)
         return
     if name != "follow-advice":
         world.suggestions.clear()
+    if name == "wait":
+        world.settle()
+    known_deploys = world.list_deploys() if name == "wait" else []
     STEPS[name](world, *arguments)
     world.schedule_leader_kill()
     world.settle()
     all_deploys = world.list_deploys()
     deploys.check_new_deploys(all_deploys)
-    touched = "staging" if "staging" in arguments or name == "push" else "prod"
+    touched = "staging" if "staging" in arguments or name in ("push", "stage") else "prod"
     statements.check_commands(all_deploys, world.sources if checks_pages else [touched])
     if checks_pages:
         statements.check_pages(all_deploys)
-    world.is_hurried = False
+    if name == "wait":
+        statements.check_announcements(known_deploys)
+    world.is_hurried = world.is_staging = False
 
 
 def shrink_story(steps: Sequence[str], fails: Callable[[list[str]], bool]) -> list[str]:

@@ -23,6 +23,12 @@ REGRESSIONS = {
         "push web+worker; approve; push web; approve; rollback prod worker hold; "
         "rollback-source prod"
     ),
+    "fix_on_staging_keeps_the_bad_commit_out_and_rollback_is_announced": (
+        "push web+worker; approve; rollback-source prod; stage web; resume prod; wait"
+    ),
+    "rebuild_of_the_same_image_keeps_the_watch_and_is_rolled_back_with_it": (
+        "build; traffic off; stage web-500; stage readme; suspend staging; traffic on"
+    ),
     "project_is_rolled_back_with_its_secret": (
         "project; push new-prod-key; approve ui; rollback-source prod"
     ),

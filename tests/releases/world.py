@@ -42,6 +42,8 @@ class SourceFacts:
     `actions`: (service, kind, user) of
     each manual change. `failed_versions` and `failed_keys` were rolled back by mill, and the
     `undone_…` ones by a user. `may_retry`: a user has requested a retry that is not used up yet.
+    `resumed`: the services of the last hold, if a user has ended it. `suspended_since` is the
+    number of the last deploy before a suspension, or None.
     """
 
     name: str
@@ -56,6 +58,8 @@ class SourceFacts:
     undone_versions: set[tuple[str, Version]] = field(default_factory=set)
     undone_keys: set[str] = field(default_factory=set)
     may_retry: bool = False
+    resumed: set[str] = field(default_factory=set)
+    suspended_since: int | None = None
 
 
 @dataclass
@@ -81,7 +85,7 @@ class StoryWorld:
         self.suggestions: list[str] = []
         self.approved_plan: ApprovedPlan | None = None
         self.check_result = "success"
-        self.is_hurried = False
+        self.is_hurried = self.is_staging = False
         self.leader_kill_delay_s: float | None = None
         self._leader_kill: asyncio.Task[None] | None = None
         self._tags = dict.fromkeys(ROLES, 1)
@@ -91,13 +95,15 @@ class StoryWorld:
         self.ada, self.bob = self._create_user("ada"), self._create_user("bob")
         Path("alarm.mill").write_text('alarm "team" { slack = "chat" }')
         repository = f"{FORGE_URL}/team/app.git --forge gitea --forge-token forge"
+        shop = repository + " --path shop" * bool(files.blog)
         for command in (
             "mill secret set forge token",
             f"mill secret set chat {FORGE_URL}/chat",
             "mill deploy alarm.mill",
             *["mill volume store /backups"] * files.has_database,
-            f"mill git add staging {repository} --poll {POLL_S}s --suspended {STAGING_OPTIONS}",
-            f"mill git add prod {repository} --poll {POLL_S}s --suspended",
+            f"mill git add staging {shop} --poll {POLL_S}s --suspended {STAGING_OPTIONS}",
+            f"mill git add prod {shop} --poll {POLL_S}s --suspended",
+            *[f"mill git add blog {repository} --poll {POLL_S}s --path blog"] * bool(files.blog),
             "mill git key staging",
             "mill git key prod",
             "mill git gate prod --checks test --after staging --approval",
@@ -142,8 +148,9 @@ class StoryWorld:
         return self.version_in(commit.files, service)._replace(mode=version.mode) == version
 
     def list_deploys(self) -> list[Deploy]:
-        """Return all deploys, oldest first."""
-        return self.reader.get_json("/v1/deploys?limit=200")["deploys"][::-1]
+        """Return all deploys except those of the blog, oldest first."""
+        deploys = self.reader.get_json("/v1/deploys?limit=200")["deploys"][::-1]
+        return [deploy for deploy in deploys if deploy["origin"]["source"] != "blog"]
 
     def list_starts_of(self, deploy: Deploy) -> list[ContainerStart]:
         """Return the containers of a deploy's services that started while it ran."""
@@ -203,6 +210,8 @@ class StoryWorld:
 
     def settle(self) -> None:
         """Wait until nothing changes any more or, in a hurry, until a deploy has just switched."""
+        if self.is_staging:
+            return
         quiet_s, log = 0.0, self.cluster.log
         interval_s, enough_s = 0.5, 0.5 if self.is_hurried else QUIET_S
         for _ in range(2 * MAX_SETTLE_S):

@@ -46,6 +46,10 @@ def build_parts() -> dict[str, Sequence[Command]]:
             _module("tests.git.real_gitea_checks"),
             _module("tests.git.check_histories"),
         ],
+        "promises": [
+            _module("tests.releases.exhaust"),
+            _module("tests.releases.exhaust --mutants --depth 6"),
+        ],
         "releases": [_module("tests.releases.run --seeds 0..1000")],
         "workload-moves": [_module("tests.sim.whole.workload_moves")],
         "leaderless": [

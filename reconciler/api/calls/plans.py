@@ -14,7 +14,12 @@ from reconciler.api.calls.deploys import (
     StrategyParam,
     VariablesParam,
 )
-from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
+from reconciler.api.types.plans import (
+    DeployPlanResponse,
+    ServiceRollbackPlanResponse,
+    SourceResumePlanResponse,
+    SourceRollbackPlanResponse,
+)
 from reconciler.api.types.rows import ManifestFilesRequest
 
 
@@ -34,6 +39,23 @@ class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
     route = Route("GET", "/v1/sources/{name}/rollback", role="read")
     name: str
     to: Annotated[str, Query("Commit or release to go to instead of the previous release")] = ""
+
+
+class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
+    """Plan the rollback of a service."""
+
+    route = Route("GET", "/v1/services/{name}/rollback", role="read")
+    name: str
+    also: Annotated[tuple[str, ...], Query("Another service to roll back in the same deploy")] = ()
+    to: Annotated[int | None, Query("Revision to go to instead of the previous one")] = None
+    hold: Annotated[bool, Query("Plan to hold the services' source")] = False
+
+
+class PlanSourceResume(Call[SourceResumePlanResponse], frozen=True):
+    """Show what resuming a source would do."""
+
+    route = Route("GET", "/v1/sources/{name}/resume", role="read")
+    name: str
 
 
 class PlanDeploy(Call[DeployPlanResponse], frozen=True):

@@ -103,6 +103,7 @@ class SuspendSource(Call[GitSourceResponse], frozen=True):
 
     route = Route("POST", "/v1/sources/{name}/suspend", role="admin")
     name: str
+    reason: Annotated[str, Query("Reason, shown while the source is suspended")] = ""
 
 
 class ResumeSource(Call[GitSourceResponse], frozen=True):

@@ -119,13 +119,13 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         if previews is not None:
             previews.request_poll(name)
 
-    async def suspend(self, name: str) -> None:
+    async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
         """Stop polling a source."""
-        await self._require_controller().suspend(name)
+        await self._require_controller().suspend(name, by, reason)
 
-    async def resume(self, name: str) -> None:
+    async def resume(self, name: str, by: str = "") -> None:
         """Resume polling a suspended source."""
-        await self._require_controller().resume(name)
+        await self._require_controller().resume(name, by)
 
     async def remove(self, name: str, prune: bool) -> None:
         """Remove a source. With `prune`, first remove its services in one deploy.
@@ -160,7 +160,7 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
     async def _prune(self, name: str) -> None:
         """Remove everything that a source deployed. Raises Conflict if that fails; the source then
         stays as it was."""
-        was_suspended = self.ledger.state.sources[name].status == "suspended"
+        was_suspended = self.ledger.state.sources[name].is_suspended
         await self.suspend(name)  # or it could deploy again before it is removed
         try:
             for running in self.ledger.state.running_deploys():

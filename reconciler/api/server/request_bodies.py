@@ -18,6 +18,7 @@ from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.errors import Malformed, Unprocessable
 
 T = TypeVar("T")
+MAX_PAUSE_REASON_CHARS = 200
 
 
 MAX_FILES = 1_000
@@ -211,3 +212,14 @@ def _check_file_names(files: dict[str, bytes]) -> None:
             raise Unprocessable(
                 f"invalid file name {name[:60]!r}", hint="use 1 to 255 printable characters"
             )
+
+
+def validate_pause_reason(text: str) -> str:
+    """Return the reason for a hold or a suspension. Raises Unprocessable unless it is one line."""
+    if len(text) > MAX_PAUSE_REASON_CHARS or not text.isprintable():
+        raise Unprocessable(
+            "cannot pause (hold) the git source's deploys: the reason is too long, or contains "
+            "control characters",
+            hint=f"write one line of at most {MAX_PAUSE_REASON_CHARS} characters",
+        )
+    return text

@@ -116,7 +116,7 @@ def check_token_may_resume_source(ctx: RequestContext, name: str) -> None:
     """
     check_source_in_token_scope(ctx, name)
     source = ctx.local_cluster_state.sources.get(name)
-    if source and source.status == "suspended" and ctx.token and ctx.token.role != "admin":
+    if source and source.is_suspended and ctx.token and ctx.token.role != "admin":
         raise ForbiddenError(
             f"a token of role {ctx.token.role} may not resume source {name}, "
             "because it is suspended",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
@@ -43,6 +45,28 @@ class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
     """
 
     target: ReleaseRow
+    live: ReleaseRow | UnsetType = UNSET
+
+
+class ServiceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/services/{name}/rollback`. `summary` names the commits and images.
+
+    To do exactly that, send `revision` as `expected_to`.
+    """
+
+    summary: str
+    revision: int
+
+
+class SourceResumePlanResponse(ApiResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/sources/{name}/resume`.
+
+    `ends` is what a resume would end. `rolled_back_commit` is the head of the branch, if the resume
+    would deploy it although it was rolled back.
+    """
+
+    ends: Literal["suspension", "hold", "nothing"]
+    rolled_back_commit: str | UnsetType = UNSET
 
 
 # Earlier names, which scripts may import.

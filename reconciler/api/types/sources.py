@@ -128,7 +128,8 @@ class RollbackSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_un
 class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
     """A hold on a git source: its automatic deploys are paused because `services` were rolled back.
 
-    `commit` is set if the whole source was rolled back.
+    `commit` is set if the whole source was rolled back. `undone_by` is the deploy that undid the
+    rollback during its watch, if one did.
     """
 
     by: str
@@ -136,6 +137,16 @@ class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     commit: str
     services: tuple[str, ...]
+    undone_by: str | UnsetType = UNSET
+
+
+class SourceConditionRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One thing that is true of a source. `by` is the user who set it, if one did."""
+
+    status: SourceStatus
+    reason: str
+    since: str | None
+    by: str | UnsetType = UNSET
 
 
 class OutOfSyncRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -221,6 +232,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """What to do about the source's hold."""
     watch_until: str | UnsetType = UNSET
     """The end of the watch that may still roll back a commit, if there is one."""
+    conditions: tuple[SourceConditionRow, ...] | UnsetType = UNSET
+    """Everything that is true of the source, the most urgent first. The first is its `status`."""
 
 
 class GitSourceResponse(SourceRow, frozen=True, kw_only=True):

@@ -12,18 +12,22 @@ from typing import TYPE_CHECKING
 
 import click
 import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
-from reconciler.api.calls.deploys import ShowDeploy
-from reconciler.api.calls.plans import PlanDeploy, PlanSourceCommit
+from reconciler.api.calls.deploys import RollbackServices, ShowDeploy
+from reconciler.api.calls.plans import PlanDeploy, PlanServiceRollback, PlanSourceCommit
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices
 from reconciler.api.calls.sources import ListSources
 from reconciler.api.client import DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import (
     EXIT_INTERRUPTED,
     CliSettings,
@@ -303,6 +307,7 @@ def rehearse_deploy(
     metavar="TEXT",
     help="With --hold: the reason for pausing the git source, shown in its status",
 )
+@confirmation_options
 @pass_settings
 def roll_back_services(
     settings: CliSettings,
@@ -311,29 +316,42 @@ def roll_back_services(
     to: int | None,
     hold: bool | None,
     reason: str,
+    dry_run: bool,
+    yes: bool,
 ) -> int:
     """Roll services back to an earlier revision.
 
     Keeps the current number of replicas and uses the newest secrets. The exception is a revision
     that differs only in a secret: rolling back to it restores the previous value of that secret.
 
-    Without --hold, the next commit that changes a service replaces its rollback.
+    Without --hold, the next commit that changes a service replaces its rollback. On a terminal, it
+    shows the plan and asks first.
 
     Arguments:
       SERVICE: Services to roll back in one deploy
 
     Examples:
       mill rollback web
-      mill rollback web --to 3
+      mill rollback web --to 3 --dry-run
       mill rollback web worker --hold
     """
     if reason and not hold:
         raise click.UsageError("--reason requires --hold")
-    if hold is None and settings.is_interactive and sys.stdin.isatty():
+    asks = can_ask(settings) and not (yes or dry_run)
+    if hold is None and asks:
         hold = _offer_hold(settings, (service, *also))
+    body = RollbackServiceRequest(to, hold or UNSET, reason or UNSET)
+    if dry_run or asks:
+        plan, raw = send_call(settings, PlanServiceRollback(service, also, to, bool(hold)))
+        lines = [f"  {sanitize_line(plan.summary)}", *format_plan(plan)]
+        if dry_run:
+            print_result(settings, raw, lambda: lines)
+            return 0
+        confirm_plan(lines, sanitize_line(f"Roll back {', '.join((service, *also))}?"))
+        body = replace(body, expected_to=plan.revision)
     return follow_deploy_stream(
         settings,
-        lambda client: client.rollback(service, to, also=also, hold=bool(hold), reason=reason),
+        lambda client: client.start_deploy(RollbackServices(service, body, also=also, wait=True)),
     )
 
 

@@ -8,12 +8,24 @@ import re
 from typing import TYPE_CHECKING
 
 import click
+from msgspec import UNSET
 
+from reconciler.api.calls.deploys import RollbackSource
+from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
-from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
+from reconciler.api.types.plans import SourceRollbackPlanResponse
+from reconciler.api.types.sources import RollbackSourceRequest
+from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
-from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
+from reconciler.cli.output import (
+    SHORT_COMMIT_CHARS,
+    format_plan,
+    print_notice,
+    print_result,
+    sanitize_line,
+)
 from reconciler.cli.source_formatting import describe_out_of_sync_services
 from reconciler.errors import Conflict, NotFound, Unavailable
 
@@ -56,26 +68,50 @@ def _validate_target_option(
     metavar="TEXT",
     help="Reason for the rollback, shown while the git source's deploys are paused",
 )
+@confirmation_options
 @pass_settings
-def rollback_source(settings: CliSettings, name: str, to: str, reason: str) -> int:
+def rollback_source(
+    settings: CliSettings, name: str, to: str, reason: str, dry_run: bool, yes: bool
+) -> int:
     """Roll all services of a source back to an earlier commit.
 
-    This is one atomic deploy. Nothing is built, and migrations are not undone. The source is then
-    held until `mill git resume`, or until the branch is reverted. A change of the source's settings
-    is rolled back like a commit.
+    This is one atomic deploy, which also restores tasks and declared secrets. Nothing is built, and
+    migrations are not undone. The source is then held until `mill git resume`, or until the branch
+    is reverted. A change of the source's settings is rolled back like a commit.
+
+    On a terminal, it shows the plan and asks first.
 
     Arguments:
       SOURCE: Source name
 
     Examples:
-      mill git rollback shop
+      mill git rollback shop --dry-run
       mill git rollback shop --to 9ec33af --reason 'checkout returns 500'
     """
     from reconciler.cli.commands.deploy import follow_deploy_stream
 
+    body = RollbackSourceRequest(to=to, reason=reason)
+    if dry_run or (can_ask(settings) and not yes):
+        plan, raw = send_call(settings, PlanSourceRollback(name, to=to))
+        if dry_run:
+            print_result(settings, raw, lambda: _format_rollback_plan(plan))
+            return 0
+        target = plan.target.commit[:SHORT_COMMIT_CHARS]
+        confirm_plan(_format_rollback_plan(plan), sanitize_line(f"Roll {name} back to {target}?"))
+        body = RollbackSourceRequest(
+            to=plan.target.id, reason=reason, expected_release=plan.release or UNSET
+        )
     return follow_deploy_stream(
-        settings, lambda client: client.rollback_source(name, to, reason=reason)
+        settings, lambda client: client.start_deploy(RollbackSource(name, body, wait=True))
     )
+
+
+def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
+    old, new = (
+        f"{release.commit[:SHORT_COMMIT_CHARS]} {release.subject}" if release else "unknown"
+        for release in (plan.live, plan.target)
+    )
+    return [sanitize_line(f"  release: {old} → {new}"), *format_plan(plan)]
 
 
 @click.command("wait", cls=MillCommand)
@@ -206,10 +242,8 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
         commit
         and source.applied.startswith(commit)
         and all(row.kind == "scale" for row in source.out_of_sync or ())
-        and not source.hold
-        # The source learns of an automatic rollback only at its next poll.
-        and (not source.release or source.release.commit == source.applied)
-        and (source.status in ("synced", "suspended") or not is_head)
+        and (not source.hold or source.hold.undone_by)
+        and (source.status in ("synced", "suspended") or source.hold or not is_head)
     ):
         return True
     if source.status == "suspended" or (is_head and source.status in ("synced", "failing", "held")):

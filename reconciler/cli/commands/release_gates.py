@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 from msgspec import UNSET, UnsetType
 
+from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.sources import (
     ApproveCommit,
     ListReportedChecks,
@@ -16,10 +17,19 @@ from reconciler.api.calls.sources import (
 )
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
-from reconciler.cli.output import print_lines, print_result, print_success, sanitize_line, warn
+from reconciler.cli.output import (
+    format_plan,
+    print_lines,
+    print_result,
+    print_success,
+    sanitize_line,
+    warn,
+)
+from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.source_formatting import describe_next_step
-from reconciler.errors import MillError
+from reconciler.errors import Conflict, MillError
 
 if TYPE_CHECKING:
     from reconciler.api.types.sources import SourceRow
@@ -227,11 +237,15 @@ def format_gates(source: SourceRow) -> list[str]:
     metavar="ID",
     help="Commit that you reviewed; fails if another one is next (default: the waiting commit)",
 )
+@confirmation_options
 @pass_settings
-def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None:
+def approve_commit(
+    settings: CliSettings, name: str, commit: str | None, dry_run: bool, yes: bool
+) -> None:
     """Approve a commit that waits for approval.
 
     The approval covers only that commit, which is deployed once its other gates are open too.
+    Without --commit, on a terminal, it shows the release's commits and plan, and asks first.
 
     Arguments:
       NAME: Source name
@@ -245,10 +259,33 @@ def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None
     """
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
+    release = ""
+    if dry_run or (commit is None and can_ask(settings) and not yes):
+        commit = _find_commit_to_review(settings, name, (commit or "").lower())
+        plan, raw = send_call(settings, PlanSourceCommit(name, commit=commit))
+        lines = [*(format_release_review(plan.review) if plan.review else ()), *format_plan(plan)]
+        if dry_run:
+            print_result(settings, raw, lambda: lines)
+            return
+        confirm_plan(lines, sanitize_line(f"Approve {commit[:7]} for {name}?"))
+        release = plan.release or ""
     send_call_and_print_result(
         settings,
-        ApproveCommit(name, commit=commit or ""),
+        ApproveCommit(name, commit=commit or "", release=release),
         lambda source: _describe_approval(source, (commit or source.head).lower()),
+    )
+
+
+def _find_commit_to_review(settings: CliSettings, name: str, prefix: str) -> str:
+    """Return the commit that waits at a source's gates, or `prefix` if that names another."""
+    waiting = send_call(settings, ShowSource(name)).value.gated
+    if waiting and waiting.commit.startswith(prefix):
+        return waiting.commit
+    if prefix:
+        return prefix
+    raise Conflict(
+        f"cannot approve a commit: none is waiting at the gates of {name}",
+        hint=f"check the source with: mill git show {name}",
     )
 
 

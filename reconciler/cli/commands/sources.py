@@ -8,6 +8,7 @@ import click
 from msgspec import UNSET
 
 from reconciler.api.calls import Call
+from reconciler.api.calls.plans import PlanSourceCommit, PlanSourceResume
 from reconciler.api.calls.sources import (
     AddSource,
     ListSources,
@@ -19,6 +20,7 @@ from reconciler.api.calls.sources import (
     SuspendSource,
     SyncSource,
 )
+from reconciler.api.types.plans import SourceResumePlanResponse
 from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.git_remote import (
@@ -30,6 +32,7 @@ from reconciler.cli.commands.git_rollback import rollback_source, wait_until_com
 from reconciler.cli.commands.git_set import change_source, copy_source_options
 from reconciler.cli.commands.previews import approve_preview, configure_previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.git_source_setup import (
     format_webhook_instructions,
     load_known_hosts,
@@ -49,6 +52,7 @@ from reconciler.cli.options import (
 )
 from reconciler.cli.output import (
     format_age,
+    format_plan,
     print_json,
     print_lines,
     print_result,
@@ -62,10 +66,12 @@ from reconciler.cli.source_formatting import (
     describe_out_of_sync_services,
     format_commit_with_tag,
     format_followed_ref_lines,
+    format_other_conditions,
     format_release_lines,
     format_source_table_row,
     format_sync_status,
 )
+from reconciler.errors import MillError
 
 if TYPE_CHECKING:
     from reconciler.api.types.sources import GitSourceResponse
@@ -471,8 +477,11 @@ def sync_git_source(
 
 @git_command_group.command("suspend")
 @click.argument("name")
+@click.option(
+    "--reason", default="", metavar="TEXT", help="Reason, shown while the source is suspended"
+)
 @pass_settings
-def suspend_git_source(settings: CliSettings, name: str) -> None:
+def suspend_git_source(settings: CliSettings, name: str, reason: str) -> None:
     """Pause syncing a source.
 
     Its services keep running. No commit is deployed until `mill git resume`.
@@ -482,19 +491,24 @@ def suspend_git_source(settings: CliSettings, name: str) -> None:
 
     Examples:
       mill git suspend shop
+      mill git suspend shop --reason 'release freeze'
     """
     _update_source(
         settings,
-        SuspendSource(name),
+        SuspendSource(name, reason),
         "suspended; resume it with: mill git resume",
     )
 
 
 @git_command_group.command("resume")
 @click.argument("name")
+@confirmation_options
 @pass_settings
-def resume_git_source(settings: CliSettings, name: str) -> None:
+def resume_git_source(settings: CliSettings, name: str, dry_run: bool, yes: bool) -> None:
     """Resume syncing a suspended or held source.
+
+    If the head of the branch is still the commit that was rolled back, resuming deploys it again.
+    On a terminal, the command then shows the plan and asks first.
 
     Arguments:
       NAME: Source name
@@ -502,11 +516,41 @@ def resume_git_source(settings: CliSettings, name: str) -> None:
     Examples:
       mill git resume shop
     """
+    if dry_run:
+        plan, raw = send_call(settings, PlanSourceResume(name))
+        print_result(settings, raw, lambda: _format_resume_plan(settings, name, plan))
+        return
+    if can_ask(settings) and not yes and _ends_hold(send_call(settings, ShowSource(name)).value):
+        plan = send_call(settings, PlanSourceResume(name)).value
+        if plan.rolled_back_commit:
+            confirm_plan(_format_resume_plan(settings, name, plan), "Deploy it again?")
     send_call_and_print_result(
         settings,
         ResumeSource(name),
         _describe_resume,
     )
+
+
+def _ends_hold(source: GitSourceResponse) -> bool:
+    return bool(source.hold) and source.status != "suspended"
+
+
+def _format_resume_plan(
+    settings: CliSettings, name: str, plan: SourceResumePlanResponse
+) -> list[str]:
+    if plan.ends == "nothing":
+        return [sanitize_line(f"  {name} is neither suspended nor held")]
+    lines = [sanitize_line(f"  {name}: resuming ends its {plan.ends}")]
+    try:
+        lines += format_plan(send_call(settings, PlanSourceCommit(name)).value)
+    except MillError as error:
+        lines.append(sanitize_line(f"  warning: cannot plan the head of the branch: {error}"))
+    if commit := plan.rolled_back_commit:
+        lines.append(
+            f"  warning: the head {sanitize_line(commit[:7])} is what was rolled back; to keep it "
+            "out, push a fix first"
+        )
+    return lines
 
 
 def _describe_resume(source: GitSourceResponse) -> str:
@@ -609,6 +653,7 @@ def _format_source_details(source: GitSourceResponse) -> list[str]:
     output += (
         [f"{head}{sanitize_line(line)}" for head, line in labeled_lines] if source.reason else []
     )
+    output += format_other_conditions(source)
     output += [
         f"  url        {sanitize_line(source.url)}",
         *format_followed_ref_lines(source),

@@ -30,8 +30,8 @@ from reconciler.net.external_http import (
     post_json,
     rate_limit_delay_s,
 )
-from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.next_step import describe_source_status, is_head_rolled_back
+from reconciler.plan.releases.history import find_release_history, is_commit_deploy
+from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
 from reconciler.util.containment import await_contained, retry_contained
 
 log = structlog.get_logger()
@@ -80,6 +80,7 @@ _GITLAB_SAME_STATE_MESSAGE = "Cannot transition status"
 _REPLACED_STATES = ("error", "canceled")
 """GitHub and Gitea have no final state between success and these; success would mean deployed."""
 MAX_UNFINISHED_STATUSES = 20
+WATCHED_DESCRIPTION = "deployed, and being watched: it may still be rolled back"
 
 
 class CommitStatus(NamedTuple):
@@ -179,9 +180,14 @@ def find_status_link(state: State, source: Source, https_port: int) -> str:
 def find_commit_status(state: State, source: Source, https_port: int = 443) -> CommitStatus | None:
     """Return the status for a source's head. A commit that a user rolled back has failed."""
     status = current_commit_status(source, find_status_link(state, source, https_port))
-    if status is None or source.hold is None:
-        return status
-    reason = describe_source_status(state, source)
+    if status is None:
+        return None
+    if source.hold is None:
+        is_watched = status.status == "synced" and any(
+            is_commit_deploy(deploy, source.name) for deploy in state.deploys_in_post_deploy_watch()
+        )
+        return status._replace(reason=WATCHED_DESCRIPTION) if is_watched else status
+    reason = describe_hold_with_advice(state, source)
     if is_head_rolled_back(state, source):
         return status._replace(status="failing", reason=reason)
     return status._replace(reason=reason) if status.status == "held" else status
@@ -194,15 +200,16 @@ def build_status_request(
     which is thereby also recorded outside the cluster.
     """
     github_state, gitlab_state = _find_forge_states(commit_status)
-    text = " ".join(commit_status.reason.split()) or {"synced": "deployed"}.get(
-        commit_status.status, commit_status.status
-    )
+    text = " ".join(commit_status.reason.split()) or {
+        "synced": "deployed",
+        "waiting": "waiting to be deployed",
+    }.get(commit_status.status, commit_status.status)
     if receipt and commit_status.status == "synced" and not commit_status.reason:
         text += f"; receipt {receipt}"
     if (
         commit_status.status == "deploying" and commit_status.reason
     ):  # the reason is a deploy id, meaningless on its own
-        text = f"mill deploy-show {text}"
+        text = f"deploying ({text})"
     text = shorten_description(text)
     context = f"{OWN_STATUS_PREFIX}{source.name}{commit_status.context_suffix}"
     link = {"target_url": commit_status.url} if commit_status.url else {}

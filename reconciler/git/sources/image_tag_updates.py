@@ -310,7 +310,8 @@ def _is_settled(source: Source) -> bool:
     """Return True if deploying the source's head commit was already attempted, even if it failed: a
     newer image may fix it. A source that follows tags has no branch to commit to.
     """
-    return source.status in ("synced", "failing") and bool(source.head) and not source.tags
+    is_settled = source.status in ("synced", "failing") and not source.is_suspended
+    return is_settled and bool(source.head) and not source.tags
 
 
 def _iter_workload_specs(state: State) -> Iterable[tuple[str, Workload]]:

@@ -216,7 +216,7 @@ class PreviewController:
         poll_state, source = self._poll_states[name], self._ledger.state.sources.get(name)
         retry_after_s = 0.0
         try:
-            if source is not None and source.status != "suspended":
+            if source is not None and not source.is_suspended:
                 retry_after_s = await self._reconcile_previews(group, source, poll_state)
         except MillError as error:
             poll_state.failed_polls, poll_state.last_error = poll_state.failed_polls + 1, str(error)

@@ -4,8 +4,6 @@ results and the commit history are arguments.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,8 +17,8 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateState, GateVerdict, ReleaseGates, Source, StageTraffic
 from reconciler.fsm.successfully_deployed_commits import (
-    find_promotable_commits,
     find_successfully_deployed_commits,
+    find_unmasked_commits,
     list_workloads_with_hotfix,
 )
 from reconciler.git.forges.check_matching import CheckOutcome
@@ -31,6 +29,11 @@ from reconciler.git.sources.deploy_windows import (
     is_window_open,
     next_opening_ms,
     remaining_open_ms,
+)
+from reconciler.plan.releases.next_commit import list_next_commits
+from reconciler.plan.releases.promotion import (
+    find_commits_with_interrupted_watch,
+    find_promotable_commits,
 )
 
 VERDICT_LIFETIME_MS = 300_000
@@ -67,12 +70,11 @@ def list_promotion_candidates(
 ) -> list[str]:
     """Return the commits that the gate `after` may select, newest first.
 
-    These are the commits that the other source has verified since the last one that `source`
-    deployed or, unless `retry` is set, rolled back.
+    These are the commits that `source` may deploy next, and that the other source has verified.
     """
     assert source.gates is not None
     verified = find_promotable_commits(state, source.gates.after, now_ms).commits
-    newer = take_undeployed_commits(source, verified, retry=retry)
+    newer = list_next_commits(state, source, head, verified, retry=retry)[: MAX_EARLIER_COMMITS + 1]
     # If no commit has served enough requests, the newest one waits for them.
     newer = [commit for commit in newer if commit in list_tried_commits(source)] or newer
     if head in newer:
@@ -93,37 +95,6 @@ def describe_stage_traffic(stage: str, traffic: StageTraffic) -> str:
         return f"{stage} served no requests"
     noun = "request" if traffic.requests == 1 else "requests"
     return f"{stage} served {traffic.requests} {noun}, of which {traffic.errors} failed"
-
-
-def take_undeployed_commits(source: Source, commits: Iterable[str], *, retry: bool) -> list[str]:
-    """Return the commits that are newer than the source's deployed commit.
-
-    `commits` are newest first. A rolled-back commit also ends the list, unless `retry` is set.
-    """
-    return list(
-        takewhile(
-            lambda commit: commit != source.applied and (retry or commit not in source.quarantined),
-            commits,
-        )
-    )[: MAX_EARLIER_COMMITS + 1]
-
-
-def take_commits_after_rollback(state: State, source: Source, commits: list[str]) -> list[str]:
-    """Return `commits`, which are newest first, up to one that `mill git rollback` has undone.
-
-    Such a commit has passed its checks, so it would go out again while CI has yet to start on the
-    fix.
-    """
-    if not (source.hold or source.resumed):
-        return commits
-    deployed = {
-        deploy.origin.commit
-        for deploy in state.deploys.values()
-        if deploy.origin.kind == "git"
-        and deploy.origin.source == source.name
-        and deploy.outcome == "deployed"
-    }
-    return list(takewhile(lambda commit: commit not in deployed, commits))
 
 
 def evaluate_gates(
@@ -246,6 +217,10 @@ def _evaluate_after(
         detail = f"it was rolled back on {name}"
     elif commit == other.applied and (hotfixes := _find_masking_hotfixes(state, other, now_ms)):
         detail = f"a hotfix of {', '.join(hotfixes)} masks it on {name} (see: mill hotfix list)"
+    elif commit == other.applied and (
+        services := find_commits_with_interrupted_watch(state, name).get(commit)
+    ):
+        detail = f"its watch on {name} ended early; repeat it (mill restart {' '.join(services)})"
     elif commit == other.applied and commit not in verified.commits:
         detail = f"it has not completed its watch period on {name}"
     else:
@@ -258,7 +233,7 @@ def _find_masking_hotfixes(state: State, source: Source, now_ms: int) -> list[st
     """Return the workloads whose hotfix keeps a source's running commit from being promoted."""
     is_masked = (
         source.applied in find_successfully_deployed_commits(state, source.name, now_ms).commits
-        and source.applied not in find_promotable_commits(state, source.name, now_ms).commits
+        and source.applied not in find_unmasked_commits(state, source.name, now_ms).commits
     )
     return list_workloads_with_hotfix(state, source.name) if is_masked else []
 

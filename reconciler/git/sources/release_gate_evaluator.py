@@ -15,7 +15,6 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.commands import RecordGateVerdict
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateVerdict, Source
-from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
 from reconciler.git.forges.check_poller import CheckPoller, ReadChecks
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader.reader_messages import (
@@ -37,11 +36,11 @@ from reconciler.git.sources.release_gate_decisions import (
     is_verdict_recorded,
     list_promotion_candidates,
     list_tried_commits,
-    take_commits_after_rollback,
-    take_undeployed_commits,
 )
 from reconciler.git.sources.sync_decisions import SyncOptions, format_error_with_hint
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.next_commit import list_next_commits
+from reconciler.plan.releases.promotion import find_promotable_commits
 
 MAX_CACHED_ANCESTRIES = 64
 CI_START_DELAY_S = 15.0
@@ -203,8 +202,7 @@ class ReleaseGateEvaluator:
                 return earlier
             self._history = (head, *earlier)
             self._unreadable &= set(earlier)
-        commits = take_undeployed_commits(source, self._history, retry=retry)
-        commits = take_commits_after_rollback(self._ledger.state, source, commits)
+        commits = list_next_commits(self._ledger.state, source, head, self._history, retry=retry)
         commit = await self._find_passed_commit(source, commits)
         if not commit or commit in self._unreadable:
             return CommitPromotionCandidate(head)

@@ -17,8 +17,15 @@ import msgspec
 import structlog
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
-from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll, ReleaseSourceHold
+from reconciler.fsm.commands import (
+    EndSourceSuspension,
+    RecordPendingSync,
+    RecordSourcePoll,
+    ReleaseSourceHold,
+    SuspendSource,
+)
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
@@ -84,7 +91,10 @@ from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.releases.status import find_live_commit
 from reconciler.util.containment import retry_contained
 
 log = structlog.get_logger()
@@ -261,7 +271,7 @@ class SourceController:
 
         Raises NotFound for an unknown source, and Conflict for a suspended one.
         """
-        if self._get_source(name).status == "suspended":
+        if self._get_source(name).is_suspended:
             raise Conflict(
                 f"source {name} is suspended", hint=f"resume it with: mill git resume {name}"
             )
@@ -303,21 +313,27 @@ class SourceController:
         )
         poll_state.wake.set()
 
-    async def suspend(self, name: str) -> None:
+    async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
         """Stop polling a source until `resume`. A running deploy continues. Raises NotFound for an
         unknown source.
         """
         source = self._get_source(name)
         poll_state = self._poll_states.get(name, self._create_poll_state())
-        # From here on, the result of a poll in progress cannot change the status back.
+        # From here on, a poll in progress starts no deploy.
         poll_state.suspended = True
         try:
-            if source.status != "suspended" or source.reason:  # the end of a restore may resume it
-                await self._ledger.propose_command(RecordSourcePoll(name=name, status="suspended"))
+            # The end of a restore resumes a source that only its status calls suspended.
+            if self._stores_suspensions():
+                if source.suspension is None:
+                    await self._ledger.propose_command(SuspendSource(name, by, reason))
+            elif (source.status, source.reason) != ("suspended", reason):
+                await self._ledger.propose_command(
+                    RecordSourcePoll(name=name, status="suspended", reason=reason)
+                )
         finally:
             poll_state.suspended = False
 
-    async def resume(self, name: str) -> None:
+    async def resume(self, name: str, by: str = "") -> None:
         """Let a paused git source deploy again, and poll it now. Raises NotFound for an unknown
         source.
 
@@ -325,8 +341,12 @@ class SourceController:
         restore suspends every source, and resuming after it must not undo a rollback.
         """
         source, poll_state = self._get_source(name), self._poll_states.get(name)
-        if source.status == "suspended":
-            await self._ledger.propose_command(RecordSourcePoll(name=name, status="waiting"))
+        if source.is_suspended:
+            await self._ledger.propose_command(
+                EndSourceSuspension(name, by)
+                if self._stores_suspensions()
+                else RecordSourcePoll(name=name, status="waiting")
+            )
         elif source.hold is not None:
             await self._ledger.propose_command(ReleaseSourceHold(name))
             if poll_state is not None:
@@ -337,7 +357,11 @@ class SourceController:
 
     def _is_suspended(self, source: Source) -> bool:
         poll_state = self._poll_states.get(source.name)
-        return source.status == "suspended" or (poll_state is not None and poll_state.suspended)
+        return source.is_suspended or (poll_state is not None and poll_state.suspended)
+
+    def _stores_suspensions(self) -> bool:
+        """Return False while an older node knows a suspension only as a status."""
+        return self._ledger.state.all_nodes_support_format(SOURCE_STATE_FORMAT)
 
     def _get_source(self, name: str) -> Source:
         source = self._ledger.state.sources.get(name)
@@ -359,7 +383,8 @@ class SourceController:
         source = self._get_source(name)
         location = parse_location(source.url)
         credentials = load_source_credentials(source, location, self._read_secret)
-        return await reader(location, source.branch, source.applied, commit, credentials)
+        live = find_live_commit(self._ledger.state, source)
+        return await reader(location, source.branch, live, commit, credentials)
 
     async def read_commit(
         self,
@@ -431,6 +456,12 @@ class SourceController:
                 poll_state.wake.set()
             if state.restore is not previous.restore:  # its end resumes the sources
                 poll_state.wake.set()
+            if (
+                (deploy_finished or state.nodes is not previous.nodes)
+                and name in state.sources
+                and list_source_corrections(state, state.sources[name])
+            ):
+                poll_state.wake.set()
             if pushed and name in state.sources and hosted_repository_name(state.sources[name].url):
                 poll_state.wake.set()
             if poll_state.retry_commit is not None and (
@@ -471,10 +502,11 @@ class SourceController:
         while True:
             poll_state.wake.clear()
             options, poll_state.sync_options = poll_state.sync_options, SyncOptions()
-            source = self._ledger.state.sources.get(name)
-            if source is not None and source.status != "suspended" and self._ledger.is_leader:
+            if name in self._ledger.state.sources and self._ledger.is_leader:
                 try:
-                    await self._sync_once(source, poll_state, options)
+                    source = await self._correct_stored_record(name, poll_state)
+                    if not source.is_suspended:
+                        await self._sync_once(source, poll_state, options)
                 except MillError as error:
                     log.warning("source_not_recorded", source=name, reason=str(error))
                     poll_state.settled_head = ""
@@ -486,6 +518,13 @@ class SourceController:
                     )
                     await self._record_crash(name, error)
             await self._wait_for_next_poll(name, poll_state)
+
+    async def _correct_stored_record(self, name: str, poll_state: _SourcePollState) -> Source:
+        """Record what a rollback or an upgrade has changed for a source, and return the source."""
+        for command in list_source_corrections(self._ledger.state, self._get_source(name)):
+            await self._ledger.propose_command(command)
+            poll_state.settled_head = ""
+        return self._get_source(name)
 
     def _restore_pending_sync(self, name: str, poll_state: _SourcePollState) -> None:
         """Take over the options of a `mill git sync` that an earlier leader could not act on."""
@@ -598,7 +637,10 @@ class SourceController:
                 if self._is_suspended(source):
                     return
                 if verdict is None or verdict.is_open:
-                    result = await self._apply(source, commit, poll_state, options)
+                    discards = list_rollbacks_replaced_by_next_commit(source)
+                    result = await self._apply(
+                        source, commit, poll_state, options | SyncOptions(discards=discards)
+                    )
                     await self._keep_unused_options(source, commit, poll_state, options, result)
                 else:
                     reason = describe_closed_gates(verdict)
@@ -849,9 +891,7 @@ class SourceController:
         try:
             async with self._polling_during_build(source.name, poll_state, commit.files):
                 blocked = self._moves and await self._moves.prepare_deploy(source, commit)
-                result = blocked or await self._deploy_commit(
-                    source, commit, options | SyncOptions(discards=source.resumed)
-                )
+                result = blocked or await self._deploy_commit(source, commit, options)
         except MillError as error:
             result = sync_result_from_error(error)
         finally:
@@ -901,11 +941,15 @@ class SourceController:
         if command is None:
             return
         source = self._ledger.state.sources.get(command.name)
-        if source is not None and self._is_suspended(source):
-            # The source was suspended meanwhile: record the deploy's result, but keep the status.
+        if source is not None and (
+            source.status == "suspended"
+            or (self._is_suspended(source) and not self._stores_suspensions())
+        ):
+            # Only the status records this suspension, so the deploy's result must not replace it.
             command = make_source_status_command(
                 source,
                 "suspended",
+                source.reason if source.status == "suspended" else "",
                 head=command.head,
                 applied=command.applied,
                 quarantine=command.quarantine,
@@ -947,6 +991,8 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         pending_sync=None,
         stage_traffic=(),
         seen_tags=(),
+        suspension=None,
+        kept_tasks=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))
 

@@ -7,6 +7,9 @@ a scaling or a single service's rollback is a difference from the live release.
 | question | module |
 |---|---|
 | Which releases are there? | `history` |
+| What is a source's status, and which commit is live? | `status` |
+| Which commit may be deployed next? | `next_commit`, `promotion` |
+| What has changed in the cluster? | `change_history` |
 | What runs, and how does it differ from git? | `running` |
 | What would deploying a commit change? | `changes` |
 | Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |

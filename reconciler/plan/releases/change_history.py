@@ -6,14 +6,33 @@ derived from deploy records and events, and reaches back as far as those are kep
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from reconciler.fsm.events import ClusterEventData, Event
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.events import BuildFinishedEvent, ClusterEventData, Event
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployTrigger, persistent_volumes
+from reconciler.fsm.state_records import (
+    ChangeAction,
+    Deploy,
+    DeployTrigger,
+    Revision,
+    Service,
+    ServiceChange,
+    Task,
+    TaskChange,
+    persistent_volumes,
+)
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
+from reconciler.plan.releases.history import (
+    WorkloadVersion,
+    deploy_number,
+    get_version,
+    has_taken_effect,
+)
+from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.util.clock import format_rfc3339
 
 MAX_SUMMARY_NAMES = 3
@@ -47,6 +66,8 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     - `detail`: the reason for a failure.
     - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
     - `is_reverted`: the deploy failed only after it had received traffic.
+    - `effect_ms`: the earliest time at which a deploy can have caused anything; None if it has not
+      changed what runs.
     """
 
     index: int
@@ -64,6 +85,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     approved_by: str = ""
     gates_bypassed_by: str = ""
     is_reverted: bool = False
+    effect_ms: int | None = 0
 
     @property
     def is_deploy(self) -> bool:
@@ -111,18 +133,18 @@ def find_last_change_before_alarm(
     """Return the newest cluster change up to `at_ms` that may have affected `subject`, such as a
     service or a node.
 
-    A service may depend on any other of the same source without declaring it, so changes to those
-    count. Changes to nodes concern everything, except the node's own alarm.
+    A service may depend on any other of the same source or project without declaring it, so changes
+    to those count. Changes to nodes concern everything, except the node's own alarm.
     """
     record = state.services.get(subject) or state.tasks.get(subject)
     related = {
         name
         for records in (state.services, state.tasks)
         for name, other in records.items()
-        if record is not None and other.owner == record.owner
+        if record is not None and _get_stack(state, other) == _get_stack(state, record)
     }
     for change in changes:
-        if change.at_ms > at_ms:
+        if change.effect_ms is None or max(change.at_ms, change.effect_ms) > at_ms:
             continue
         if change.kind in ("node", "drain"):
             if (change.kind, change.subject) != ("node", subject):
@@ -134,48 +156,45 @@ def find_last_change_before_alarm(
     return None
 
 
+def _get_stack(state: State, record: Service | Task) -> tuple[str, str]:
+    """Return a workload's owner and project. Manual deploys of all projects share one owner."""
+    spec = (
+        state.task_specs.get(record.spec_hash)
+        if isinstance(record, Task)
+        else state.live_spec(record.name)
+    )
+    return record.owner, spec.project_name if spec else ""
+
+
 def _deploy_changes(
     state: State, preview_end_times: dict[str, int], builds: Iterable[Deploy]
 ) -> Iterator[ClusterChange]:
-    """Yield deploys oldest first, tracking the commit that each service runs."""
+    """Yield deploys oldest first, without the services and tasks that they left as they were."""
+    versions: dict[str, WorkloadVersion] = {}
     running: dict[str, DeployedCommit] = {}
-    by_version: dict[tuple[object, ...], DeployedCommit] = {}
-    records = sorted(state.deploys.values(), key=lambda deploy: int(deploy.id.removeprefix("d-")))
-    for deploy in (*records, *builds):
+    for deploy in (*sorted(state.deploys.values(), key=lambda d: deploy_number(d.id)), *builds):
         origin = deploy.origin
-        origin_commit = (
-            DeployedCommit(
-                source=origin.source,
-                commit=origin.commit,
-                subject=origin.subject,
-                author=origin.author,
-                deploy=deploy.id,
-                at=format_rfc3339(deploy.started_ms),
+        actions = {
+            name: change.action
+            for name, change in _list_named_changes(deploy)
+            if _has_effect(state, change, versions.get(name))
+        }
+        if has_taken_effect(deploy):
+            versions |= {name: get_version(state, c) for name, c in _list_named_changes(deploy)}
+        commits = {
+            change.service: commit
+            for change in deploy.changes
+            if change.service in actions
+            if (
+                commit := running.get(change.service)
+                if origin.kind in ("restart", "scale")
+                else _find_commit(state, deploy, change)
             )
-            if origin.commit
-            else None
-        )
-        commits: dict[str, DeployedCommit] = {}
-        for change in deploy.changes:
-            version = (change.service, change.spec_hash, change.digest)
-            if change.action == "unchanged":
-                continue
-            if origin.kind in ("restart", "scale") or (origin.kind == "git" and change.diverged):
-                commit = running.get(change.service)
-            elif origin.kind in ("rollback", "watch"):  # a watch may name the failed commit
-                # Two commits may differ only in a secret.
-                commit = by_version.get((*version, change.secrets)) or by_version.get(
-                    version, origin_commit if origin.kind == "rollback" else None
-                )
-            else:
-                commit = origin_commit if change.action != "remove" else None
-            if commit is not None:
-                commits[change.service] = commit
-            if deploy.outcome == "deployed":
-                running.pop(change.service, None)
-                if commit is not None:
-                    running[change.service] = by_version[version] = commit
-                    by_version[*version, change.secrets] = commit
+        }
+        if has_taken_effect(deploy):
+            for name in actions:
+                running.pop(name, None)
+            running |= commits
         owners = (origin.source, *(change.owner for change in deploy.changes))
         preview = next(
             (
@@ -185,16 +204,77 @@ def _deploy_changes(
             ),
             "",
         )
-        yield _change_from_deploy(state, deploy, commits, preview)
+        yield _change_from_deploy(state, deploy, actions, commits, preview)
+
+
+def _list_named_changes(deploy: Deploy) -> list[tuple[str, ServiceChange | TaskChange]]:
+    return [*((c.service, c) for c in deploy.changes), *((c.task, c) for c in deploy.tasks)]
+
+
+def _has_effect(
+    state: State, change: ServiceChange | TaskChange, previous: WorkloadVersion | None
+) -> bool:
+    """Return False for an update that neither starts a container nor makes a new version."""
+    if change.action != "update":
+        return change.action != "unchanged"
+    if isinstance(change, ServiceChange):
+        if not all(slot.keep for slot in change.slots):
+            return True
+        service = state.services.get(change.service)
+        if previous is None and service and (old := service.find_revision(change.from_revision)):
+            previous = get_version(state, old)
+    elif change.run:
+        return True
+    return previous is None or not previous.is_same_as(get_version(state, change))
+
+
+def _find_commit(state: State, deploy: Deploy, change: ServiceChange) -> DeployedCommit | None:
+    """Return the commit that a service runs after a deploy, or None for a hotfix or if unknown."""
+    if change.action == "remove":
+        return None
+    if deploy.origin.kind not in ("git", "manual") or (
+        deploy.origin.kind == "git" and change.diverged
+    ):
+        service = state.services.get(change.service) or Service(name=change.service, vip="")
+        revision = Revision(
+            number=-1, spec_hash=change.spec_hash, digest=change.digest, secrets=change.secrets
+        )
+        release = find_release_of_revision(state, replace(service, owner=change.owner), revision)
+        if release is None:
+            return None
+        deploy = release.deploy
+    origin = deploy.origin
+    if not origin.commit:
+        return None
+    return DeployedCommit(
+        source=origin.source,
+        commit=origin.commit,
+        subject=origin.subject,
+        author=origin.author,
+        deploy=deploy.id,
+        at=format_rfc3339(deploy.started_ms),
+    )
+
+
+def _find_first_effect_ms(state: State, deploy: Deploy) -> int | None:
+    """Return when a deploy began to affect what runs, or None while it is still building."""
+    if deploy.id not in state.deploys or (
+        not deploy.is_finished and images_still_to_build(state, deploy)
+    ):
+        return None
+    events = state.deploy_events.get(deploy.id, ())
+    built_ms = (event.at_ms for event in events if isinstance(event.data, BuildFinishedEvent))
+    return max(built_ms, default=deploy.started_ms)
 
 
 def _change_from_deploy(
-    state: State, deploy: Deploy, commits: dict[str, DeployedCommit], preview: str
+    state: State,
+    deploy: Deploy,
+    actions: Mapping[str, ChangeAction],
+    commits: dict[str, DeployedCommit],
+    preview: str,
 ) -> ClusterChange:
-    actions = {change.service: change.action for change in deploy.changes} | {
-        change.task: change.action for change in deploy.tasks
-    }
-    names = tuple(name for name, action in actions.items() if action != "unchanged")
+    names = tuple(actions)
     removal = bool(names) and all(actions[name] == "remove" for name in names)
     origin = deploy.origin
     secrets = tuple(f"secret {change.name}" for change in deploy.secrets if change.changes_value)
@@ -223,6 +303,7 @@ def _change_from_deploy(
         detail=deploy.failure.reason if deploy.failure else "",
         approved_by=origin.approved_by,
         gates_bypassed_by=origin.gates_bypassed_by,
+        effect_ms=_find_first_effect_ms(state, deploy) if names or secrets or exports else None,
     )
 
 

@@ -10,7 +10,16 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, PinnedSecretVersion
+from reconciler.fsm.state_records import (
+    Deploy,
+    PinnedSecretVersion,
+    Revision,
+    ServiceChange,
+    Task,
+    TaskChange,
+)
+from reconciler.language.spec import TaskSpec, Workload
+from reconciler.plan.same_version import hash_built_spec, is_same_version_and_scale
 
 RELEASES_FORMAT = 8
 """The first data format that stores a release's inputs, and keeps good releases."""
@@ -19,20 +28,57 @@ ReleaseState = Literal["live", "replaced", "rolled_back"]
 
 
 class WorkloadVersion(msgspec.Struct, frozen=True):
-    """The version of a service or task that a source asked for.
+    """A version of a service or task. `spec` is None once it has been pruned.
 
-    `release` is the id of the release that introduced it. `was_running` means that it already ran
-    by then, as a hotfix or under another owner.
+    In a release, `release` is the id of the release that introduced the version, and `recorded_by`
+    that of the last one with a new spec for it. `was_running` means that it already ran when it
+    was introduced, as a hotfix or under another owner.
     """
 
     spec_hash: str
     digest: str
-    release: str
+    spec: Workload | None = None
+    built_spec_hash: str = ""
+    release: str = ""
+    recorded_by: str = ""
     was_running: bool = False
 
     @property
     def identity(self) -> tuple[str, str]:
         return self.spec_hash, self.digest
+
+    @property
+    def runs_only_in_deploys(self) -> bool:
+        """Whether this is a task such as a migration, which has no effect between deploys."""
+        return isinstance(self.spec, TaskSpec) and bool(self.spec.run) and not self.spec.schedule
+
+    def has_same_settings(self, other: WorkloadVersion) -> bool:
+        """Return True if the images are the same, and the specs differ at most in build inputs."""
+        if self.digest != other.digest:
+            return False
+        if self.spec_hash == other.spec_hash:
+            return True
+        built = self.built_spec_hash or hash_built_spec(self.spec)
+        return bool(self.digest and built) and built == (
+            other.built_spec_hash or hash_built_spec(other.spec)
+        )
+
+    def is_same_as(self, other: WorkloadVersion) -> bool:
+        """Return True if replacing one with the other would change nothing that runs."""
+        return self.has_same_settings(other) or (
+            self.spec is not None
+            and other.spec is not None
+            and is_same_version_and_scale(self.spec, self.digest, other.spec, other.digest)
+        )
+
+
+def get_version(
+    state: State, record: ServiceChange | TaskChange | Revision | Task
+) -> WorkloadVersion:
+    """Return the version that a change deploys, or that a revision or a task runs."""
+    spec = state.specs.get(record.spec_hash) or state.task_specs.get(record.spec_hash)
+    built = record.built_spec_hash if isinstance(record, ServiceChange | TaskChange) else ""
+    return WorkloadVersion(record.spec_hash, record.digest, spec, built)
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,19 +116,27 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         return self.deploy.secret_versions
 
     def differs_from_earlier(self, earlier: Release) -> bool:
-        """Return True if a rollback to `earlier` would change a service or a secret."""
+        """Return True if a rollback to `earlier` would change a service, a task or a secret.
+
+        Migrations do not count, because a rollback runs none.
+        """
         secrets = {pin.name: pin.version for pin in earlier.secrets}
-        if any(secrets.get(pin.name, pin.version) != pin.version for pin in self.secrets):
-            return True
-        return self.services is not earlier.services and (
-            bool(earlier.services.keys() - self.services.keys())
-            or any(
-                old.identity != version.identity
-                if (old := earlier.services.get(name))
-                else not version.was_running
-                for name, version in self.services.items()
-            )
+        return (
+            any(secrets.get(pin.name, pin.version) != pin.version for pin in self.secrets)
+            or _have_changed(earlier.services, self.services)
+            or _have_changed(earlier.tasks, self.tasks)
         )
+
+
+def _have_changed(old: Mapping[str, WorkloadVersion], new: Mapping[str, WorkloadVersion]) -> bool:
+    return old is not new and (
+        any(not old[name].runs_only_in_deploys for name in old.keys() - new.keys())
+        or any(
+            not (old[name].is_same_as(version) if name in old else version.was_running)
+            for name, version in new.items()
+            if not version.runs_only_in_deploys
+        )
+    )
 
 
 class ManualRollback(msgspec.Struct, frozen=True):
@@ -97,13 +151,15 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     """The recorded releases of a source by id, and its users' rollbacks; both oldest first.
 
     `services` holds the version that the source last deployed for each service. It differs from the
-    live release if a later release was only partly reverted.
+    live release if a later release was only partly reverted. `undone_rollback` is a user's rollback
+    that its watch has undone, until a commit or another rollback follows.
     """
 
     releases: dict[str, Release] = {}
     live: Release | None = None
     services: Mapping[str, WorkloadVersion] = {}
     rollbacks: tuple[ManualRollback, ...] = ()
+    undone_rollback: Deploy | None = None
 
     @property
     def rollbacks_since_last_release(self) -> list[ManualRollback]:
@@ -123,7 +179,7 @@ def deploy_number(deploy_id: str) -> int:
 
 def find_release_history(state: State, source: str) -> ReleaseHistory:
     """Return the releases of a source. The history is empty for an unknown name."""
-    return _index_deploys(_DeploysKey(state.deploys)).find_history(source)
+    return _index_deploys(_DeploysKey(state)).find_history(source)
 
 
 def find_release_of_deploy(state: State, deploy: Deploy) -> Release | None:
@@ -133,7 +189,7 @@ def find_release_of_deploy(state: State, deploy: Deploy) -> Release | None:
 
 def list_deploys_of_source(state: State, source: str) -> list[Deploy]:
     """Return the deploys of a source's commits and those of its services, oldest first."""
-    return _index_deploys(_DeploysKey(state.deploys)).deploys.get(source, [])
+    return _index_deploys(_DeploysKey(state)).deploys.get(source, [])
 
 
 def is_commit_deploy(deploy: Deploy, source: str) -> bool:
@@ -147,25 +203,27 @@ def has_taken_effect(deploy: Deploy) -> bool:
 
 
 class _DeploysKey:
-    """A cache key that compares by identity: states share the mapping until a deploy changes."""
+    """A cache key that compares by identity: states share a mapping until it changes."""
 
-    def __init__(self, deploys: Mapping[str, Deploy]) -> None:
-        self.deploys = deploys
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self._ids = id(state.deploys), id(state.specs), id(state.task_specs)
 
     def __hash__(self) -> int:
-        return id(self.deploys)
+        return hash(self._ids)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _DeploysKey) and self.deploys is other.deploys
+        return isinstance(other, _DeploysKey) and self._ids == other._ids
 
 
 class _DeployIndex:
     """The deploys of each source, and the histories that were requested so far."""
 
-    def __init__(self, deploys: Iterable[Deploy]) -> None:
+    def __init__(self, state: State) -> None:
         self.deploys: dict[str, list[Deploy]] = {}
+        self._state = state
         self._histories: dict[str, ReleaseHistory] = {}
-        for deploy in sorted(deploys, key=lambda deploy: deploy_number(deploy.id)):
+        for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
             owners = {deploy.origin.source, deploy.hold.source if deploy.hold else ""}
             owners.update(change.owner for change in deploy.changes)
             owners.update(change.owner for change in deploy.tasks)
@@ -174,69 +232,65 @@ class _DeployIndex:
 
     def find_history(self, source: str) -> ReleaseHistory:
         if source not in self._histories:
-            self._histories[source] = _Replay(source).run(self.deploys.get(source, ()))
+            self._histories[source] = _Replay(self._state, source).run(self.deploys.get(source, ()))
         return self._histories[source]
 
 
 @lru_cache(2)
 def _index_deploys(key: _DeploysKey) -> _DeployIndex:
     """Index the deploys once, because a list of services needs the history for every row."""
-    return _DeployIndex(key.deploys.values())
+    return _DeployIndex(key.state)
 
 
 class _Replay:
     """Goes through a source's deploys in order, and tracks which release is live."""
 
-    def __init__(self, source: str) -> None:
-        self._source = source
+    def __init__(self, state: State, source: str) -> None:
+        self._state, self._source = state, source
         self._releases: dict[str, Release] = {}
         self._live = ""
         self._services: Mapping[str, WorkloadVersion] = {}
         self._tasks: Mapping[str, WorkloadVersion] = {}
         self._rollbacks: list[ManualRollback] = []
+        self._undone_rollback: Deploy | None = None
         self._reverted: list[Deploy] = []
 
     def run(self, deploys: Iterable[Deploy]) -> ReleaseHistory:
         for deploy in filter(has_taken_effect, deploys):
+            if deploy.reverted_by:
+                self._reverted.append(deploy)
             if is_commit_deploy(deploy, self._source):
                 self._add_release(deploy)
-            elif deploy.origin.kind == "rollback" and not deploy.reverted_by and self._live:
-                self._add_rollback(deploy)
+            elif deploy.origin.kind == "rollback":
+                undone = self._undone_rollback
+                if undone is None or deploy_number(undone.reverted_by) < deploy_number(deploy.id):
+                    self._undone_rollback = deploy if deploy.reverted_by else None
+                if not deploy.reverted_by and self._live:
+                    self._add_rollback(deploy)
         if self._live:
             self._releases[self._live] = replace(self._releases[self._live], state="live")
         return ReleaseHistory(
-            self._releases, self._releases.get(self._live), self._services, tuple(self._rollbacks)
+            self._releases,
+            self._releases.get(self._live),
+            self._services,
+            tuple(self._rollbacks),
+            self._undone_rollback,
         )
 
     def _add_release(self, deploy: Deploy) -> None:
+        # A change that is `diverged` is a hotfix that the commit keeps.
+        services = {change.service: change for change in deploy.changes if not change.diverged}
+        tasks = {change.task: change for change in deploy.tasks if not change.diverged}
         release = Release(
             deploy=deploy,
-            services=_with_changes(
-                self._services,
-                deploy,
-                [
-                    (c.service, c.action, c.spec_hash, c.digest)
-                    for c in deploy.changes
-                    if not c.diverged  # a hotfix that the commit keeps
-                ],
-            ),
-            tasks=_with_changes(
-                self._tasks,
-                deploy,
-                [(c.task, c.action, c.spec_hash, c.digest) for c in deploy.tasks if not c.diverged],
-            ),
+            services=self._with_changes(self._services, deploy, services),
+            tasks=self._with_changes(self._tasks, deploy, tasks),
         )
-        if deploy.reverted_by:
-            self._reverted.append(deploy)
-        else:
-            self._services, self._tasks = release.services, release.tasks
-        # A commit that was deployed during the watch of another contains that one's versions.
-        number = deploy_number(deploy.id)
-        failed = next((d for d in self._reverted if number < deploy_number(d.reverted_by)), None)
+        failed = self._find_reverted_deploy_in(deploy, services.keys())
         if failed is None:
-            self._live = deploy.id
+            self._live, self._undone_rollback = deploy.id, None
+            self._services, self._tasks = release.services, release.tasks
         else:
-            failed = deploy if deploy.reverted_by else failed
             release = replace(
                 release,
                 state="rolled_back",
@@ -244,7 +298,56 @@ class _Replay:
                 rolled_back_by=failed.reverted_by,
                 is_reverted=True,
             )
+            services = {n: c for n, c in services.items() if not failed.find_service_change(n)}
+            tasks = {n: c for n, c in tasks.items() if not failed.find_task_change(n)}
+            self._services = self._with_changes(self._services, deploy, services)
+            self._tasks = self._with_changes(self._tasks, deploy, tasks)
         self._releases[deploy.id] = release
+
+    def _find_reverted_deploy_in(self, deploy: Deploy, services: Iterable[str]) -> Deploy | None:
+        """Return the reverted deploy whose versions a commit contains, which may be its own.
+
+        A commit that is deployed during a watch contains the watched commit. It contains a watched
+        hotfix or rollback if it declares the same services.
+        """
+        return next(
+            (
+                other
+                for other in reversed(self._reverted)
+                if deploy_number(deploy.id) < deploy_number(other.reverted_by)
+                and (
+                    other.origin.kind == "git"
+                    or (
+                        other.origin.kind != "restart"
+                        and any(map(other.find_service_change, services))
+                    )
+                )
+            ),
+            None,
+        )
+
+    def _with_changes(
+        self,
+        versions: Mapping[str, WorkloadVersion],
+        deploy: Deploy,
+        changes: Mapping[str, ServiceChange | TaskChange],
+    ) -> Mapping[str, WorkloadVersion]:
+        """Apply a deploy's changes, sharing an unchanged mapping."""
+        if not changes:
+            return versions
+        result = dict(versions)
+        for name, change in changes.items():
+            old, new = result.pop(name, None), get_version(self._state, change)
+            if change.action == "remove":
+                continue
+            is_same = old is not None and old.is_same_as(new)
+            result[name] = replace(
+                new,
+                release=old.release if old and is_same else deploy.id,
+                recorded_by=deploy.id,
+                was_running=old.was_running if old and is_same else change.action == "unchanged",
+            )
+        return result
 
     def _add_rollback(self, deploy: Deploy) -> None:
         live, hold = self._releases[self._live], deploy.hold
@@ -255,6 +358,8 @@ class _Replay:
             (r for r in reversed(self._releases.values()) if r.commit == hold.commit), None
         )
         self._rollbacks.append(ManualRollback(deploy, live, target))
+        if target is not None and target.is_reverted:
+            return  # its own watch went on, and has since rolled the target back too
         first = deploy_number(target.id) if target else 0
         for release in list(self._releases.values()):
             # Commits that changed nothing run the same versions as the live release.
@@ -265,24 +370,11 @@ class _Replay:
                 )
         self._live = target.id if target else ""
         self._services = target.services if target else {}
+        # Before format 10, a rollback left the tasks as they were.
+        restored = {change.task for change in deploy.tasks}
+        self._tasks = tasks = {name: v for name, v in self._tasks.items() if name not in restored}
         if target is not None:
+            tasks |= {name: v for name, v in target.tasks.items() if name in restored}
             self._releases[target.id] = replace(
                 target, state="replaced", reason="", rolled_back_by=""
             )
-
-
-def _with_changes(
-    versions: Mapping[str, WorkloadVersion],
-    deploy: Deploy,
-    changes: list[tuple[str, str, str, str]],
-) -> Mapping[str, WorkloadVersion]:
-    """Apply a deploy's (name, action, spec hash, digest) changes, sharing an unchanged mapping."""
-    if not changes:
-        return versions
-    result = dict(versions)
-    for name, action, spec_hash, digest in changes:
-        if action == "remove":
-            result.pop(name, None)
-        else:
-            result[name] = WorkloadVersion(spec_hash, digest, deploy.id, action == "unchanged")
-    return result

@@ -8,10 +8,10 @@ from __future__ import annotations
 import shlex
 
 import msgspec
+from msgspec.structs import replace
 
-from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Service, Source
+from reconciler.fsm.state_records import Deploy, Service, Source
 from reconciler.plan.releases.history import deploy_number, find_release_history
 from reconciler.plan.releases.running import find_service_difference
 
@@ -36,6 +36,30 @@ def describe_hold(source: Source) -> str:
     return f"held after a rollback{target}{author}" + (f" ({hold.reason})" if hold.reason else "")
 
 
+def find_undone_hold(state: State, source: Source) -> Deploy | None:
+    """Return the rollback that placed a source's hold, if its watch has undone it."""
+    undone = find_release_history(state, source.name).undone_rollback
+    return undone if source.hold and undone and undone.hold else None
+
+
+def describe_undone_rollback(state: State, source: str, rollback: Deploy) -> str:
+    """Return a phrase such as `the rollback to 1a2b3c4 failed and was undone: 5d6e7f8 is running
+    again`.
+    """
+    commit = rollback.hold.commit if rollback.hold else ""
+    names = ", ".join(c.service for c in rollback.changes if c.action != "unchanged")
+    earlier = {
+        deploy.id: deploy
+        for deploy in state.deploys.values()
+        if deploy_number(deploy.id) < deploy_number(rollback.id)
+    }
+    live = find_release_history(replace(state, deploys=earlier), source).live if commit else None
+    return (
+        f"the rollback {f'to {commit[:7]}' if commit else f'of {names}'} failed and was undone: "
+        f"{live.commit[:7] if live else 'the version that it replaced'} is running again"
+    )
+
+
 def is_head_rolled_back(state: State, source: Source) -> bool:
     """Return True if a held source's head, with its present settings, is what was rolled back."""
     history = find_release_history(state, source.name)
@@ -54,17 +78,13 @@ def is_head_rolled_back(state: State, source: Source) -> bool:
     )
 
 
-def describe_resume(state: State, source: Source) -> str:
-    """Return the warning for a user who ends a source's hold now, or ""."""
-    if (
-        source.hold is None
-        or source.status == "suspended"
-        or not is_head_rolled_back(state, source)
-    ):
-        return ""
+def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
+    """Return True if resuming a source now would bring back what was rolled back."""
     return (
-        f"the head {source.head[:7]} is what was rolled back, and it is no longer kept from being "
-        "deployed"
+        source.hold is not None
+        and not source.is_suspended
+        and find_undone_hold(state, source) is None
+        and is_head_rolled_back(state, source)
     )
 
 
@@ -74,12 +94,17 @@ def hint_for_held_source(state: State, source: Source) -> str:
     return f"{step.advice}; start with: {step.command}" if step else ""
 
 
-def describe_source_status(state: State, source: Source) -> str:
-    """Return the reason for a source's status. During a hold, it includes the current advice."""
-    step = find_next_step_for_source(state, source) if source.status == "held" else None
-    if step is None:
-        return format_stored_reason_for_display(source.reason)
-    return f"{describe_hold(source)}; {step.advice}"
+def describe_hold_with_advice(state: State, source: Source) -> str:
+    """Return the reason for the status `held` after a rollback, with the current advice."""
+    step = find_next_step_for_source(state, source)
+    assert step is not None, "a held source has a next step"
+    return f"{_describe_hold_and_outcome(state, source)}; {step.advice}"
+
+
+def _describe_hold_and_outcome(state: State, source: Source) -> str:
+    if undone := find_undone_hold(state, source):
+        return f"held, but {describe_undone_rollback(state, source.name, undone)}"
+    return describe_hold(source)
 
 
 def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
@@ -96,9 +121,16 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             "correct the source's variables, or change them back",
             _format_command_to_restore_variables(source, live.variables),
         )
-    situation = f"source {name} is {describe_hold(source)}"
+    situation = f"source {name} is {_describe_hold_and_outcome(state, source)}"
+    is_new = source.head not in (source.applied, source.hold.replaced)
+    if (undone := find_undone_hold(state, source)) and not is_new:
+        cause = "a migration may be the cause; " if _has_migration(state, name) else ""
+        return NextStep(
+            situation,
+            f"{cause}push a fix and resume the source",
+            f"mill deploy-show {undone.reverted_by}",
+        )
     if source.head and not is_head_rolled_back(state, source):
-        is_new = source.head not in (source.applied, source.hold.replaced)
         change = f"{source.head[:7]} fixes" if is_new else "the new settings fix"
         return NextStep(
             situation,
@@ -115,6 +147,13 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
         situation,
         "revert the commit, or push a fix and resume the source",
         f"mill git show {name}",
+    )
+
+
+def _has_migration(state: State, source: str) -> bool:
+    return any(
+        task.owner == source and state.task_specs[task.spec_hash].run
+        for task in state.tasks.values()
     )
 
 
@@ -151,7 +190,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if source and (
         source.hold
         or source.resumed
-        or source.status == "suspended"
+        or source.is_suspended
         or source.head in source.quarantined
         or any(
             item.deploy.find_service_change(name)

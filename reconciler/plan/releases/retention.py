@@ -11,14 +11,17 @@ from itertools import islice
 from msgspec.structs import replace
 
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Revision, Service, ServiceChange
+from reconciler.fsm.state_records import Deploy, KeptTaskVersion, Revision, Service, ServiceChange
 from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
     ReleaseHistory,
+    WorkloadVersion,
     deploy_number,
     find_release_history,
+    get_version,
     has_taken_effect,
     list_deploys_of_source,
 )
@@ -40,17 +43,31 @@ def list_retained_releases(history: ReleaseHistory) -> list[Release]:
     return [history.live, *islice(list_earlier_good_releases(history), RETAINED_RELEASES - 1)]
 
 
-def find_revision_of_release(service: Service, release: Release) -> Revision | None:
+def find_revision_of_release(state: State, service: Service, release: Release) -> Revision | None:
     """Return the retained revision with the service's version in a release, or None."""
     version = release.services.get(service.name)
-    return find_revision_of_version(service, version.identity) if version else None
+    return find_revision_of_version(state, service, version) if version else None
 
 
-def find_revision_of_version(service: Service, identity: tuple[str, str]) -> Revision | None:
+def find_revision_of_version(
+    state: State, service: Service, version: WorkloadVersion
+) -> Revision | None:
+    """Return the newest retained revision with this version, preferring one with the same spec."""
     # Not by number: the numbers start again if a service is removed and comes back.
-    return next(
-        (r for r in reversed(service.revisions) if (r.spec_hash, r.digest) == identity), None
-    )
+    same = [r for r in service.revisions if version.is_same_as(get_version(state, r))]
+    return max(same, key=lambda r: (r.spec_hash == version.spec_hash, r.number), default=None)
+
+
+def list_task_versions_to_keep(state: State, source: str) -> tuple[KeptTaskVersion, ...]:
+    """Return the versions of the tasks in a source's retained releases."""
+    if source in state.previewed or not state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+        return ()
+    versions = {
+        KeptTaskVersion(version.spec_hash, version.digest)
+        for release in list_retained_releases(find_release_history(state, source))
+        for version in release.tasks.values()
+    }
+    return tuple(sorted(versions))
 
 
 def with_retained_revisions(
@@ -78,7 +95,10 @@ def with_retained_revisions(
         count = RETAINED_RELEASES if change.watch_ms or is_revert else RETAINED_RELEASES - 1
         kept = [
             *islice(list_good_revisions(state, service), count),
-            *(find_revision_of_release(service, release) for release in releases[service.owner]),
+            *(
+                find_revision_of_release(state, service, release)
+                for release in releases[service.owner]
+            ),
         ]
         numbers = {revision.number for revision in kept if revision is not None}
         return replace(change, kept_revisions=tuple(sorted(numbers)))
@@ -103,9 +123,10 @@ def _list_needed_deploys(state: State, source: str) -> list[Deploy]:
     history, deploys = find_release_history(state, source), list_deploys_of_source(state, source)
     releases = list_retained_releases(history)
     ids = {release.id for release in releases} | {
-        version.release
+        deploy_id
         for release in releases
         for version in (*release.services.values(), *release.tasks.values())
+        for deploy_id in (version.release, version.recorded_by)
     }
     failures = [
         deploy
@@ -121,7 +142,11 @@ def _list_needed_deploys(state: State, source: str) -> list[Deploy]:
     since = [d for d in deploys if deploy_number(d.id) >= first and has_taken_effect(d)]
     # Without a removal, the workload would seem to be part of every later release. Without the
     # retry of a failure, the version would seem to be rolled back still.
-    removals = [d for d in since if any(c.action == "remove" for c in d.changes)]
+    removals = [
+        d
+        for d in since
+        if "remove" in (*(c.action for c in d.changes), *(c.action for c in d.tasks))
+    ]
     failed_commits = {deploy.origin.commit for deploy in failures}
     retries = [d for d in since if d.origin.kind == "git" and d.origin.commit in failed_commits]
     ids |= {d.id for d in (*removals[-MAX_RETAINED_FAILURES:], *retries[-MAX_RETAINED_FAILURES:])}

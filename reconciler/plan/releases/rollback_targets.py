@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -14,15 +15,16 @@ from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
     ReleaseHistory,
+    WorkloadVersion,
     deploy_number,
     find_release_history,
 )
-from reconciler.plan.same_version import without_build_inputs
+from reconciler.plan.same_version import is_same_version, without_build_inputs
 
 MAX_LISTED_COMMITS = 5
 
-ServiceVersion = tuple[str, tuple[str, str]]
-"""The name of a service, with its spec hash and its image digest."""
+ServiceVersion = tuple[str, WorkloadVersion]
+"""The name of a service, with a version of it."""
 
 
 def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
@@ -50,30 +52,43 @@ def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list
     return _list_services_with_versions(release, _find_versions_rolled_back_singly(history))
 
 
-def _list_services_with_versions(release: Release, versions: set[ServiceVersion]) -> list[str]:
+def _list_services_with_versions(release: Release, versions: list[ServiceVersion]) -> list[str]:
     return sorted(
-        name
-        for name, identity in versions
-        if name in release.services and release.services[name].identity == identity
+        {
+            name
+            for name, version in versions
+            if name in release.services and release.services[name].is_same_as(version)
+        }
     )
 
 
-def _find_versions_rolled_back_singly(history: ReleaseHistory) -> set[ServiceVersion]:
+def _find_versions_rolled_back_singly(history: ReleaseHistory) -> list[ServiceVersion]:
     """Return the versions that rollbacks of single services replaced, unless they ran again."""
     rollbacks = {item.deploy.id: item for item in history.rollbacks}
     if all(item.target is not None for item in history.rollbacks):
-        return set()
+        return []
     deploys = [item.deploy for item in history.rollbacks]
     deploys += [release.deploy for release in history.releases.values() if not release.is_reverted]
-    versions: set[ServiceVersion] = set()
+    versions: list[ServiceVersion] = []
+    restored: dict[str, WorkloadVersion] = {}
     for deploy in sorted(deploys, key=lambda deploy: deploy_number(deploy.id)):
         rollback = rollbacks.get(deploy.id)
-        replaced = rollback.release.services if rollback and rollback.target is None else {}
         for change in deploy.changes:
-            if change.service in replaced:
-                versions.add((change.service, replaced[change.service].identity))
+            name, earlier = change.service, restored.pop(change.service, None)
+            deployed = WorkloadVersion(
+                change.spec_hash, change.digest, built_spec_hash=change.built_spec_hash
+            )
+            if rollback is not None and rollback.target is None:
+                # A second rollback replaces what the first one restored.
+                replaced = (rollback.release.services.get(name), earlier)
+                versions += [(name, version) for version in replaced if version is not None]
+                restored[name] = deployed
             if not change.diverged:
-                versions.discard((change.service, (change.spec_hash, change.digest)))
+                versions = [
+                    (other, version)
+                    for other, version in versions
+                    if other != name or not version.is_same_as(deployed)
+                ]
     return versions
 
 
@@ -202,11 +217,15 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
     rollback undoes the first.
     """
     seen: list[Revision] = []
-    is_rolled_back = False
+    is_rolled_back, reverted_from = False, math.inf
     for revision in reversed(service.revisions):
         deploy = state.deploys.get(revision.deploy)
-        if deploy is not None and deploy.reverted_by:
+        # A revision from during a failed watch has kept the containers that failed.
+        if deploy is not None and (deploy.reverted_by or deploy_number(deploy.id) >= reverted_from):
+            seen += [revision] if deploy.origin.kind == "git" else []
             continue
+        if deploy is not None and deploy.reverts:
+            reverted_from = deploy_number(deploy.reverts)
         if not any(is_same_service_version(state, revision, other) for other in seen):
             seen.append(revision)
             if not is_rolled_back:
@@ -217,13 +236,15 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
 
 
 def is_same_service_version(state: State, revision: Revision, other: Revision) -> bool:
-    """Return True if two revisions have the same image, secrets and spec, ignoring replicas."""
-    return (revision.digest, revision.secrets) == (other.digest, other.secrets) and (
-        normalize_for_comparison(state.spec_of_revision(revision))
-        == normalize_for_comparison(state.spec_of_revision(other))
+    """Return True if two revisions are the same version, with the same secrets."""
+    return revision.secrets == other.secrets and is_same_version(
+        state.spec_of_revision(revision),
+        revision.digest,
+        state.spec_of_revision(other),
+        other.digest,
     )
 
 
 def normalize_for_comparison(spec: ServiceSpec) -> ServiceSpec:
-    """Drop the fields that do not make a new version: the replicas and the inputs of a build."""
+    """Drop only the replicas and the inputs of a build, for checks that cover all settings."""
     return without_build_inputs(replace(spec, replicas=1))

@@ -2,26 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, PinnedSecretVersion
+from reconciler.fsm.state_records import Deploy, PinnedSecretVersion, ServiceChange, TaskChange
 from reconciler.language.spec import Workload, referenced_resources
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.releases.history import (
     ManualRollback,
+    WorkloadVersion,
     deploy_number,
     find_release_history,
+    get_version,
     has_taken_effect,
     is_commit_deploy,
     list_deploys_of_source,
 )
 
-VersionKey = tuple[str, str, str]
-"""The name of a service or task, its spec hash and its image digest."""
+
+class FailedVersion(msgspec.Struct, frozen=True):
+    """A version of the service or task `name`, and the deploy that failed with it."""
+
+    name: str
+    version: WorkloadVersion
+    deploy: Deploy
+
+    def is_repeated_by(self, name: str, version: WorkloadVersion) -> bool:
+        """Return True if deploying `version` would repeat this failure.
+
+        Before the switch, a setting such as `strategy` or `depends_on` may have been the cause.
+        """
+        return name == self.name and (
+            self.version.is_same_as(version)
+            if self.deploy.reverted_by
+            else self.version.has_same_settings(version)
+        )
 
 
 class RolledBackPart(msgspec.Struct, frozen=True):
@@ -68,43 +87,75 @@ def list_rolled_back_parts(
     A user who resumes a source at the very commit that was rolled back, or who discards a rollback
     (`discards_changes`), asks for that commit. A later commit needs a retry.
     """
-    parts = [*_list_failed_workloads(state, source, plan)]
+    parts = []
     for pin, item in find_rolled_back_secrets(state, source).items():
         if _starts_using_secret(state, plan, pin, item):
             is_wanted = item.commit == commit != "" and (discards_changes or not item.services)
             parts.append(RolledBackPart("secret", pin.name, item.deploy, not is_wanted))
-    deployed = {(name, spec_hash) for name, spec_hash, _ in _list_versions(plan)}
-    digests = {name: digest for name, _, digest in _list_versions(plan)}
+    specs: dict[str, Workload | None] = {diff.service: diff.spec for diff in plan.diffs}
+    specs |= {diff.task: diff.spec for diff in plan.task_diffs if diff.spec}
+    versions = {
+        name: replace(v, spec=specs[name]) for name, v in _list_versions(state, plan).items()
+    }
+    return [
+        *_list_failed_workloads(state, source, versions, plan.secret_versions),
+        *parts,
+        *_list_workloads_rolled_back_by_user(state, source, commit, versions, plan.secret_versions),
+    ]
+
+
+def find_rolled_back_build(state: State, deploy: Deploy) -> RolledBackPart | None:
+    """Return a part of a commit's deploy that needs a retry, now that its images are built."""
+    source, commit = deploy.origin.source, deploy.origin.commit
+    versions, secrets = _list_versions(state, deploy), deploy.secret_versions
+    parts = (
+        *_list_failed_workloads(state, source, versions, secrets),
+        *_list_workloads_rolled_back_by_user(state, source, commit, versions, secrets),
+    )
+    return next((part for part in parts if part.needs_retry), None)
+
+
+def _list_failed_workloads(
+    state: State,
+    source: str,
+    versions: Mapping[str, WorkloadVersion],
+    secrets: tuple[PinnedSecretVersion, ...],
+) -> Iterator[RolledBackPart]:
+    failures = list_failed_versions(state, source)
+    for name, version in versions.items():
+        for failed in reversed(failures):
+            # Correcting a secret is a fix too, but only if the workload uses it.
+            changed = {pin.name for pin in {*failed.deploy.secret_versions} ^ {*secrets}}
+            if failed.is_repeated_by(name, version) and not (
+                version.spec and any(uses_secret(version.spec, secret) for secret in changed)
+            ):
+                yield RolledBackPart("workload", name, failed.deploy)
+                break
+
+
+def _list_workloads_rolled_back_by_user(
+    state: State,
+    source: str,
+    commit: str,
+    versions: Mapping[str, WorkloadVersion],
+    secrets: tuple[PinnedSecretVersion, ...],
+) -> Iterator[RolledBackPart]:
     for rollback in find_release_history(state, source).rollbacks_since_last_release:
-        versions = list(_list_versions_rolled_back_by_user(rollback))
+        replaced = dict(_list_versions_rolled_back_by_user(state, rollback))
         returning = [
             name
-            for name, spec_hash, digest in versions
-            if (name, spec_hash) in deployed and digests[name] in ("", digest)
+            for name, old in replaced.items()
+            if (new := versions.get(name))
+            and (old.is_same_as(new) or (not new.digest and new.spec_hash == old.spec_hash))
         ]
-        # A change to any of the services, or to a secret, may be the fix.
+        # A change to any of the workloads, or to a secret, may be the fix.
         is_unfixed = (
             rollback.deploy.hold is not None
             and commit != rollback.release.commit
-            and len(returning) == len(versions)
-            and plan.secret_versions == rollback.release.secrets
+            and len(returning) == len(replaced)
+            and secrets == rollback.release.secrets
         )
-        parts += [RolledBackPart("workload", n, rollback.deploy, is_unfixed) for n in returning]
-    return parts
-
-
-def _list_failed_workloads(state: State, source: str, plan: DeployPlan) -> Iterator[RolledBackPart]:
-    failed = find_failed_versions(state, source)
-    specs = {diff.service: diff.spec for diff in plan.diffs if diff.spec}
-    task_specs = {diff.task: diff.spec for diff in plan.task_diffs if diff.spec}
-    for version in _list_versions(plan):
-        for deploy in failed.get(version, ()):
-            # Correcting a secret is a fix too, but only if the workload uses it.
-            changed = {pin.name for pin in {*deploy.secret_versions} ^ {*plan.secret_versions}}
-            spec: Workload = specs.get(version[0]) or task_specs[version[0]]
-            if not any(uses_secret(spec, name) for name in changed):
-                yield RolledBackPart("workload", version[0], deploy)
-                break
+        yield from (RolledBackPart("workload", n, rollback.deploy, is_unfixed) for n in returning)
 
 
 def uses_secret(spec: Workload, name: str) -> bool:
@@ -131,13 +182,16 @@ def _starts_using_secret(
     )
 
 
-def _list_versions_rolled_back_by_user(rollback: ManualRollback) -> Iterator[VersionKey]:
-    for change in rollback.deploy.changes:
-        version = rollback.release.services.get(change.service)
-        target = rollback.target.services.get(change.service) if rollback.target else None
-        kept = target.identity if target else (change.spec_hash, change.digest)
-        if version is not None and (version.identity != kept or change.action == "remove"):
-            yield change.service, version.spec_hash, version.digest
+def _list_versions_rolled_back_by_user(
+    state: State, rollback: ManualRollback
+) -> Iterator[tuple[str, WorkloadVersion]]:
+    release, target = rollback.release, rollback.target
+    replaced = {**release.services, **release.tasks}
+    restored = {**target.services, **target.tasks} if target else {}
+    for name, change in _list_changes(rollback.deploy).items():
+        version, kept = replaced.get(name), restored.get(name) or get_version(state, change)
+        if version is not None and (not version.is_same_as(kept) or change.action == "remove"):
+            yield name, version
 
 
 def _has_failed_by_its_own_fault(deploy: Deploy, source: str) -> bool:
@@ -151,23 +205,31 @@ def _has_failed_by_its_own_fault(deploy: Deploy, source: str) -> bool:
     )
 
 
-def find_failed_versions(state: State, source: str) -> dict[VersionKey, list[Deploy]]:
-    """Map each service or task version that failed for a source to its failed deploys, newest
-    first.
+def list_failed_versions(state: State, source: str) -> list[FailedVersion]:
+    """Return the versions of services and tasks that failed for a source, oldest first.
 
     Versions that have succeeded since are omitted. Deploys that were cancelled or failed for
     external reasons do not count.
     """
-    failed: dict[VersionKey, list[Deploy]] = {}
+    failures: list[FailedVersion] = []
     for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
         if deploy.outcome == "deployed" and not deploy.reverted_by:
-            for version in _list_versions(deploy) if failed else ():
-                failed.pop(version, None)
+            versions = _list_versions(state, deploy) if failures else {}
+            failures = [
+                failed
+                for failed in failures
+                if failed.name not in versions
+                or not failed.is_repeated_by(failed.name, versions[failed.name])
+                # A deploy during the watch has not shown that the version works.
+                or deploy_number(deploy.id) < deploy_number(failed.deploy.reverted_by or "d-0")
+            ]
         elif deploy.failure is not None and _has_failed_by_its_own_fault(deploy, source):
-            for version in _list_versions(deploy):
-                if deploy.failure.service in ("", version[0]):
-                    failed.setdefault(version, []).insert(0, deploy)
-    return failed
+            failures += [
+                FailedVersion(name, version, deploy)
+                for name, version in _list_versions(state, deploy).items()
+                if deploy.failure.service in ("", name)
+            ]
+    return failures
 
 
 def find_rolled_back_secrets(
@@ -241,10 +303,14 @@ def keep_rolled_back_secrets_out(
     return tuple(running.get(pin.name, pin) if pin in rolled_back else pin for pin in pins)
 
 
-def _list_versions(deploy: DeployPlan | Deploy) -> list[VersionKey]:
-    """Return the service and task versions that a plan or deploy creates or updates."""
+def _list_changes(deploy: DeployPlan | Deploy) -> dict[str, ServiceChange | TaskChange]:
+    return {**{c.service: c for c in deploy.changes}, **{c.task: c for c in deploy.tasks}}
+
+
+def _list_versions(state: State, deploy: DeployPlan | Deploy) -> dict[str, WorkloadVersion]:
+    """Return the version of each service and task that a plan or deploy creates or updates."""
     started = ("create", "update")
-    return [
-        *((c.service, c.spec_hash, c.digest) for c in deploy.changes if c.action in started),
-        *((t.task, t.spec_hash, t.digest) for t in deploy.tasks if t.action in started),
-    ]
+    return {
+        **{c.service: get_version(state, c) for c in deploy.changes if c.action in started},
+        **{c.task: get_version(state, c) for c in deploy.tasks if c.action in started},
+    }

@@ -6,11 +6,16 @@ from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
-from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
-from reconciler.plan.releases.history import Release, deploy_number, find_release_history
+from reconciler.plan.releases.history import (
+    Release,
+    deploy_number,
+    find_release_history,
+    get_version,
+)
+from reconciler.plan.same_version import is_same_version
 
 DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]
 
@@ -85,7 +90,7 @@ def _find_release_of_previous_owner(
 
 
 def is_revision_of_release(state: State, name: str, revision: Revision, release: Release) -> bool:
-    """Return True if a revision has the release's spec, image and declared secrets, whatever its
+    """Return True if a revision has the release's version and declared secrets, whatever its
     number of replicas.
     """
     version = release.services.get(name)
@@ -93,12 +98,12 @@ def is_revision_of_release(state: State, name: str, revision: Revision, release:
         return False
     if _has_other_secrets(revision, release):
         return False
-    if version.spec_hash == revision.spec_hash:
-        return True
-    spec, other = state.specs.get(revision.spec_hash), state.specs.get(version.spec_hash)
-    if spec is None or other is None:
-        return False
-    return replace(other, replicas=spec.replicas, cpu_origin=spec.cpu_origin) == spec
+    running = get_version(state, revision)
+    return version.has_same_settings(running) or (
+        version.spec is not None
+        and running.spec is not None
+        and is_same_version(version.spec, version.digest, running.spec, running.digest)
+    )
 
 
 def _has_other_secrets(revision: Revision, release: Release) -> bool:
@@ -114,7 +119,7 @@ def list_differences_from_git(state: State, source: Source) -> list[Difference]:
         if service.owner == source.name and (difference := find_service_difference(state, service))
     ]
     differences += [
-        Difference(name, "hotfix" if deploy else "unknown", deploy)
+        Difference(name, _classify_task_change(deploy), deploy)
         for name, task in state.tasks.items()
         if task.owner == source.name and task.diverged
         for deploy in [state.deploys.get(task.deploy)]
@@ -122,9 +127,23 @@ def list_differences_from_git(state: State, source: Source) -> list[Difference]:
     differences += [
         Difference(name, "removed")
         for name in (source.hold.services if source.hold else ())
-        if name not in state.services
+        if name not in state.services and name not in state.tasks
+        if name not in _list_undone_changes(state, source.name)
     ]
     return sorted(differences, key=lambda difference: difference.name)
+
+
+def _classify_task_change(deploy: Deploy | None) -> DifferenceKind:
+    if deploy is None:
+        return "unknown"
+    return "rollback" if deploy.origin.kind == "rollback" else "hotfix"
+
+
+def _list_undone_changes(state: State, source: str) -> set[str]:
+    undone = find_release_history(state, source).undone_rollback
+    if undone is None:
+        return set()
+    return {change.service for change in undone.changes} | {change.task for change in undone.tasks}
 
 
 def find_service_difference(state: State, service: Service) -> Difference | None:
@@ -140,6 +159,10 @@ def find_service_difference(state: State, service: Service) -> Difference | None
                 and _has_other_secrets(live, item.release)
             ):
                 return Difference(name, "rollback", item.deploy)
+        undone = history.undone_rollback
+        if live and history.live and undone and undone.find_service_change(name):
+            is_live = is_revision_of_release(state, name, live, history.live)
+            return None if is_live else Difference(name, "commit")
         version = history.services.get(name)
         if version and history.live and history.releases[version.release].is_reverted:
             is_newer = deploy_number(version.release) > deploy_number(history.live.id)
@@ -194,11 +217,11 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
             live and revision and is_revision_of_release(state, service.name, revision, live)
         )
 
-    def runs_task(name: str) -> bool:  # a source's rollback leaves its tasks as they are
+    def runs_task(name: str) -> bool:
         task, version = state.tasks[name], history.live.tasks.get(name) if history.live else None
         if version is None:
             return not task.diverged and task.deploy not in history.releases
-        return version.identity == (task.spec_hash, task.digest)
+        return version.is_same_as(get_version(state, task))
 
     return sorted(
         [

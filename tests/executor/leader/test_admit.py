@@ -26,9 +26,10 @@ from reconciler.fsm.state_records import DeployFailure, DeployTrigger, PinnedSec
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.diff import RouteConflictError
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+from reconciler.plan.watches import review_built_deploy
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.images.build import LayerFile, build_image, build_layer, push_image
-from tests.plan.cluster import GIB
+from tests.plan.cluster import GIB, PlanningCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -186,8 +187,8 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
         (service_manifest("other"), (web.id, api.id)),
         (
             service_manifest("other") + watched("web", 2, "new.example"),
-            (api.id,),
-        ),  # unchanged, but still related
+            (web.id, api.id),
+        ),  # named, but unchanged
         (service_manifest("other", extra='route "old.example" {}'), (api.id,)),
         (service_manifest("other").replace("0.1", "3.5"), (web.id, api.id)),
         (
@@ -196,7 +197,25 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
         ),  # needs the capacity of the standby allocations
     )
     for text, spares in rows:
-        assert (await harness.admit(text)).start.spares == spares, text
+        admitted, started = await harness.admit(text), PlanningCluster(harness.cluster.state)
+        for command in (*admitted.store_commands, admitted.start):
+            started.submit(command)
+        for command in review_built_deploy(started.state, started.state.running_deploys()[0]):
+            started.submit(command)
+        watches = tuple(deploy.id for deploy in started.state.deploys_in_post_deploy_watch())
+        assert watches == spares, text
+        is_warned = "ends the watch" in str(started.state.running_deploys()[0].warnings)
+        assert is_warned == (len(spares) < 2)
+        # While an older node remains, admission decides, and any named service counts.
+        nodes = {
+            name: with_fields(node, format=9) for name, node in harness.cluster.state.nodes.items()
+        }
+        older = AdmissionHarness(
+            harness.reader,
+            harness.registry,
+            PlanningCluster(with_fields(harness.cluster.state, nodes=nodes)),
+        )
+        assert (await older.admit(text)).start.spares == ((api.id,) if '"web"' in text else spares)
     standbys_before = old_allocs_kept_for_revert(harness.cluster.state, api)
     assert len(standbys_before) == 3
     harness.cluster.submit(

@@ -26,7 +26,10 @@ from reconciler.git.forges.commit_status_reporter import find_commit_status
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.plan.releases.changes import is_commit_on_source_branch
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.next_step import describe_resume, find_next_step_for_source
+from reconciler.plan.releases.next_step import (
+    find_next_step_for_source,
+    would_resume_deploy_rolled_back_head,
+)
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import (
     find_origin_of_automatic_rollback,
@@ -169,7 +172,7 @@ async def test_resume_deploys_a_rollback_again_only_at_its_own_commit(
     source = shop.state.sources["shop"]
     assert shop.label() == good
     assert find_commit_status(shop.state, source).status == "failing"
-    assert "is what was rolled back" in describe_resume(shop.state, source)
+    assert would_resume_deploy_rolled_back_head(shop.state, source)
     alarms = [*evaluate_service_alarms(shop.state, 0), *evaluate_git_source_alarms(shop.state, 0)]
     assert [alarm.line for alarm in alarms] == ["mill git show shop"]
     newer = replace(source, head="f" * 40)

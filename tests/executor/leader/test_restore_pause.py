@@ -69,7 +69,7 @@ def list_restore_alarms(state: State) -> list[tuple[str, str]]:
 
 
 def list_suspended(state: State) -> list[str]:
-    return sorted(name for name, source in state.sources.items() if source.status == "suspended")
+    return sorted(name for name, source in state.sources.items() if source.is_suspended)
 
 
 async def test_finish_ends_the_pause_and_resumes_only_the_sources_that_ran() -> None:

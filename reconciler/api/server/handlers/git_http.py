@@ -85,7 +85,8 @@ from reconciler.git.tag_selection import (
     is_highest_matching_tag_ref,
     is_matching_tag_ref,
 )
-from reconciler.plan.releases.next_step import describe_source_status
+from reconciler.plan.releases.next_step import describe_hold_with_advice
+from reconciler.plan.releases.status import find_live_commit
 
 log = structlog.get_logger()
 
@@ -198,7 +199,8 @@ class GitServer:
             (
                 candidate
                 for candidate in backend.ledger.state.sources.values()
-                if candidate.url == HOSTED_URL_SCHEME + name and candidate.applied
+                if candidate.url == HOSTED_URL_SCHEME + name
+                and find_live_commit(backend.ledger.state, candidate)
             ),
             None,
         )
@@ -617,13 +619,14 @@ class GitPushSession(msgspec.Struct, frozen=True):
         """Print the manifest errors and raise Unprocessable if the source would reject
         the commit.
         """
+        live = find_live_commit(self.backend.ledger.state, source)
         result = await self.read_commit(
             parse_location(source.url),
             move.ref if source.tags else source.branch,
             source.path,
             move.new,
             rules=ReadRules(
-                since=source.applied if source.no_rewrites and not source.history_changed else "",
+                since=live if source.no_rewrites and not source.history_changed else "",
                 linear=source.no_rewrites,
                 signers=source.require_signed,
                 variables=dict(source.variables),
@@ -632,7 +635,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
         match result:
             case CommitManifests():
                 self._commits_by_ref[move.ref] = result.sha
-            case BranchOrPathMissing(reason) if source.applied and any(
+            case BranchOrPathMissing(reason) if live and any(
                 other.url == source.url and other.path != source.path
                 for other in self.backend.ledger.state.sources.values()
             ):
@@ -729,7 +732,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 continue
             if deploy is not None and deploy.outcome == "deployed":
                 return ""
-            if source.status == "suspended":
+            if source.is_suspended:
                 self.hook.send_message(
                     f"  {name} is suspended: nothing is deployed until mill git resume {name}"
                 )
@@ -739,7 +742,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 return ""
             if source.head == commit:
                 if source.status == "held" and source.hold is not None:
-                    reason = describe_source_status(state, source)
+                    reason = describe_hold_with_advice(state, source)
                     self.hook.send_message(f"  {name} is {sanitize_line(reason)}")
                     return f"{name} is held after a rollback"
                 if source.status in ("failing", "held"):

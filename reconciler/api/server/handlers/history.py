@@ -23,6 +23,7 @@ from reconciler.api.types.changes import ChangeList, ChangeRow
 from reconciler.api.types.rows import SettingHistoryResponse, SettingHistoryRow
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.deploy_receipts import revision_history
+from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, Task
 from reconciler.language.project_rewriting import rewrite_for_project
@@ -32,6 +33,7 @@ from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.change_history import list_cluster_changes
+from reconciler.plan.releases.history import get_version
 
 DEFAULT_CHANGES = 50
 COMMIT_READ_TIMEOUT_S = 10.0
@@ -127,6 +129,7 @@ def _image_history(state: State, newest: SettingHistoryRow) -> list[SettingHisto
     They come from the deploy receipts, which are kept longer than revisions.
     """
     rows: list[SettingHistoryRow] = []
+    last_digest = ""
     for receipt, part in reversed(revision_history(state, newest.service)):
         if receipt.deploy == newest.deploy:
             return rows[::-1]
@@ -135,7 +138,10 @@ def _image_history(state: State, newest: SettingHistoryRow) -> list[SettingHisto
             truncate_and_append_hash(format_pinned_image(reference, digest)),
             rows[-1].value if rows else None,
         )
-        if image != before:
+        # A rebuild has a new tag, even if it produces the same image.
+        is_rebuild = digest == last_digest and bool(strip_cluster_registry_prefix(reference))
+        last_digest = digest
+        if image != before and not is_rebuild:
             rows.append(
                 SettingHistoryRow(
                     service=newest.service,
@@ -213,16 +219,19 @@ def _service_revisions(state: State, name: str, number: int = 0) -> list[_Revisi
     newest = service.find_revision(number or service.live) if service else None
     if service is None or newest is None:
         return []
-    return [
-        _RevisionSettings(
-            revision.number,
-            _format_settings(state.spec_of_revision(revision), revision.digest, revision.secrets),
-            revision.deploy,
-            revision.at_ms,
+    versions: list[_RevisionSettings] = []
+    shown = newest
+    for revision in (item for item in service.revisions if item.number <= newest.number):
+        # A build that produced the same image has changed no setting.
+        if not versions or not get_version(state, shown).has_same_settings(
+            get_version(state, revision)
+        ):
+            shown = revision
+        settings = _format_settings(state.spec_of_revision(shown), shown.digest, revision.secrets)
+        versions.append(
+            _RevisionSettings(revision.number, settings, revision.deploy, revision.at_ms)
         )
-        for revision in reversed(service.revisions)
-        if revision.number <= newest.number
-    ]
+    return versions[::-1]
 
 
 def _task_revisions(state: State, task: Task) -> list[_RevisionSettings]:

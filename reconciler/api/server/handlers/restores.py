@@ -69,7 +69,7 @@ async def finish_restore(ctx: RequestContext, _call: calls.FinishRestore) -> Fin
         index=state.index,
         cluster=restore.cluster,
         suspended_sources=tuple(
-            name for name, source in sorted(state.sources.items()) if source.status == "suspended"
+            name for name, source in sorted(state.sources.items()) if source.is_suspended
         ),
     )
 

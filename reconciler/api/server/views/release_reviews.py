@@ -24,18 +24,19 @@ from reconciler.plan.plan_json import PlanView, ServicePlan
 
 def build_release_review(
     source: Source,
+    live: str,
     commit: CommitManifests,
     plan: PlanView,
     history: CommitHistory | RepositoryUnreachable | None,
 ) -> ReleaseReview:
-    """`history` is None if the source runs this commit, or none."""
-    links, is_new = find_forge_links(source), commit.sha != source.applied
+    """`live` is the source's live commit. `history` is None if that is this commit, or ""."""
+    links, is_new = find_forge_links(source), commit.sha != live
     summaries = history.summaries if isinstance(history, CommitHistory) else ()
     if is_new and not summaries:
         summaries = (CommitSummary(commit.sha, commit.subject, commit.author),)
     return ReleaseReview(
         commit=commit.sha,
-        since=source.applied,
+        since=live,
         commits=tuple(
             CommitRow(
                 commit=item.sha,
@@ -45,19 +46,22 @@ def build_release_review(
             )
             for item in summaries
         ),
-        commits_problem=_describe_history_problem(source, history),
-        compare_url=links.format_compare_url(source.applied, commit.sha) if is_new else "",
+        commits_problem=_describe_history_problem(live, history),
+        compare_url=links.format_compare_url(live, commit.sha) if is_new else "",
         migrations=tuple(task.name for task in plan.tasks if task.run),
         stops=tuple(service.name for service in plan.services if _stops(service)),
-        notices=(*_list_plan_notices(plan), *_list_gate_notices(source, commit.sha)),
+        notices=(
+            *_list_plan_notices(plan),
+            *(_list_gate_notices(source, commit.sha) if is_new else ()),
+        ),
         traffic=build_stage_traffic_row(source, commit.sha),
     )
 
 
 def _describe_history_problem(
-    source: Source, history: CommitHistory | RepositoryUnreachable | None
+    live: str, history: CommitHistory | RepositoryUnreachable | None
 ) -> str:
-    running = source.applied[:7]
+    running = live[:7]
     if isinstance(history, RepositoryUnreachable):
         return f"cannot list the commits since {running}: {history.reason}"
     if history is None or history.is_complete:
@@ -101,7 +105,7 @@ def _list_plan_notices(plan: PlanView) -> Iterator[str]:
 
 
 def _list_gate_notices(source: Source, commit: str) -> Iterator[str]:
-    if source.gates and source.gates.after and commit != source.applied:
+    if source.gates and source.gates.after:
         stage, traffic = source.gates.after, find_stage_traffic(source, commit)
         if traffic is None:
             yield f"no requests were counted on {stage} for this commit"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
@@ -24,6 +25,7 @@ from reconciler.api.types.sources import (
     PendingWorkloadMoveRow,
     PreviewRow,
     PreviewSettingsRow,
+    SourceConditionRow,
     SourceDeployHoldRow,
     SourceRow,
 )
@@ -47,19 +49,25 @@ from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
-from reconciler.plan.releases.next_step import describe_source_status, find_next_step_for_source
+from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
     list_differences_from_git,
     list_workloads_running_release,
+)
+from reconciler.plan.releases.status import (
+    SourceCondition,
+    find_live_commit,
+    list_source_conditions,
 )
 
 
 def build_source_row(source: Source, state: State, backend: ApiServerDependencies) -> SourceRow:
     """Build the API description of a git source, with its settings and sync status."""
     hosted_repository = state.repositories.get(hosted_repository_name(source.url))
-    next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
-    tag, applied_tag = find_followed_tag(source), find_deployed_tag(source)
+    next_ms = None if source.is_suspended else backend.sources.next_poll_ms(source.name)
+    conditions, live = list_source_conditions(state, source), find_live_commit(state, source)
+    tag, applied_tag = find_followed_tag(source), find_deployed_tag(replace(source, applied=live))
     is_environment = bool(source.environment) and source.name not in state.previewed
     history, step = (
         find_release_history(state, source.name),
@@ -74,11 +82,12 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         applied_tag=applied_tag.name if applied_tag else UNSET,
         poll=format_duration(source.poll_ms),
         variables=dict(source.variables),
-        status=source.status,
-        reason=describe_source_status(state, source),
-        since=responses.format_optional_timestamp(source.since_ms),
+        status=conditions[0].status,
+        reason=conditions[0].reason,
+        since=responses.format_optional_timestamp(conditions[0].since_ms),
+        conditions=tuple(map(_build_condition_row, conditions)),
         head=source.head,
-        applied=source.applied,
+        applied=live,
         next_poll=responses.format_optional_timestamp(next_ms),
         images=backend.sources.image_update_status(source.name),
         rewritten=source.rewritten,
@@ -92,7 +101,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         previews=build_preview_settings_row(source, state, backend),
         preview=build_preview_row(source, state, backend),
         kept_on=hosted_repository.nodes if hosted_repository else UNSET,
-        hold=describe_source_deploy_hold(source),
+        hold=describe_source_deploy_hold(state, source),
         moving=tuple(
             PendingWorkloadMoveRow(name=move.workload, to=move.receiver)
             for move in list_pending_moves(state, source.name)
@@ -106,6 +115,15 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         rollback_to=build_release_row(previous) if previous else UNSET,
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
         watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source)) or UNSET,
+    )
+
+
+def _build_condition_row(condition: SourceCondition) -> SourceConditionRow:
+    return SourceConditionRow(
+        status=condition.status,
+        reason=condition.reason,
+        since=responses.format_optional_timestamp(condition.since_ms),
+        by=condition.by or UNSET,
     )
 
 
@@ -267,17 +285,19 @@ def list_out_of_sync_workloads(state: State, source: Source) -> tuple[OutOfSyncR
     )
 
 
-def describe_source_deploy_hold(source: Source) -> SourceDeployHoldRow | UnsetType:
+def describe_source_deploy_hold(state: State, source: Source) -> SourceDeployHoldRow | UnsetType:
     """Return the API description of a source's hold (its deploys are paused after a rollback), or
     UNSET.
     """
     hold = source.hold
     if hold is None:
         return UNSET
+    undone = find_undone_hold(state, source)
     return SourceDeployHoldRow(
         by=hold.by,
         since=responses.format_rfc3339(hold.at_ms),
         reason=hold.reason,
         commit=hold.commit,
         services=hold.services,
+        undone_by=undone.reverted_by if undone else UNSET,
     )

@@ -20,14 +20,13 @@ from reconciler.fsm.apply_helpers import add_running_deploy
 from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
 from reconciler.fsm.commands import BindSecretToRegistries, SpecKind, StartDeploy, StoreSpec
 from reconciler.fsm.node_versions import check_all_nodes_support_format
-from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT
+from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange
 from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_canonical_spec
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.plan_json import PlanView
-from reconciler.plan.releases.retention import with_retained_revisions
-from reconciler.plan.releases.rollback_targets import normalize_for_comparison
+from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
     compute_deploy_resource_claims,
@@ -36,6 +35,7 @@ from reconciler.plan.resource_reservations import (
     resource_claims_for_reverting_deploy,
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
+from reconciler.plan.same_version import normalize_spec
 from reconciler.plan.tasks import TaskDiff
 from reconciler.versioned_structs import DataFormatRequirement
 
@@ -130,9 +130,18 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
             + [f"secret {pin.name}" for pin in plan.secret_versions]
         ),
     )
-    start = replace(
-        start, spares=_unaffected_watched_deploys(state, start, deploy_claims, specs_by_hash)
-    )
+    if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+        is_retry = manifest is not None and manifest.request.retry
+        start = replace(
+            start,
+            keeps_watches=True,
+            checks_builds=source is not None and bool(unbuilt) and not is_retry,
+            kept_tasks=list_task_versions_to_keep(state, source.name) if source else (),
+        )
+    else:
+        start = replace(
+            start, spares=_unaffected_watched_deploys(state, start, deploy_claims, specs_by_hash)
+        )
     size_bytes = len(
         encode_log_entry(LogEntry(_MAX_TIMESTAMP_MS, replace(start, key=_LONGEST_IDEMPOTENCY_KEY)))
     )
@@ -160,7 +169,7 @@ def _unaffected_watched_deploys(
     """Return the ids of the deploys whose post-deploy watch can continue during this deploy.
 
     This deploy must need neither anything that their rollback needs, nor the capacity of their
-    standby allocations.
+    standby allocations. Once all nodes are upgraded, `plan/watches.py` decides after the builds.
     """
     if not supports_concurrent_deploys(state):
         return ()
@@ -260,12 +269,12 @@ def set_rollback_target_revision(
         or not state.all_nodes_support_format(ROLLBACK_TARGET_FORMAT)
     ):
         return change  # an older node would reject the field, which must not fail a scale
-    normalized = normalize_for_comparison(spec)
+    normalized = normalize_spec(spec)
     others = [
         r
         for r in service.revisions
         if (r.digest, r.secrets) != (change.digest, change.secrets)
-        or normalize_for_comparison(state.spec_of_revision(r)) != normalized
+        or normalize_spec(state.spec_of_revision(r)) != normalized
     ]
     if not others or others[-1] in service.revisions[1 - RETAINED_REVISIONS :]:
         return change

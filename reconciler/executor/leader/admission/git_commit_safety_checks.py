@@ -16,12 +16,15 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.plan.deploy_plan import DeployPlan
-from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.releases.history import WorkloadVersion, get_version
+from reconciler.plan.releases.next_step import find_undone_hold, hint_for_held_source
 from reconciler.plan.releases.rolled_back import (
     RolledBackPart,
-    find_failed_versions,
+    list_failed_versions,
     list_rolled_back_parts,
 )
+from reconciler.plan.tasks import TaskDiff
 
 # Changes that a commit may make only with a user's confirmation.
 
@@ -120,20 +123,35 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     source = state.sources.get(request.origin.source)
     if source is None or source.hold is None or not request.origin.commit:
         return
-    rotates_secret = any(change.action == "update" for change in plan.secrets)
-    releases_service = bool(list_moving_workloads(state, source.name) & {*source.hold.services})
+    held = {*source.hold.services}
     if (
-        rotates_secret
-        or releases_service
-        or any(
-            diff.service in source.hold.services and (diff.action != "unchanged" or diff.diverged)
-            for diff in plan.diffs
-        )
+        find_undone_hold(state, source)  # what runs is the bad version again
+        or any(change.action == "update" for change in plan.secrets)
+        or list_moving_workloads(state, source.name) & held
+        or any(_changes_workload(state, diff) for diff in plan.diffs if diff.service in held)
+        or any(_changes_workload(state, diff) for diff in plan.task_diffs if diff.task in held)
     ):
         raise Unprocessable(
             f"cannot deploy the commit: source {source.name} is held after a rollback",
             hint=hint_for_held_source(state, source),
         )
+
+
+def _changes_workload(state: State, diff: ServiceDiff | TaskDiff) -> bool:
+    """Return True unless a commit describes a rolled-back service or task as it runs.
+
+    A revert may leave a migration in place, since that cannot be undone.
+    """
+    if isinstance(diff, TaskDiff):
+        task = state.tasks.get(diff.task)
+        running = get_version(state, task) if task else None
+    else:
+        live = state.live_revision(diff.service)
+        running = get_version(state, live) if live and diff.keeps_containers else None
+    wanted = WorkloadVersion(diff.spec_hash, diff.digest, diff.spec)
+    if wanted.runs_only_in_deploys:
+        return False
+    return diff.diverged or running is None or not running.is_same_as(wanted)
 
 
 def _check_host_access_of_moved_workloads(
@@ -156,9 +174,8 @@ def _check_host_access_of_moved_workloads(
 
 def images_of_rolled_back_versions(state: State, source: str) -> list[tuple[str, str]]:
     """Return the name and image of each service or task in the source's rolled-back versions."""
-    images = []
-    for name, spec_hash, *_ in find_failed_versions(state, source):
-        spec = state.specs.get(spec_hash) or state.task_specs.get(spec_hash)
-        if spec is not None:
-            images.append((name, spec.image))
-    return images
+    return [
+        (failed.name, failed.version.spec.image)
+        for failed in list_failed_versions(state, source)
+        if failed.version.spec is not None
+    ]

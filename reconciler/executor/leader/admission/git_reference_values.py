@@ -20,6 +20,7 @@ from reconciler.language.git_references import (
 )
 from reconciler.language.image_tags import newest_matching_tag
 from reconciler.language.read import ManifestReadResult
+from reconciler.plan.releases.status import find_live_commit
 
 
 class ResolvedGitReferences(NamedTuple):
@@ -41,7 +42,8 @@ def resolve_git_references(
         return ResolvedGitReferences(request)
     is_manual = request.origin.kind != "git"
     source = _find_source(reading, state, request)
-    commit = _running_commit(source) if is_manual else request.origin.commit
+    live = find_live_commit(state, source) if source else ""
+    commit = live if is_manual else request.origin.commit
     defaults = dict(source.variables) if source else {}
     explicit = {
         name: value
@@ -57,7 +59,7 @@ def resolve_git_references(
     missing = sorted(reading.git_references.keys() - values.keys())
     warnings = []
     if missing and not is_manual and request.is_untrusted and source and source.tags:
-        tag = _find_tag(source, source.applied) or GIT_PLACEHOLDERS[GIT_TAG]
+        tag = _find_tag(source, live) or GIT_PLACEHOLDERS[GIT_TAG]
         values |= git_reference_values("", tag)
         warnings.append(f"the commit has no tag yet, so this plan uses {tag} as ${{git.tag}}")
     elif missing:
@@ -104,12 +106,6 @@ def _find_source(
         if (workload := state.services.get(spec.name) or state.tasks.get(spec.name))
     } & state.sources.keys()
     return state.sources[owners.pop()] if len(owners) == 1 else None
-
-
-def _running_commit(source: Source | None) -> str:
-    if source is None:
-        return ""
-    return (source.hold.commit if source.hold else "") or source.applied
 
 
 def _find_tag(source: Source | None, commit: str) -> str:

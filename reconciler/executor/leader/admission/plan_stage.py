@@ -13,6 +13,7 @@ from reconciler.executor.leader.admission.stage_types import (
 )
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
+from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
 
 
 def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
@@ -21,11 +22,14 @@ def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
     planned = _plan_manifest(deploy, intent.manifest) if intent.manifest else _plan_change(deploy)
     planned = add_secrets_to_plan(planned, intent.secrets, state)
     changed = [diff for diff in planned.diffs if diff.action != "unchanged"]
-    if intent.error_if_unchanged is not None and not (changed or planned.secrets):
+    if intent.error_if_unchanged is not None and not has_rollback_effect(state, planned):
         raise intent.error_if_unchanged
+    if intent.origin.kind == "rollback":
+        planned = add_rollback_warnings(state, planned, intent.undone)
     if hold := intent.hold:
-        services = tuple(diff.service for diff in changed if diff.owner == hold.source)
-        intent = replace(intent, hold=replace(hold, services=services))
+        names = [diff.service for diff in changed if diff.owner == hold.source]
+        names += [diff.task for diff in planned.task_diffs if diff.action != "unchanged"]
+        intent = replace(intent, hold=replace(hold, services=tuple(names)))
     return PlannedDeploy(intent, state, planned)
 
 

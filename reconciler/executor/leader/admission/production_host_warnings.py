@@ -18,6 +18,7 @@ from reconciler.language.production_hosts import (
     describe_unscanned,
 )
 from reconciler.language.spec import Manifest, ServiceSpec, Workload, container_secret_names
+from reconciler.plan.releases.status import find_live_commit
 
 
 def production_host_warnings(
@@ -62,7 +63,8 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
         (
             deploy
             for deploy in state.deploys.values()
-            if (deploy.origin.source, deploy.origin.commit) == (source.name, source.applied)
+            if (deploy.origin.source, deploy.origin.commit)
+            == (source.name, find_live_commit(state, source))
             and deploy.outcome == "deployed"
         ),
         key=lambda deploy: (len(deploy.id), deploy.id),

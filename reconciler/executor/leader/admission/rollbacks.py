@@ -14,7 +14,7 @@ from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, describe_commit
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Revision, Service, SourceDeployHold
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, SourceDeployHold
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.declared_secrets import (
     plan_secret_rollback,
@@ -27,8 +27,14 @@ from reconciler.plan.releases.rollback_targets import (
     check_live_release,
     find_service_rollback_target,
 )
-from reconciler.plan.releases.running import find_commit_of_revision
-from reconciler.plan.rollback import plan_commit_rollback
+from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.rollback import (
+    list_deploys_after,
+    list_kept_task_warnings,
+    plan_commit_rollback,
+)
+from reconciler.plan.same_version import is_same_version
 from reconciler.versioned_structs import DataFormatRequirement
 
 _SHORT_DIGEST_CHARS = 12
@@ -56,7 +62,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             "cannot roll back: a revision number applies to one service only",
             hint="for a commit, run: mill git rollback SOURCE --to COMMIT",
         )
-    desired_services, subjects, warnings = zip(
+    desired_services, subjects, warnings, undone = zip(
         *(_rollback_desired_state(state, service_name, to) for service_name in names),
         strict=True,
     )
@@ -77,18 +83,24 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             f"cannot use --hold: the services belong to {' and '.join(sources) or 'no source'}",
             hint="omit --hold, or name the services of one source",
         )
+    passed = list({deploy.id: deploy for deploys in undone for deploy in deploys}.values())
     notes = [
         _format_hold_notice(source)
         if hold or state.sources[source].hold
         else f"the next commit to {source} that changes a rolled-back service will replace "
-        f"this rollback; use --hold to prevent that, or run: mill git suspend {source}"
+        f"this rollback; use --hold to prevent that"
         for source in sources
     ]
     return DeployIntent(
         origin,
         services=desired_services,
         hold=_build_hold(state, sources[0], origin, request.reason) if hold else None,
-        warnings=(*filter(None, warnings), *notes),
+        warnings=(*filter(None, warnings), *list_kept_task_warnings(state, passed), *notes),
+        undone=passed,
+        error_if_unchanged=Conflict(
+            f"nothing to roll back: {name} already runs the version of that revision",
+            hint=f"choose another one with --to; list them with: mill services {name}",
+        ),
     )
 
 
@@ -124,6 +136,8 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         services=with_declared_secret_versions(
             rollback_plan.desired_services, secrets, restored_state
         ),
+        tasks=rollback_plan.desired_tasks,
+        undone=list_deploys_after(state, name, release.id, set()),
         remove=rollback_plan.remove,
         secrets=secrets,
         hold=replace(
@@ -168,17 +182,16 @@ def _check_pinned_secrets_exist(
 
 def _rollback_desired_state(
     state: State, name: str, to: int | None
-) -> tuple[DesiredService, str, str]:
-    """Return an earlier revision to deploy, a description of the step, and a warning or "".
+) -> tuple[DesiredService, str, str, list[Deploy]]:
+    """Return an earlier revision to deploy, a description of the step, a warning or "", and the
+    deploys that it goes back past.
 
     It gets the newest secrets, because other systems no longer accept older ones, unless the
     secrets are the only difference.
     """
     service, live, running = require_live_service(state, name)
     target, spec = find_service_rollback_target(state, service, to)
-    only_secrets_differ = (
-        target.digest == live.digest and replace(spec, replicas=running.replicas) == running
-    )
+    only_secrets_differ = is_same_version(spec, target.digest, running, live.digest)
     _check_pinned_secrets_exist(name, target, state, versions=only_secrets_differ)
     pins = (
         target.secrets
@@ -195,9 +208,10 @@ def _rollback_desired_state(
         else ""
     )
     subject = describe_rollback(state, live, target)
-    if commit := find_commit_of_revision(state, service, target):
-        subject = f"back to {describe_commit(commit)}, {subject}"
-    return DesiredService(spec, target.digest, secrets=pins), subject, warning
+    if release := find_release_of_revision(state, service, target):
+        subject = f"back to {describe_commit(release.deploy.origin)}, {subject}"
+    undone = list_deploys_after(state, service.owner, target.deploy, {name})
+    return DesiredService(spec, target.digest, secrets=pins), subject, warning, undone
 
 
 def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:
@@ -211,7 +225,7 @@ def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -
         source=source,
         by=origin.author or origin.token,
         reason=reason,
-        replaced=state.sources[source].applied,
+        replaced=find_live_commit(state, state.sources[source]),
     )
 
 

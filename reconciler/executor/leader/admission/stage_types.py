@@ -17,7 +17,13 @@ from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import SecretEncryptor
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, ReleaseInputs, SourceDeployHold, StackRecord
+from reconciler.fsm.state_records import (
+    Deploy,
+    DeployTrigger,
+    ReleaseInputs,
+    SourceDeployHold,
+    StackRecord,
+)
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import Manifest, ServiceSpec, TaskSpec
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan
@@ -62,6 +68,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
 
     A request has either a `manifest`, or `services` and `tasks` whose images are known. With
     `error_if_unchanged`, a deploy that changes nothing fails. The plan sets `hold.services`.
+    `undone` are the deploys that a rollback goes back past.
     """
 
     origin: DeployTrigger
@@ -72,6 +79,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     secrets: DeclaredSecretsPlan = DeclaredSecretsPlan()
     hold: SourceDeployHold | None = None
     error_if_unchanged: Conflict | None = None
+    undone: Sequence[Deploy] = ()
     warnings: tuple[str, ...] = ()
 
     @property

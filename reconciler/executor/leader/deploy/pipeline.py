@@ -22,9 +22,12 @@ from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replacement
 from reconciler.fsm.apply_deploys import count_deploy_changes
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.rollback import list_migration_warnings
+from reconciler.plan.watches import review_built_deploy
 
 log = structlog.get_logger()
 
@@ -51,6 +54,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         ):
             await self._run_until_commit_or_failure()
         if self.ctx.current_deploy_record.outcome == "rolling_back":
+            await self._warn_about_migrations()
             await self._finish_rollback()
         elif self.ctx.current_deploy_record.outcome == "running":
             await self._finish()
@@ -117,6 +121,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
     async def _run_stages(self) -> None:
         try:
             await self.ctx.build(self.ctx)
+            await self._review_built_images()
+            if self.ctx.is_cancelled_or_ended:
+                return
             await self._announce_and_schedule()
             if self.ctx.replica_slots_to_start():
                 await self._wait_for_agents()
@@ -130,6 +137,25 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 raise
             raise _first_failure(failures) from None
         await self._commit()
+
+    async def _review_built_images(self) -> None:
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        if not deploy.pulls_begun and state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+            for command in review_built_deploy(state, deploy):
+                await self.ctx.try_propose_command(command)
+
+    async def _warn_about_migrations(self) -> None:
+        """Name the tasks that a failed deploy has already run."""
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        ran = {
+            run.name for run in state.runs.values() if run.deploy == deploy.id and run.has_succeeded
+        }
+        tasks = tuple(change for change in deploy.tasks if change.task in ran)
+        for text in list_migration_warnings([replace(deploy, tasks=tasks)]):
+            if text not in deploy.warnings:  # a previous leader may have recorded it
+                await self.ctx.try_propose_command(
+                    c.WarnDeploy(deploy.id, text, keep=state.all_nodes_support_format(8))
+                )
 
     async def _announce_and_schedule(self) -> None:
         """Record the start of the pulls and the admission warnings, and place the new replicas."""

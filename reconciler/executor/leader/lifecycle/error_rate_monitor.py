@@ -128,7 +128,8 @@ class DeployErrorRateMonitor:
             new_allocs=tuple(
                 alloc.id
                 for alloc in allocs
-                if alloc.revision == change.to_revision and alloc.node in nodes
+                # A later deploy that keeps the containers gives them its own revision.
+                if alloc.revision >= change.to_revision and alloc.node in nodes
             ),
             old_allocs=tuple(
                 alloc.id

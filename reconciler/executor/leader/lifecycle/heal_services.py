@@ -57,6 +57,7 @@ from reconciler.plan.restore_placement import (
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.volumes import is_volume_used_by_rolling_back_deploy
+from reconciler.plan.watches import make_early_watch_end
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
 
@@ -433,8 +434,8 @@ class AllocHealingController(msgspec.Struct):
                         for standby in old_allocs_kept_for_revert(state, deploy)
                     ):
                         await self.ledger.propose_command(
-                            c.EndDeployWatch(
-                                deploy.id, "the capacity of the old containers is needed"
+                            make_early_watch_end(
+                                state, deploy, "the capacity of the old containers is needed"
                             )
                         )
                         return False

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentPool
@@ -21,15 +22,20 @@ from reconciler.executor.leader.lifecycle.error_rate_monitor import (
     error_rate_limits_for_deploy,
 )
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_deploys import affected_workloads
+from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.releases.retention import with_retained_revisions
-from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
+from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.rollout_strategy import (
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
-    plan_deploy_revert,
+)
+from reconciler.plan.watches import (
+    find_conflict_with_watch,
+    make_early_watch_end,
+    make_revert_commands,
 )
 
 log = structlog.get_logger()
@@ -101,7 +107,9 @@ class PostDeployWatchController(msgspec.Struct):
 
         outcome = await self._wait(max(0, remaining_ms) / 1000, needs_action, errors)
         if outcome is False:
-            await self._end_watch(deploy, "the watch period has elapsed", errors)
+            await self._end_watch(
+                c.EndDeployWatch(deploy.id, "the watch period has elapsed"), errors
+            )
             return
         state = self.ledger.state
         if self._find_watched_deploy(state, deploy.id) is None:
@@ -112,7 +120,8 @@ class PostDeployWatchController(msgspec.Struct):
         elif isinstance(outcome, DeployFailure):
             await self._revert(deploy, outcome, errors)
         else:
-            await self._end_watch(deploy, "a node with old containers is draining", errors)
+            reason = "a node with old containers is draining"
+            await self._end_watch(make_early_watch_end(state, deploy, reason), errors)
 
     async def _wait(
         self,
@@ -138,11 +147,36 @@ class PostDeployWatchController(msgspec.Struct):
             await asyncio.gather(changed, failed, return_exceptions=True)
 
     async def _end_watch(
-        self, deploy: Deploy, reason: str, errors: DeployErrorRateMonitor | None
+        self, command: c.EndDeployWatch, errors: DeployErrorRateMonitor | None
     ) -> None:
         await self.ledger.propose_command(
-            c.EndDeployWatch(deploy.id, reason, errors.requests_seen if errors else None)
+            replace(command, requests=errors.requests_seen if errors else None)
         )
+
+    async def _wait_for_conflicting_deploys(self, deploy: Deploy) -> None:
+        """Wait until no running deploy keeps `deploy` from being reverted, or its watch has ended.
+
+        A deploy that is still building is cancelled; its source then tries it again.
+        """
+        while self._find_watched_deploy(state := self.ledger.state, deploy.id) is not None:
+            blockers = [
+                other
+                for other in state.running_deploys()
+                if other.id != deploy.id
+                and (
+                    affected_workloads(other) & affected_workloads(deploy)
+                    or (not other.committed and find_conflict_with_watch(state, other, deploy))
+                )
+            ]
+            if not blockers:
+                return
+            for other in blockers:
+                if other.outcome == "running" and images_still_to_build(state, other):
+                    reason = f"it was preempted by the automatic rollback of {deploy.id}"
+                    await self.ledger.propose_command(
+                        c.RollBackDeploy(other.id, DeployFailure(reason=reason, outside=True))
+                    )
+            await self.ledger.wait_for_change(state)
 
     async def _revert(
         self,
@@ -150,14 +184,18 @@ class PostDeployWatchController(msgspec.Struct):
         cause: Allocation | DeployFailure,
         errors: DeployErrorRateMonitor | None,
     ) -> None:
+        await self._wait_for_conflicting_deploys(deploy)
         state = self.ledger.state
+        if self._find_watched_deploy(state, deploy.id) is None:
+            return
         healthy_ids = [
             alloc.id
             for alloc in old_allocs_kept_for_revert(state, deploy)
             if self._is_healthy(alloc)
         ]
         if not healthy_ids:
-            await self._end_watch(deploy, "no old container is still running", errors)
+            reason = "no old container is still running"
+            await self._end_watch(make_early_watch_end(state, deploy, reason), errors)
             return
         if not state.deploys[
             deploy.id
@@ -171,15 +209,12 @@ class PostDeployWatchController(msgspec.Struct):
             if isinstance(cause, DeployFailure)
             else self._describe_alloc_failure(state, cause)
         )
-        changes = plan_deploy_revert(state, state.deploys[deploy.id], healthy_ids)
-        index = await self.ledger.propose_command(
-            c.RevertDeploy(
-                deploy.id,
-                with_retained_revisions(changes, state, is_revert=True),
-                failure,
-                find_origin_of_automatic_rollback(state, deploy),
-            )
-        )
+        source = state.sources.get(deploy.origin.source)
+        commands = make_revert_commands(state, state.deploys[deploy.id], healthy_ids, failure)
+        for command in commands:
+            index = await self.ledger.propose_command(command)
+        if source is not None and (suspension := make_command_to_keep_suspension(source)):
+            await self.ledger.propose_command(suspension)
         log.warning(
             "deploy_taken_back",
             deploy=deploy.id,

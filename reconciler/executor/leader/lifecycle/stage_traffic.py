@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import Allocation, Source, StageTraffic
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.history import Release, deploy_number, find_release_history
 from reconciler.plan.releases.running import list_differences_from_git
+from reconciler.plan.releases.status import find_live_commit
 from reconciler.util.containment import contain
 
 log = structlog.get_logger()
@@ -147,7 +148,8 @@ def _list_staged_releases(state: State) -> dict[str, Release]:
         for name, source in state.sources.items()
         if source.gates and source.gates.after
         if (release := find_release_history(state, source.gates.after).live)
-        if release.commit != source.applied and state.all_nodes_support_format(STAGE_TRAFFIC_FORMAT)
+        if release.commit != find_live_commit(state, source)
+        if state.all_nodes_support_format(STAGE_TRAFFIC_FORMAT)
     }
 
 

@@ -29,7 +29,11 @@ from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.release_reviews import build_release_review
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.sse import encode_sse_event
-from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
+from reconciler.api.types.plans import (
+    DeployPlanResponse,
+    ServiceRollbackPlanResponse,
+    SourceRollbackPlanResponse,
+)
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.change_requests import (
     ChangeRequest,
@@ -58,7 +62,11 @@ from reconciler.plan.releases.changes import (
     list_rollbacks_replaced_by_next_commit,
 )
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.rollback_targets import find_source_rollback_target
+from reconciler.plan.releases.rollback_targets import (
+    find_service_rollback_target,
+    find_source_rollback_target,
+)
+from reconciler.plan.releases.status import find_live_commit
 
 
 async def plan_deploy(ctx: RequestContext, call: plan_calls.PlanDeploy) -> DeployPlanResponse:
@@ -172,14 +180,15 @@ async def plan_source_commit(
         view = replace(
             view, warnings=(*view.warnings, f"cannot post the commit status: {post_error}")
         )
+    live = find_live_commit(ctx.local_cluster_state, source)
     history = (
         await ctx.server_dependencies.sources.list_commits_since_applied(source.name, fetched.sha)
-        if source.applied not in ("", fetched.sha)
+        if live not in ("", fetched.sha)
         else None
     )
     return DeployPlanResponse(
         index=ctx.local_cluster_state.index,
-        review=build_release_review(source, fetched, view, history),
+        review=build_release_review(source, live, fetched, view, history),
         **msgspec.structs.asdict(view),
     )
 
@@ -202,7 +211,26 @@ async def plan_source_rollback(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         target=build_release_row(target),
+        live=build_release_row(live) if live else msgspec.UNSET,
         **msgspec.structs.asdict(replace(view, release=live.id if live else msgspec.UNSET)),
+    )
+
+
+async def plan_service_rollback(
+    ctx: RequestContext, call: plan_calls.PlanServiceRollback
+) -> ServiceRollbackPlanResponse:
+    """Return the changes of a rollback of services, without starting it."""
+    state, origin = await ctx.read_cluster_state(), ctx.build_deploy_trigger("rollback")
+    admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
+        state, RollbackRequest(call.name, call.to, origin, also=call.also, hold=call.hold)
+    )
+    target, _ = find_service_rollback_target(state, state.services[call.name], call.to)
+    return ServiceRollbackPlanResponse(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        summary=admitted.start.origin.subject,
+        revision=target.number,
+        **msgspec.structs.asdict(admitted.view),
     )
 
 
@@ -291,6 +319,7 @@ CALLS = bind(
     rehearsal_calls.RehearseDeploy.handled_by(rehearse_deploy),
     rehearsal_calls.RehearseService.handled_by(rehearse_service),
     plan_calls.PlanSourceCommit.handled_by(plan_source_commit),
+    plan_calls.PlanServiceRollback.handled_by(plan_service_rollback),
     plan_calls.PlanSourceRollback.handled_by(plan_source_rollback),
     calls.DeployCommitPreview.handled_by(deploy_commit_preview),
 )

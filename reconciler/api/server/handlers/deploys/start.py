@@ -18,6 +18,7 @@ from reconciler.api.server.endpoint_definitions import (
 from reconciler.api.server.handlers.deploys.manifest_requests import parse_deploy_request
 from reconciler.api.server.handlers.deploys.stream import start_and_respond
 from reconciler.api.server.lookups import require_source
+from reconciler.api.server.request_bodies import validate_pause_reason
 from reconciler.api.server.scope import (
     check_services_in_token_scope,
     check_source_in_token_scope,
@@ -37,8 +38,6 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.deploy_operations import find_deploy_by_idempotency_key
 from reconciler.executor.requests import DeployRequest
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
-
-MAX_HOLD_REASON_CHARS = 200
 
 
 async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response:
@@ -110,7 +109,7 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
     name = require_accessible_service(ctx, call.name)
     also = [require_accessible_service(ctx, other) for other in call.also]
     body = call.body
-    to, reason = body.to, _validate_hold_reason(body.reason or "")
+    to, reason = body.to, validate_pause_reason(body.reason or "")
     if body.hold:  # a hold stops the deploys of every service of the source
         sources = {
             ctx.local_cluster_state.services[service_name].owner for service_name in (name, *also)
@@ -140,7 +139,7 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
     check_source_in_token_scope(ctx, call.name)
     name = require_source(ctx.local_cluster_state, call.name).name
     body, key = call.body, deploy_idempotency_key(ctx)
-    to, reason = validate_rollback_target(body.to), _validate_hold_reason(body.reason)
+    to, reason = validate_rollback_target(body.to), validate_pause_reason(body.reason)
     request = SourceRollbackRequest(
         name,
         to,
@@ -160,16 +159,6 @@ def validate_rollback_target(to: str) -> str:
             hint="give 4 to 64 hexadecimal digits, or a release such as d-12",
         )
     return to.lower()
-
-
-def _validate_hold_reason(text: str) -> str:
-    if len(text) > MAX_HOLD_REASON_CHARS or not text.isprintable():
-        raise Unprocessable(
-            "cannot pause (hold) the git source's deploys: the reason is too long, or contains "
-            "control characters",
-            hint=f"write one line of at most {MAX_HOLD_REASON_CHARS} characters",
-        )
-    return text
 
 
 async def scale_service(ctx: RequestContext, call: calls.ScaleService) -> Response:

@@ -25,10 +25,11 @@ from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_comm
 from reconciler.fsm.commands import ApproveCommit, BypassReleaseGates, SetReleaseGates
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
-from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
 from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
 from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.rollback_targets import check_live_release
+from reconciler.plan.releases.status import find_live_commit
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
 LIST_CHECKS_TIMEOUT_S = 20.0
@@ -79,7 +80,9 @@ async def list_reported_checks(
             hint=f"set one with: mill git set {source.name} --forge-token SECRET",
         )
     token = decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret)
-    for commit in dict.fromkeys(filter(None, (source.head, source.applied))):
+    for commit in dict.fromkeys(
+        filter(None, (source.head, find_live_commit(ctx.local_cluster_state, source)))
+    ):
         try:
             async with asyncio.timeout(LIST_CHECKS_TIMEOUT_S):
                 checks = await read_checks(source, commit, (), token)
@@ -163,15 +166,15 @@ async def bypass_release_gates_for_newest_commit(
         )
     if source.gates is None:
         return
-    if source.status == "suspended" or source.hold is not None:
+    if source.is_suspended or source.hold is not None:
         raise Conflict(
             f"cannot deploy now: source {name} is "
-            + ("suspended" if source.status == "suspended" else "held after a rollback"),
+            + ("suspended" if source.is_suspended else "held after a rollback"),
             hint=hint_for_held_source(ctx.local_cluster_state, source)
             or f"resume it first with: mill git resume {name}",
         )
     head = (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
-    if head == source.applied:
+    if head == find_live_commit(ctx.local_cluster_state, source):
         return
     if head in source.quarantined and not (is_forced):
         raise Conflict(

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.api.calls import sources as calls
+from reconciler.api.calls.plans import PlanSourceResume
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
@@ -17,16 +22,24 @@ from reconciler.api.server.handlers.sources.settings import prepare_repository, 
 from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
+from reconciler.api.server.request_bodies import validate_pause_reason
 from reconciler.api.server.scope import check_token_may_resume_source
 from reconciler.api.server.views.sources import build_git_source_response, build_source_row
 from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.plans import SourceResumePlanResponse
 from reconciler.api.types.sources import GitSourceResponse, SourceList
+from reconciler.errors import MillError
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
 from reconciler.fsm.apply_sources import workloads_owned_by_source
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state_records import Source, SourceSuspension
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.sync_decisions import SyncOptions
-from reconciler.plan.releases.next_step import describe_resume
+from reconciler.plan.releases.next_step import would_resume_deploy_rolled_back_head
 from reconciler.util.containment import map_contained
+
+READ_HEAD_TIMEOUT_S = 5.0
+"""If the repository takes longer, the head of the last poll is assumed."""
 
 
 async def list_sources(ctx: RequestContext, call: calls.ListSources) -> SourceList:
@@ -58,7 +71,16 @@ async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceRes
     body = call.body
     source = validate_source(ctx.local_cluster_state, body)
     if body.suspended:
-        source = replace(source, status="suspended")
+        source = (
+            replace(
+                source,
+                suspension=SourceSuspension(
+                    by=ctx.caller_name, at_ms=ctx.server_dependencies.clock.wall_ms()
+                ),
+            )
+            if ctx.local_cluster_state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+            else replace(source, status="suspended")
+        )
     if source.name not in ctx.local_cluster_state.sources:
         # Otherwise adding it fails, and must change nothing.
         await prepare_repository(ctx, source, body.object_format or None)
@@ -99,7 +121,9 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
 async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitSourceResponse:
     """Stop polling a source until it is resumed. Its services keep running."""
     name = require_source(ctx.local_cluster_state, call.name).name
-    await ctx.server_dependencies.sources.suspend(name)
+    await ctx.server_dependencies.sources.suspend(
+        name, ctx.caller_name, validate_pause_reason(call.reason)
+    )
     return build_git_source_response(ctx, ctx.local_cluster_state, name)
 
 
@@ -108,12 +132,39 @@ async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSou
     check_token_may_resume_source(ctx, call.name)
     source = require_source(ctx.local_cluster_state, call.name)
     check_token_may_end_hold(ctx.token, source)
-    warning = describe_resume(ctx.local_cluster_state, source)
-    await ctx.server_dependencies.sources.resume(source.name)
-    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
-    return (
-        replace(response, warnings=(warning, *(response.warnings or ()))) if warning else response
+    commit = await _find_rolled_back_head(ctx, source)
+    warning = (
+        f"the head {commit[:7]} is what was rolled back, and it is no longer kept from "
+        "being deployed"
     )
+    await ctx.server_dependencies.sources.resume(source.name, ctx.caller_name)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    return replace(response, warnings=(warning, *(response.warnings or ()))) if commit else response
+
+
+async def plan_source_resume(
+    ctx: RequestContext, call: PlanSourceResume
+) -> SourceResumePlanResponse:
+    """Return what resuming a source would end, and whether it would undo a rollback."""
+    state = await ctx.read_cluster_state()
+    source = require_source(state, call.name)
+    return SourceResumePlanResponse(
+        index=state.index,
+        ends="suspension" if source.is_suspended else "hold" if source.hold else "nothing",
+        rolled_back_commit=await _find_rolled_back_head(ctx, source) or UNSET,
+    )
+
+
+async def _find_rolled_back_head(ctx: RequestContext, source: Source) -> str:
+    """Return the head of the branch if ending the source's hold would bring it back, or ""."""
+    if would_resume_deploy_rolled_back_head(ctx.local_cluster_state, source):
+        # The fix may have been pushed since the last poll.
+        with contextlib.suppress(MillError, TimeoutError):
+            async with asyncio.timeout(READ_HEAD_TIMEOUT_S):
+                head = await ctx.server_dependencies.sources.read_commit(source.name, "", "")
+            source = replace(source, head=head.sha)
+    is_back = would_resume_deploy_rolled_back_head(ctx.local_cluster_state, source)
+    return source.head if is_back else ""
 
 
 async def remove_source(ctx: RequestContext, call: calls.RemoveSource) -> DeletedResourceResponse:
@@ -130,5 +181,6 @@ CALLS = bind(
     calls.SyncSource.handled_by(sync_source),
     calls.SuspendSource.handled_by(suspend_source),
     calls.ResumeSource.handled_by(resume_source),
+    PlanSourceResume.handled_by(plan_source_resume),
     calls.RemoveSource.handled_by(remove_source),
 )

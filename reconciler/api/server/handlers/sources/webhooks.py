@@ -85,7 +85,7 @@ async def receive_webhook(
         or is_push_of_followed_tag(source, headers, call.body)
         or (not source.tags and branch in ("", source.branch))
     )
-    if triggers_poll and source.status != "suspended":
+    if triggers_poll and not source.is_suspended:
         ctx.server_dependencies.sources.schedule_poll(source.name)
     return WebhookAcceptedResponse(looks=triggers_poll)
 

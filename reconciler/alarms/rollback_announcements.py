@@ -1,0 +1,146 @@
+"""Describe each rollback of a source, so that receivers get one message about it. Pure.
+
+Announcements come from the deploy records, not from the active alarms: a rollback is announced even
+if a fix has already ended its alarm, or if another alarm of the source is still open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from reconciler.alarms.alarm import Alarm, Severity, format_name_list
+from reconciler.fsm.source_deploy_holds import describe_commit
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, Source
+from reconciler.fsm.successfully_deployed_commits import has_workloads
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.releases.history import (
+    ReleaseHistory,
+    find_release_history,
+    is_commit_deploy,
+    list_deploys_of_source,
+)
+from reconciler.plan.releases.next_step import describe_undone_rollback, find_next_step_for_source
+from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.rollback import list_lasting_effects
+from reconciler.util.containment import contain
+
+ANNOUNCEMENT_LIFETIME_MS = 3_600_000
+"""For how long a rollback is worth a message to a receiver that has not had one."""
+
+
+class RollbackAnnouncement(msgspec.Struct, frozen=True):
+    """The message about the rollback `deploy`. `alarm` has the id of the alarm that it raises."""
+
+    deploy: str
+    alarm: Alarm
+    is_automatic: bool
+
+    @property
+    def id(self) -> str:
+        return f"rollback:{self.deploy}"
+
+
+def list_rollback_announcements(
+    state: State, receiver: str, now_ms: int
+) -> Iterator[RollbackAnnouncement]:
+    """Yield the recent rollbacks of all sources since the `alarm` block `receiver` was created."""
+    created_ms = (
+        deploy.started_ms
+        for deploy in state.deploys.values()
+        for change in deploy.alarms
+        if (change.alarm, change.action) == (receiver, "create")
+    )
+    first_ms = max([now_ms - ANNOUNCEMENT_LIFETIME_MS, *created_ms])
+    for name in sorted(state.sources.keys() - state.previewed.keys()):
+        for deploy in list_deploys_of_source(state, name):
+            if (deploy.ended_ms or now_ms) < first_ms:
+                continue
+            with contain("deploy", deploy.id):
+                if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):
+                    yield RollbackAnnouncement(deploy.id, alarm, deploy.origin.kind != "rollback")
+
+
+def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int) -> Alarm | None:
+    """Return the alarm for a deploy that rolled a source back, or None for any other deploy.
+
+    That is a user's rollback, the revert after a watch, or a commit whose containers failed.
+    """
+    name, history = source.name, find_release_history(state, source.name)
+    failed, reason = state.deploys.get(deploy.reverts), deploy.failure and deploy.failure.reason
+    severity: Severity = "failed"
+    who = "the previous version is running again"
+    hint = f"fix the cause and push {'a higher tag' if source.tags else f'to {source.branch}'}"
+    line = f"mill deploy-show {deploy.id}"
+    if failed is not None and is_commit_deploy(failed, name):
+        what = f"{describe_commit(failed.origin)} was rolled back by {deploy.id}: {reason}"
+    elif failed is not None and failed.origin.kind == "rollback":
+        what = f"{describe_undone_rollback(state, name, failed)}: {reason}"
+        who = "the version that was rolled back is serving again"
+    elif deploy.origin.kind == "rollback" and deploy.committed:
+        what, severity = _describe_manual_rollback(history, deploy), "soon"
+        hint, line = "revert the commit, or push a fix", f"mill git show {name}"
+    elif is_commit_deploy(deploy, name) and _has_failed_before_switch(deploy):
+        what = f"{describe_commit(deploy.origin)} was rolled back by {deploy.id}: {reason}"
+        who = describe_impact_of_failure(state, source)
+        who = (
+            "the previous version has not come back" if deploy.outcome == "rollback_failed" else who
+        )
+    else:
+        return None
+    if source.hold is not None and (step := find_next_step_for_source(state, source)):
+        hint, line = step.advice, step.command
+    if effects := list_lasting_effects(deploy):
+        who = "; ".join((who.removeprefix("none: "), *effects))
+    kind, subject = AlarmKind.SOURCE, name
+    if failed is not None and failed.origin.kind == "rollback" and failed.hold is None:
+        kind, subject = AlarmKind.DEPLOY, failed.id  # the source has no alarm of its own
+    return Alarm(
+        kind=kind,
+        subject=subject,
+        severity=severity,
+        what=f"{name}: {what}",
+        told=(f"source {name}: {what}",),
+        # A user's rollback is announced only once it has finished.
+        since_ms=deploy.started_ms if failed else deploy.ended_ms or now_ms,
+        who=who,
+        hint=hint,
+        line=line,
+    )
+
+
+def describe_impact_of_failure(state: State, source: Source) -> str:
+    """Return the impact of a commit that is not deployed."""
+    has_run = find_live_commit(state, source) or has_workloads(state, source.name)
+    return "none: the previous version is still running" if has_run else "nothing is running yet"
+
+
+def _has_failed_before_switch(deploy: Deploy) -> bool:
+    failure = deploy.failure
+    return (
+        deploy.outcome in ("rolled_back", "rollback_failed")
+        and deploy.pulls_begun
+        and failure is not None
+        and not (failure.outside or failure.cancelled)
+    )
+
+
+def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:
+    hold, user = deploy.hold, deploy.origin.author or deploy.origin.token
+    release = next(
+        (item.release for item in history.rollbacks if item.deploy.id == deploy.id), None
+    )
+    commit = release.commit if release else hold.replaced if hold else ""
+    described = describe_commit(release.deploy.origin) if release else commit[:7]
+    if hold is not None and hold.commit:
+        text = f"{described or 'its release'} was rolled back to {hold.commit[:7]}"
+    else:
+        names = [change.service for change in deploy.changes if change.action != "unchanged"]
+        text = format_name_list(names) + (f" of {described}" if described else "")
+        text += f" {'was' if len(names) == 1 else 'were'} rolled back"
+    text += f" by {user}" if user else ""
+    if hold is None:
+        return text
+    return text + (f" ({hold.reason})" if hold.reason else "") + f"; {hold.source} is held"

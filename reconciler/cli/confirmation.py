@@ -1,0 +1,36 @@
+"""Show what a command will do, and ask before it does that."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+import click
+
+from reconciler.cli.options import CliSettings
+from reconciler.errors import Conflict
+
+_Command = TypeVar("_Command", bound=Callable[..., object])
+
+
+def confirmation_options(command: _Command) -> _Command:
+    """Add the options `--dry-run` and `--yes` to a command that asks on a terminal."""
+    command = click.option("--yes", is_flag=True, help="Do not ask for confirmation")(command)
+    return click.option("--dry-run", is_flag=True, help="Only show what would happen")(command)
+
+
+def can_ask(settings: CliSettings) -> bool:
+    """Return True if a user is at a terminal. Scripts are never asked."""
+    return not settings.json and sys.stdin.isatty() and (sys.stdout.isatty() or sys.stderr.isatty())
+
+
+def confirm_plan(lines: Iterable[str], question: str) -> None:
+    """Print a plan and ask a question. Raises Conflict unless the answer is yes."""
+    to_stderr = not sys.stdout.isatty()
+    for line in lines:
+        click.echo(line, err=to_stderr)
+    if not click.confirm(f"  {question}", err=to_stderr):
+        raise Conflict(
+            "the action was not confirmed: nothing was changed", hint="to go ahead, answer y"
+        )

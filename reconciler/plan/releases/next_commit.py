@@ -1,0 +1,110 @@
+"""Choose the commits that a source may deploy next, and end what a rollback has outdated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import takewhile
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_deploys import find_reverted_deploy
+from reconciler.fsm.cluster_restore import is_paused_by_restore
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CommitApproval, Source
+from reconciler.plan.releases.history import ReleaseHistory, deploy_number, find_release_history
+
+
+def list_next_commits(
+    state: State, source: Source, head: str, commits: Iterable[str], *, retry: bool = False
+) -> list[str]:
+    """Return those of `commits` that a source may deploy next. Both lists are newest first.
+
+    Gates and tags only filter this result. It ends before the live commit, and before any commit
+    that was rolled back: such a commit has passed its gates, so it would go out again while the fix
+    is still waiting at them. There are two exceptions. A commit that a user rolled back is deployed
+    if it is still the branch's `head` when the hold ends. With `retry`, so is the head, or the
+    commit that the source reports as failing.
+    """
+    history = find_release_history(state, source.name)
+    retried = {head, source.head} if retry else set()
+    ends = {source.applied, *source.quarantined} - (retried - {source.applied})
+    if history.live is not None:
+        number = deploy_number(history.live.id)
+        ends |= {
+            release.commit
+            for release in history.releases.values()
+            if not release.is_reverted
+            and (release.state == "rolled_back" or deploy_number(release.id) > number)
+        } - {head}
+    elif source.hold or source.resumed:  # after a restore, any earlier commit may be the bad one
+        commits = [commit for commit in commits if commit == head]
+    return list(takewhile(lambda commit: commit not in ends, commits))
+
+
+def list_source_corrections(state: State, source: Source) -> list[c.AnyCommand]:
+    """Return the commands that bring a source's stored record in line with its deploys.
+
+    `apply` cannot derive these, because it must compute what older nodes do. The leader proposes
+    them before it chooses a commit.
+    """
+    history = find_release_history(state, source.name)
+    commands: list[c.AnyCommand] = []
+    if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+        if source.status == "suspended" and not is_paused_by_restore(state):
+            commands.append(c.SuspendSource(source.name))
+        commands += [
+            c.WithdrawApproval(source.name, approval.commit)
+            for approval in source.gate_progress.approvals
+            if _was_rolled_back_since(state, history, approval)
+        ]
+    if correction := _correct_applied_commit(state, source, history):
+        commands.append(correction)
+    return commands
+
+
+def make_command_to_keep_suspension(source: Source) -> c.RecordSourcePoll | None:
+    """Return the command that suspends a source again after an automatic rollback, if it needs one.
+
+    While an older node remains, only the status records a suspension, and a revert replaces that.
+    """
+    if source.status != "suspended":
+        return None
+    return c.RecordSourcePoll(name=source.name, status="suspended", reason=source.reason)
+
+
+def _was_rolled_back_since(state: State, history: ReleaseHistory, approval: CommitApproval) -> bool:
+    if history.live is not None and history.live.commit == approval.commit:
+        return False
+    rollbacks = (
+        state.deploys.get(release.rolled_back_by)
+        for release in history.releases.values()
+        if release.commit == approval.commit
+    )
+    return any(deploy and deploy.started_ms > approval.at_ms for deploy in rollbacks)
+
+
+def _correct_applied_commit(
+    state: State, source: Source, history: ReleaseHistory
+) -> c.RecordSourcePoll | None:
+    """Record the live commit if a watch has undone the deploy that made another one `applied`."""
+    live, undone = history.live, history.undone_rollback
+    if live is None or source.applied in ("", live.commit) or source.hold or source.is_suspended:
+        return None
+    if find_reverted_deploy(state, source.name, live.commit):
+        return None  # `apply` would reject the command
+    release = next(
+        (item for item in reversed(history.releases.values()) if item.commit == source.applied),
+        None,
+    )
+    if release is not None and release.is_reverted:
+        return c.RecordSourcePoll(
+            name=source.name,
+            status="failing",
+            reason=f"{release.commit[:7]} was rolled back by {release.rolled_back_by}: "
+            f"{release.reason}",
+            applied=live.commit,
+            quarantine=release.commit,
+        )
+    if undone is not None and undone.hold is not None and undone.hold.commit == source.applied:
+        return c.RecordSourcePoll(name=source.name, status="waiting", applied=live.commit)
+    return None

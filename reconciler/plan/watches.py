@@ -1,0 +1,157 @@
+"""Decide which watches a deploy ends, and how a watched deploy is rolled back. Pure.
+
+A watch continues until a deploy replaces the containers that it watches, or takes something that
+the old containers would need. With `build`, that is known only once the images are built.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from reconciler.fsm.apply_deploys import affected_workloads
+from reconciler.fsm.commands import (
+    AnyCommand,
+    EndDeployWatch,
+    RevertDeploy,
+    RollBackDeploy,
+    WarnDeploy,
+)
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
+from reconciler.language.spec import Workload
+from reconciler.plan.releases.history import deploy_number
+from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
+from reconciler.plan.releases.rolled_back import find_rolled_back_build
+from reconciler.plan.resource_reservations import (
+    compute_deploy_resource_claims,
+    is_preview_workload,
+    list_address_claims,
+    overcommitted_nodes,
+    resource_claims_for_reverting_deploy,
+)
+from reconciler.plan.rollback import list_warnings_of_revert
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+
+
+def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeployWatch:
+    """Return the command that ends a watch before its period has elapsed."""
+    return EndDeployWatch(
+        watched.id, reason, is_early=state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+    )
+
+
+def list_watches_ended_by(state: State, deploy: Deploy) -> list[tuple[Deploy, str]]:
+    """Return each watched deploy whose watch a running deploy must end, with the reason."""
+    watched = [other for other in state.deploys_in_post_deploy_watch() if other.id != deploy.id]
+    full_nodes = _list_overcommitted_nodes(state, deploy) if watched else set()
+    ended = []
+    for other in watched:
+        if resource := find_conflict_with_watch(state, deploy, other):
+            ended.append((other, f"it changes {resource}"))
+        elif any(alloc.node in full_nodes for alloc in old_allocs_kept_for_revert(state, other)):
+            ended.append((other, "it needs the capacity of the old containers"))
+    return ended
+
+
+def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> str:
+    """Return a resource that a running deploy changes and that the rollback of `watched` needs, or
+    "".
+    """
+    specs: dict[str, Workload] = {**state.specs, **state.task_specs}
+    harmless = [change for change in deploy.changes if _spares_watch(deploy, change, watched)]
+    claims = compute_deploy_resource_claims(
+        [change for change in deploy.changes if change not in harmless],
+        [change for change in deploy.tasks if change.action in ("create", "remove")],
+        specs,
+        state,
+        [change for change in deploy.secrets if change.changes_value],
+    )
+    new_addresses = {
+        address
+        for change in harmless
+        for address in list_address_claims(specs.get(change.spec_hash))
+        - list_address_claims(state.live_spec(change.service))
+    }
+    claims = replace(claims, exclusive=claims.exclusive | new_addresses)
+    return claims.first_conflict(resource_claims_for_reverting_deploy(watched, state))
+
+
+def _spares_watch(deploy: Deploy, change: ServiceChange, watched: Deploy) -> bool:
+    if change.action != "update":
+        return change.action == "unchanged"
+    if any(slot.keep for slot in change.slots):
+        return True
+    # A later commit contains the watched one, so it is right to roll its services back too.
+    earlier = watched.find_service_change(change.service)
+    return deploy.origin.kind in ("git", "restart") and earlier is not None and not earlier.watch_ms
+
+
+def _list_overcommitted_nodes(state: State, deploy: Deploy) -> set[str]:
+    starts_containers = any(change.run for change in deploy.tasks) or any(
+        not slot.keep for change in deploy.changes for slot in change.slots
+    )
+    if not starts_containers:
+        return set()
+    specs = [
+        *(state.specs.get(change.spec_hash) for change in deploy.changes),
+        *(state.task_specs.get(change.spec_hash) for change in deploy.tasks),
+    ]
+    return set(overcommitted_nodes(state, count_previews=is_preview_workload(*specs)))
+
+
+def make_revert_commands(
+    state: State, failed: Deploy, healthy_ids: Collection[str], failure: DeployFailure
+) -> list[EndDeployWatch | RevertDeploy]:
+    """Return the commands that roll a watched deploy back; the revert is the last.
+
+    A later deploy that names the same workloads loses its watch first, because reverting that
+    deploy would restore the failed version.
+    """
+    changes = plan_deploy_revert(state, failed, healthy_ids)
+    has_warnings = state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+    return [
+        *(
+            make_early_watch_end(state, other, f"{failed.id} is being rolled back")
+            for other in state.deploys_in_post_deploy_watch()
+            if deploy_number(other.id) > deploy_number(failed.id)
+            and affected_workloads(other) & affected_workloads(failed)
+        ),
+        RevertDeploy(
+            failed.id,
+            with_retained_revisions(changes, state, is_revert=True),
+            failure,
+            find_origin_of_automatic_rollback(state, failed),
+            list_warnings_of_revert(state, failed, changes) if has_warnings else (),
+        ),
+    ]
+
+
+def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
+    """Return the commands that must precede a deploy's first container, once its images are built.
+
+    They cancel a commit that has built a version which was rolled back. Otherwise, they end the
+    watches that conflict with the deploy, each with a warning.
+    """
+    if deploy.checks_builds and (part := find_rolled_back_build(state, deploy)):
+        reason = (
+            f"{part.description}; commit a fix, or retry with: mill git sync "
+            f"{deploy.origin.source} --retry"
+        )
+        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, cancelled=True))]
+    ended = list_watches_ended_by(state, deploy)
+    if not ended:
+        return []
+    # Warnings are emitted in order, so those of the admission come first.
+    commands: list[AnyCommand] = [
+        WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]
+    ]
+    for watched, reason in ended:
+        commands.append(make_early_watch_end(state, watched, f"{deploy.id} has started: {reason}"))
+        if deploy.origin.kind != "rollback":
+            warning = f"this deploy ends the watch of {watched.id} early, because {reason}"
+            commands.append(WarnDeploy(deploy.id, warning, keep=True))
+    return commands

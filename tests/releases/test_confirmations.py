@@ -1,0 +1,62 @@
+"""Commands that change a release show what they will do, and ask on a terminal."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from tests.releases import steps
+from tests.releases.cluster import running_cluster
+from tests.releases.forge import Files
+from tests.releases.user import CommandResult
+from tests.releases.world import StoryWorld
+
+
+def answer(world: StoryWorld, command: str, keys: str) -> CommandResult:
+    """Run a command as if on a terminal, and type `keys`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sys.stdin", io.StringIO(keys))
+        for module in ("deploy", "git_rollback", "release_gates", "sources"):
+            patch.setattr(f"reconciler.cli.commands.{module}.can_ask", lambda _: True)
+        result = world.ada.run(command)
+    world.settle()
+    return result
+
+
+def test_only_a_confirmed_plan_changes_the_release(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        world = StoryWorld(cluster)
+        world.set_up(Files())
+        cluster.has_traffic = False
+        steps.push(world, "new-prod-key+web+worker")
+        world.settle()
+        good, bad = (commit.sha[:7] for commit in world.forge.commits)
+
+        def check_declined(command: str, *phrases: str, keys: str = "n\n") -> None:
+            deploys = world.list_deploys()
+            preview, declined = world.ada.read(f"{command} --dry-run"), answer(world, command, keys)
+            for phrase in phrases:
+                assert phrase in preview
+                assert phrase in declined.text
+            assert declined.code != 0
+            assert world.list_deploys() == deploys
+
+        check_declined("mill git approve prod", f"{bad} Change", "web: update")
+        assert answer(world, "mill git approve prod", "y\n").code == 0
+        assert world.running_version("web").tag == "v2"
+
+        secret = "secret api.key returns from version 2 to version 1"
+        migration = f"the migration migrate ran for {bad} and is not undone"
+        task = "the task report is not rolled back"
+        check_declined("mill rollback web --hold", f"back to {good}", secret, migration, task)
+        check_declined("mill git rollback prod", f"→ {good}", "report: update", secret, migration)
+        assert answer(world, "mill git rollback prod", "y\n").code == 0
+        assert world.running_version("web").tag == "v1"
+
+        check_declined("mill git resume prod", f"the head {bad} is what was rolled back")
+        assert world.reader.get_json("/v1/sources/prod")["status"] == "held"
+        steps.push(world, "web")  # no poll has seen it yet
+        resumed = answer(world, "mill git resume prod", "")
+        assert (resumed.code, "rolled back" in resumed.text) == (0, False)
