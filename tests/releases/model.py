@@ -1,0 +1,559 @@
+"""A model for the exhaustive test: two sources on one branch, and the promises that they keep.
+
+The source controller, admission and `apply` are the real ones. Containers and builds finish at
+once, and a watch ends only if an event says so. Each poll starts without the controller's caches,
+as after a change of leader, so a world is one immutable value.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any, NamedTuple
+
+import msgspec
+
+from reconciler.alarms.rollback_announcements import list_rollback_announcements
+from reconciler.errors import MillError
+from reconciler.executor.leader.admission.change_requests import (
+    RollbackRequest,
+    SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.builds import revise_deploy_command_after_builds
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.codec import LogEntry
+from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger, ReleaseGates, Source
+from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests
+from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.language.read import read_manifest
+from reconciler.node.leadership import LeaderLoopSupervisor
+from reconciler.plan import watches
+from reconciler.plan.releases import status
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.running import find_service_difference
+from tests.plan.cluster import PlanningCluster
+
+WATCH_MS = 60_000
+ADA = DeployTrigger(kind="rollback", author="ada")
+MANIFEST = """
+service "web%(suffix)s" {
+  %(image)s
+  port  = 80
+  watch = "1m"
+  route "shop%(suffix)s.example.com" { }
+}
+task "report%(suffix)s" {
+  %(image)s
+  schedule = "0 3 * * *"
+}
+"""
+HOTFIX = 99
+"""The version of a hotfix. The versions of commits are numbered from 0."""
+
+
+class BrokenPromiseError(AssertionError):
+    """The last event has broken a promise. The message starts with the promise's number."""
+
+
+class Commit(NamedTuple):
+    """A commit. One that changes only the README has the version of the commit before it."""
+
+    number: int
+    version: int
+
+    @property
+    def sha(self) -> str:
+        return f"{self.number + 1:x}" * 40
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What has been done to a source, recorded independently of mill.
+
+    `undone` are the versions that were rolled back, and `asked` is the commit for which a user has
+    since resumed the source. `watched` is the version whose watch is running, with the version and
+    the commit before it. `passed` are the versions that have completed a watch.
+    """
+
+    commit: int = 0
+    is_suspended: bool = False
+    is_held: bool = False
+    undone: frozenset[int] = frozenset()
+    undone_commits: frozenset[int] = frozenset()
+    asked: int | None = None
+    approved: frozenset[int] = frozenset()
+    watched: tuple[int, int, int] | None = None
+    passed: frozenset[int] = frozenset({0})
+
+
+def make_digest(version: int) -> str:
+    return f"sha256:{version:064x}"
+
+
+def _suffix(source: str) -> str:
+    return "" if source == "prod" else f"-{source}"
+
+
+@cache
+def _render(commit: Commit, source: str) -> dict[str, bytes]:
+    text = MANIFEST % {"suffix": _suffix(source), "image": "build { }"}
+    return {
+        "app.mill": text.encode(),
+        "./": hashlib.sha256(repr(commit).encode()).hexdigest().encode(),
+    }
+
+
+@cache
+def _parse(files: tuple[tuple[str, bytes], ...]) -> Any:
+    return read_manifest(dict(files), {})
+
+
+class World:
+    """The cluster, the repository and the facts. It is also the controller's ledger and clock."""
+
+    is_leader = True
+
+    def __init__(
+        self, state: State, commits: tuple[Commit, ...], facts: Mapping[str, Facts]
+    ) -> None:
+        self.state, self.commits, self.facts = state, commits, dict(facts)
+        self.clock = self.ledger = self.deploys = self
+
+    def copy(self) -> World:
+        return World(self.state, self.commits, self.facts)
+
+    def update(self, source: str, **changes: Any) -> None:
+        self.facts[source] = replace(self.facts[source], **changes)
+
+    # -- the outside world -------------------------------------------------------------------------
+
+    def wall_ms(self) -> int:
+        return self.state.time_ms
+
+    def submit(self, command: c.AnyCommand, delay_ms: int = 1) -> int:
+        entry = LogEntry(self.state.time_ms + delay_ms, command)
+        self.state, rejection = apply(self.state, self.state.index + 1, entry)
+        assert rejection is None, rejection
+        return self.state.index
+
+    async def propose_command(self, command: c.AnyCommand) -> int:
+        return self.submit(command)
+
+    async def read_state(self) -> State:
+        return self.state
+
+    async def wait_until(self, condition: Callable[[State], bool]) -> State:
+        assert condition(self.state)
+        return self.state
+
+    async def parse_manifest(self, files: Mapping[str, bytes], *_: object) -> Any:
+        return _parse(tuple(files.items()))
+
+    async def count_services(self, *_: object) -> int:
+        return 1
+
+    async def poll(self, location: Any, _branch: str, path: str, last: str, **_: object) -> Any:
+        head = self.commits[-1].sha
+        return (
+            BranchUnchanged(head)
+            if last == head
+            else await self.read_commit(location, "", path, head)
+        )
+
+    async def read_commit(
+        self, _location: Any, _branch: str, path: str, sha: str, **_: object
+    ) -> CommitManifests:
+        return CommitManifests(sha, _render(self.find_commit(sha), path))
+
+    async def is_ancestor(
+        self, _location: Any, _branch: str, old: str, new: str, **_: object
+    ) -> bool:
+        return old <= new
+
+    def find_commit(self, sha: str) -> Commit:
+        return self.commits[int(sha[0], 16) - 1]
+
+    async def start(self, request: Any) -> str:
+        """Admit a deploy and run it to its end, as the pipeline does."""
+        admission = DeployAdmission(self.read_state, self, None, None, now_ms=self.wall_ms)
+        admitted = await admission.admit(self.state, request)
+        for command in admitted.store_commands:
+            self.submit(command)
+        deploy_id = f"d-{self.submit(admitted.start)}"
+        self._build_images(self.state.deploys[deploy_id])
+        for command in watches.review_built_deploy(self.state, self.state.deploys[deploy_id]):
+            self.submit(command)
+        deploy = self.state.deploys[deploy_id]
+        if deploy.outcome != "running":
+            self.submit(c.EndRollback(deploy_id, "cancelled"))
+            return deploy_id
+        source = "staging" if "staging" in deploy.origin.source else "prod"
+        before = self.find_running(source)
+        for change in deploy.changes:
+            for number, slot in enumerate(change.slots):
+                if not slot.keep:
+                    self._start_container(deploy_id, change.service, slot.node, number)
+        self.submit(c.CommitDeploy(deploy_id))
+        self._finish(deploy_id)
+        self._check_deploy(source, deploy, before)
+        return deploy_id
+
+    def _build_images(self, deploy: Deploy) -> None:
+        for image, name in images_still_to_build(self.state, deploy).items():
+            digest = make_digest(self.find_commit(deploy.origin.commit).version)
+            repository, _, tag = strip_cluster_registry_prefix(image).partition(":")
+            self.submit(
+                c.PushImage(
+                    repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=("node-1",)
+                )
+            )
+            self.submit(c.FinishBuild(deploy.id, name, image, digest, 1))
+        if revision := revise_deploy_command_after_builds(
+            self.state, self.state.deploys[deploy.id]
+        ):
+            self.submit(revision)
+
+    def _start_container(self, deploy: str, service: str, node: str, slot: int) -> None:
+        alloc = f"{service}-{self.state.index:06}"
+        self.submit(
+            c.ScheduleAlloc(alloc=alloc, service=service, node=node, slot=slot, deploy=deploy)
+        )
+        for was, now in (("pending", "starting"), ("starting", "running"), ("running", "healthy")):
+            self.submit(c.SetAllocStatus(alloc=alloc, status=now, was=was))
+
+    def _finish(self, deploy: str) -> None:
+        self.submit(c.ConfirmDeployRoutes(deploy))
+        for alloc in list(self.state.allocations.values()):
+            if alloc.status == "stopping":
+                self.submit(c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping"))
+        self.submit(c.FinishDeploy(deploy))
+
+    def make_controller(self) -> SourceController:
+        def start(source: Source, commit: CommitManifests, options: SyncOptions) -> Any:
+            return LeaderLoopSupervisor._start_commit_deploy(self, source, commit, options)
+
+        return SourceController(
+            self,
+            self.poll,
+            CommitDeployer(self, start, self.count_services),
+            lambda _: None,
+            gate_readers=ReleaseGateDependencies(self),
+        )
+
+    async def poll_sources(self, *names: str) -> None:
+        """Run one iteration of each source's loop, the earlier stage first."""
+        controller = self.make_controller()
+        for name in (name for name in ("staging", "prod") if name in self.facts and name in names):
+            poll_state = controller._create_poll_state()
+            source = await controller._correct_stored_record(name, poll_state)
+            if not source.is_suspended:
+                await controller._sync_once(source, poll_state, SyncOptions())
+
+    # -- the oracle --------------------------------------------------------------------------------
+
+    def find_running(self, source: str) -> int | None:
+        """Return the version that a source's container runs."""
+        allocs = self.state.active_allocs_of_service(f"web{_suffix(source)}")
+        return next((int(alloc.digest[7:], 16) for alloc in allocs if alloc.live), None)
+
+    def find_watch(self, source: str) -> Deploy | None:
+        deploys = self.state.deploys_in_post_deploy_watch()
+        return next((d for d in deploys if d.find_service_change(f"web{_suffix(source)}")), None)
+
+    def _check_deploy(self, source: str, deploy: Deploy, before: int | None) -> None:
+        facts, version = self.facts[source], self.find_running(source)
+        if before not in (None, version):
+            self.update(
+                source, watched=(version, before, facts.commit), undone=facts.undone - {version}
+            )
+        is_back = version != before and version in facts.undone
+        if deploy.origin.kind != "git":
+            _require(not is_back, 1, "a rollback has brought back what was rolled back")
+            return
+        commit = self.find_commit(deploy.origin.commit)
+        is_asked_for = facts.asked == commit.number == self.commits[-1].number
+        _require(not is_back or is_asked_for, 1, "a commit has brought back what was rolled back")
+        _require(not facts.is_suspended, 2, "a suspended source has deployed")
+        _require(not facts.is_held or version == before, 2, "a held source has deployed")
+        if source == "prod" and "staging" in self.facts and commit.number != facts.commit:
+            _require(commit.number in facts.approved, 1, "a commit had no valid approval")
+            has_passed = commit.version in self.facts["staging"].passed
+            _require(has_passed, 5, "a commit has not run on staging for its whole watch")
+            self.update(source, approved=facts.approved - {facts.commit})
+        self.update(source, commit=commit.number, is_held=False, asked=None)
+
+    def check_state(self) -> None:
+        for name, facts in self.facts.items():
+            source, version = self.state.sources[name], self.find_running(name)
+            shown = {item.status for item in status.list_source_conditions(self.state, source)}
+            _require(("suspended" in shown) == facts.is_suspended, 2, "the suspension is wrong")
+            _require(("held" in shown) == facts.is_held, 2, "the hold is wrong")
+            approved = {self.find_commit(a.commit).number for a in source.gate_progress.approvals}
+            _require(facts.approved - {facts.commit} <= approved, 2, "an approval is lost")
+            live = self.find_commit(status.find_live_commit(self.state, source))
+            is_marked = find_service_difference(
+                self.state, self.state.services[f"web{_suffix(name)}"]
+            )
+            _require(live.number == facts.commit, 3, f"{name} names the wrong commit")
+            _require(is_marked or live.version == version, 3, f"{name} runs another version")
+
+    def describe(self) -> object:
+        """Return a value that is equal for worlds which differ only in ids and times."""
+        return self.commits, tuple(
+            (self.facts[name], *self._describe_source(name)) for name in self.facts
+        )
+
+    def _describe_source(self, name: str) -> tuple[object, ...]:
+        source, history = self.state.sources[name], find_release_history(self.state, name)
+        service, task = (
+            self.state.services[f"web{_suffix(name)}"],
+            self.state.tasks[f"report{_suffix(name)}"],
+        )
+        watch = self.find_watch(name)
+        return (
+            (source.head, source.applied, source.quarantined, source.resumed),
+            source.hold and (source.hold.commit, source.hold.services),
+            frozenset(approval.commit for approval in source.gate_progress.approvals),
+            tuple(
+                (r.commit, r.state, r.deploy.watch_ended_early) for r in history.releases.values()
+            ),
+            (len(history.rollbacks_since_last_release), history.undone_rollback is None),
+            (
+                tuple(r.digest for r in service.revisions),
+                service.diverged,
+                task.digest,
+                task.diverged,
+            ),
+            watch and watch.origin.kind,
+        )
+
+    # -- events ------------------------------------------------------------------------------------
+
+    async def run_event(self, event: str) -> None:
+        """Run an event such as `rollback prod`, and the polls after it. Raises MillError if mill
+        refuses it.
+        """
+        name, argument = event.split()
+        await getattr(self, name.replace("-", "_"))(argument)
+        await self.poll_sources("prod", "staging" if name == "push" else argument)
+        self.check_state()
+
+    def list_events(self, max_commits: int) -> Iterator[str]:
+        """Yield the events that may have an effect now."""
+        prod, is_gated = self.facts["prod"], "staging" in self.facts
+        if len(self.commits) < max_commits:
+            yield from ("push change", "push readme")
+        for name, facts in self.facts.items():
+            if facts.watched:
+                yield from (f"pass-watch {name}", f"fail-watch {name}")
+        if is_gated and self.find_watch("staging"):
+            yield "interrupt-watch staging"
+        if (
+            is_gated
+            and (head := self.find_commit(self.state.sources["prod"].head).number) != prod.commit
+        ):
+            yield "withdraw prod" if head in prod.approved else "approve prod"
+        yield "resume prod" if prod.is_suspended else "suspend prod"
+        if prod.is_held and not prod.is_suspended:
+            yield "resume prod"
+        if len(self.state.services["web"].revisions) > 1:
+            yield from ("rollback prod", "rollback-service prod")
+        if (
+            self.find_running("prod") != HOTFIX
+            and HOTFIX not in prod.undone
+            and (prod.is_held or not is_gated)
+        ):
+            yield "hotfix prod"
+
+    async def push(self, kind: str) -> None:
+        number = len(self.commits)
+        self.commits += (Commit(number, number if kind == "change" else self.commits[-1].version),)
+
+    async def pass_watch(self, source: str) -> None:
+        """Let the period of a watch pass without a failure."""
+        facts, watch = self.facts[source], self.find_watch(source)
+        self.state = msgspec.structs.replace(self.state, time_ms=self.state.time_ms + WATCH_MS)
+        self.update(source, watched=None)
+        if watch is not None:
+            self.submit(c.EndDeployWatch(watch.id))
+            self.update(source, passed=facts.passed | {facts.watched[0]})
+
+    async def interrupt_watch(self, source: str) -> None:
+        watch = self.find_watch(source)
+        self.submit(watches.make_early_watch_end(self.state, watch, "no capacity"), WATCH_MS)
+        self.update(source, watched=None)
+
+    async def fail_watch(self, source: str) -> None:
+        """Let the watched version fail, so that mill rolls it back."""
+        facts, watch = self.facts[source], self.find_watch(source)
+        _require(watch is not None, 5, "a watch has ended although its containers still run")
+        (failed, before, commit), failure = (
+            facts.watched,
+            DeployFailure(reason="500s", service=f"web{_suffix(source)}"),
+        )
+        was_taken_over = not self.state.services[f"web{_suffix(source)}"].diverged
+        for command in watches.make_revert_commands(
+            self.state, watch, self.state.allocations, failure
+        ):
+            index = self.submit(command)
+        self._finish(f"d-{index}")
+        _require(
+            self.find_running(source) == before, 4, "an automatic rollback has changed nothing"
+        )
+        self.update(source, watched=None, undone=facts.undone - {before})
+        # A commit that took over a watched hotfix or rollback is undone with it.
+        if watch.origin.kind == "git" or (watch.hold and watch.hold.commit) or was_taken_over:
+            self.update(source, commit=commit)
+        if watch.origin.kind == "rollback":
+            text = self._find_announcement(f"d-{index}")
+            _require("is running again" in text, 4, "an undone rollback is not reported")
+        elif watch.origin.kind == "git":
+            earlier = [d for d in self.state.deploys.values() if d.origin.source == source]
+            lost = {
+                c.number
+                for c in self.commits
+                if c.version == failed
+                and any(d.origin.commit == c.sha and d.committed for d in earlier)
+            }
+            self.update(
+                source,
+                undone=self.facts[source].undone | ({failed} - {self.commits[commit].version}),
+                approved=facts.approved - lost,
+            )
+            _require(
+                watch.origin.commit[:7] in self._find_announcement(f"d-{index}"),
+                6,
+                "no commit is named",
+            )
+
+    def _find_announcement(self, deploy: str) -> str:
+        items = list_rollback_announcements(self.state, "team", self.state.time_ms)
+        texts = [item.alarm.what for item in items if item.deploy == deploy]
+        _require(len(texts) == 1, 6, f"a rollback is announced {len(texts)} times")
+        return texts[0]
+
+    async def approve(self, source: str) -> None:
+        sha = self.state.sources[source].head
+        self.submit(c.ApproveCommit(source, sha, "lead"))
+        self.update(source, approved=self.facts[source].approved | {self.find_commit(sha).number})
+
+    async def withdraw(self, source: str) -> None:
+        sha = self.state.sources[source].head
+        self.submit(c.WithdrawApproval(source, sha, "lead"))
+        self.update(source, approved=self.facts[source].approved - {self.find_commit(sha).number})
+
+    async def suspend(self, source: str) -> None:
+        await self.make_controller().suspend(source, "ada")
+        self.update(source, is_suspended=True)
+
+    async def resume(self, source: str) -> None:
+        facts, head = self.facts[source], self.commits[-1].number
+        await self.make_controller().resume(source, "ada")
+        if facts.is_suspended:
+            self.update(source, is_suspended=False)
+        else:
+            self.update(source, is_held=False, asked=head if head in facts.undone_commits else None)
+
+    async def rollback(self, source: str) -> None:
+        deploy = await self._roll_back(source, SourceRollbackRequest(source, "", ADA))
+        task = self.state.tasks["report"]
+        _require(
+            task.digest == make_digest(self.find_running(source)), 4, "a task is not rolled back"
+        )
+        facts = self.facts[source]
+        self.update(
+            source,
+            commit=self.find_commit(deploy.hold.commit).number,
+            approved=facts.approved - {facts.commit},
+        )
+
+    async def rollback_service(self, source: str) -> None:
+        await self._roll_back(source, RollbackRequest("web", None, ADA, hold=True))
+
+    async def _roll_back(self, source: str, request: Any) -> Deploy:
+        before, task = self.find_running(source), self.state.tasks["report"].digest
+        deploy_id = await self.start(request)
+        version, facts = self.find_running(source), self.facts[source]
+        has_changed = (version, self.state.tasks["report"].digest) != (before, task)
+        _require(has_changed, 4, "a rollback has changed nothing")
+        _require(source in self._find_announcement(deploy_id), 6, "no source is named")
+        self.update(
+            source,
+            is_held=True,
+            asked=None,
+            undone=facts.undone | {before} - {version},
+            undone_commits=facts.undone_commits | {facts.commit},
+        )
+        return self.state.deploys[deploy_id]
+
+    async def hotfix(self, _source: str) -> None:
+        text = MANIFEST.partition("task")[0] % {
+            "suffix": "",
+            "image": f'image = "registry.test/web@{make_digest(HOTFIX)}"',
+        }
+        await self.start(DeployRequest(files={"app.mill": text.encode()}))
+
+
+def _require(condition: object, promise: int, message: str) -> None:
+    if not condition:
+        raise BrokenPromiseError(f"promise {promise}: {message}")
+
+
+async def create_world(*, is_gated: bool) -> World:
+    """Return a world that runs its first commit. With gates, `prod` needs staging and approval."""
+    cluster = PlanningCluster()
+    cluster.add_node("node-1", 1)
+    names = ("staging", "prod") if is_gated else ("prod",)
+    world = World(cluster.state, (Commit(0, 0),), dict.fromkeys(names, Facts()))
+    for name in names:
+        world.submit(c.PutSource(Source(name=name, url="https://git.test/app.git", path=name)))
+    await world.poll_sources(*names)
+    if is_gated:
+        world.submit(
+            c.SetReleaseGates("prod", ReleaseGates(after="staging", approval=True), was=None)
+        )
+    return world
+
+
+class Exploration(NamedTuple):
+    """The number of distinct worlds, the depth reached, and the first broken promise, if any."""
+
+    worlds: int
+    depth: int
+    failure: str = ""
+
+
+async def explore(
+    start: World, depth: int, max_commits: int, should_stop: Callable[[], bool] = bool
+) -> Exploration:
+    """Run every order of up to `depth` events, breadth first, and merge equal worlds."""
+    seen, frontier = {start.describe()}, [(start, ())]
+    for level in range(depth):
+        worlds, frontier = frontier, []
+        for world, path in worlds:
+            if should_stop():
+                return Exploration(len(seen), level)
+            for event in world.list_events(max_commits):
+                successor = world.copy()
+                try:
+                    await successor.run_event(event)
+                except MillError:
+                    continue  # mill has refused the command, and nothing has changed
+                except BrokenPromiseError as error:
+                    return Exploration(
+                        len(seen), level, f"{error}, after: {'; '.join((*path, event))}"
+                    )
+                if (key := successor.describe()) not in seen:
+                    seen.add(key)
+                    frontier.append((successor, (*path, event)))
+    return Exploration(len(seen), depth)

@@ -1,0 +1,46 @@
+"""Every order of release events keeps the promises. For more: `make soak PARTS=promises`."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.releases.model import BrokenPromiseError, create_world, explore
+from tests.releases.mutants import MUTANTS
+
+pytestmark = pytest.mark.asyncio
+
+RELEASE = "push change; pass-watch staging; approve prod"
+FAULTS = {
+    "offer_rolled_back_commits": (1, f"{RELEASE}; rollback prod; push change; resume prod"),
+    "keep_approval_after_rollback": (1, f"{RELEASE}; rollback prod; resume prod"),
+    "end_suspension_in_revert": (2, "push change; suspend prod; fail-watch prod"),
+    "name_stored_commit": (3, "push change; rollback prod; fail-watch prod"),
+    "compare_spec_hashes": (4, "push change; push readme; rollback prod"),
+    "leave_tasks": (4, "push change; rollback prod"),
+    "end_watch_after_any_commit": (5, "push change; push readme; fail-watch prod"),
+    "promote_after_interrupted_watch": (5, "push change; interrupt-watch staging; approve prod"),
+}
+"""For each mutant, the promise that it breaks, and the events that the search finds for it."""
+
+
+@pytest.mark.parametrize(
+    ("is_gated", "depth", "commits"), [(True, 6, 4), (False, 6, 2), (False, 4, 3)]
+)
+async def test_events_in_any_order_keep_the_promises(
+    is_gated: bool, depth: int, commits: int
+) -> None:
+    result = await explore(await create_world(is_gated=is_gated), depth, commits)
+    assert not result.failure
+    assert result.worlds > 300
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+async def test_old_fault_breaks_a_promise(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    promise, events = FAULTS[mutant]
+    MUTANTS[mutant](monkeypatch)
+    world = await create_world(is_gated="staging" in events)
+    *earlier, last = events.split("; ")
+    for event in earlier:
+        await world.run_event(event)
+    with pytest.raises(BrokenPromiseError, match=f"promise {promise}:"):
+        await world.run_event(last)
