@@ -105,7 +105,8 @@ class LoginCode(msgspec.Struct, frozen=True):
     """The contents of a login code: where a cluster is, how to verify it, and a user's token.
 
     `addresses` are node APIs as host:port. `fingerprint` is the hex SHA-256 of the cluster's CA
-    (DER), or "" if no address uses TLS.
+    (DER), or "" if no address uses TLS. Without a `token`, the code announces the new addresses and
+    CA of `cluster` after its rebuild.
     """
 
     cluster: str
@@ -158,7 +159,7 @@ def parse_login_code(text: str) -> LoginCode:
             "cannot decode the login code",
             hint="check that this machine and the cluster run the same version of mill",
         ) from error
-    if not (login.cluster and login.addresses and login.token):
+    if not (login.cluster and login.addresses):
         raise Malformed(
             "the login code lacks required fields",
             hint="create a new one with: mill token create --name WHO",

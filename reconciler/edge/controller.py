@@ -399,6 +399,11 @@ class EdgeController:
             resources = self._builder.build(self._table, specs)
         return self._ipv6.add_to(resources, self._table.ports)
 
+    @property
+    def is_dns_isolated(self) -> bool:
+        """Whether the DNS process has confirmed a zone that lets no query leave the node."""
+        return self._zone is not None and self._zone.isolated and not self._dns_error
+
     async def _publish_dns(self, state: State) -> None:
         try:
             self._config.update(state)

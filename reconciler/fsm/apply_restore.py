@@ -45,16 +45,25 @@ def restore_conflict_reason(state: State) -> str:
     return f"deploy {running.id} is running" if running else ""
 
 
-def restore_state(state: State, command: c.RestoreState) -> State:
-    """Store a chunk of a backup, and apply the whole backup with the last chunk. The cluster must
-    be empty.
-    """
-    conflict = restore_conflict_reason(state)
-    if conflict:
+def _check_cluster_is_empty(state: State) -> None:
+    if conflict := restore_conflict_reason(state):
         raise CommandRejectedError(
             f"{conflict}: a backup can only be restored into an empty cluster",
             "create a new cluster, and restore the backup before deploying anything",
         )
+
+
+def begin_drill(state: State, _command: c.BeginDrill) -> State:
+    """Mark an empty cluster as a drill. No command removes the mark."""
+    _check_cluster_is_empty(state)
+    return replace(state, drill=True)
+
+
+def restore_state(state: State, command: c.RestoreState) -> State:
+    """Store a chunk of a backup, and apply the whole backup with the last chunk. The cluster must
+    be empty.
+    """
+    _check_cluster_is_empty(state)
     if not 0 <= command.part < command.parts <= MAX_BACKUP_CHUNKS:
         raise CommandRejectedError(
             f"cannot restore the cluster: invalid backup chunk number: {command.part} of "
@@ -131,7 +140,7 @@ def finish_restore(state: State, command: c.FinishRestore) -> State:
     if restore is None or restore.finished_ms:
         raise CommandRejectedError("cannot finish the restore: no restore is in progress")
     finished = replace(
-        restore, finished_ms=state.time_ms, recovered_ms=restore.recovered_ms or state.time_ms
+        restore, finished_ms=state.time_ms, recovered_ms=command.recovered_ms or state.time_ms
     )
     if state.drill:
         return replace(state, restore=finished)

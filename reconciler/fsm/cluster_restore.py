@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from reconciler.fsm.state_records import ImmutableRecord
+from reconciler.language.container_settings import attribute_granting_host_access
 
 if TYPE_CHECKING:
     from reconciler.fsm.state import State
+    from reconciler.language.spec import Workload
 
 
 class ClusterRestore(ImmutableRecord, frozen=True, kw_only=True, since=10):
@@ -49,6 +51,13 @@ def is_paused_by_restore(state: State) -> bool:
 def is_rebuilding(state: State) -> bool:
     """Return True until `mill restore --from` has restored and started all that it can."""
     return state.restore is not None and state.restore.is_rebuild and not state.restore.finished_ms
+
+
+def can_reach_its_host(spec: Workload) -> bool:
+    """Return True if a workload has a folder, a device or privileges. A drill never starts it,
+    because it could change production's files or leave its network.
+    """
+    return bool(spec.folders or attribute_granting_host_access(spec))
 
 
 def describe_missing_settings(restore: ClusterRestore) -> tuple[str, ...]:

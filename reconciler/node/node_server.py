@@ -111,9 +111,11 @@ from reconciler.fsm.state_records import Secret
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
+from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
 from reconciler.net import network_namespace_setup
+from reconciler.net.drill_isolation import isolate_for_drill
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node import failed_start_tracking
 from reconciler.node.access_log_pipes import open_access_log_pipes
@@ -145,13 +147,7 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.ui.app import WebUiApp
 from reconciler.util.clock import RealClock
-from reconciler.util.containment import (
-    FailureTracker,
-    SupervisedLoop,
-    contain,
-    describe_error,
-    supervise,
-)
+from reconciler.util.containment import FailureTracker, SupervisedLoop, contain, describe_error
 
 log = structlog.get_logger()
 
@@ -340,6 +336,7 @@ class NodeServer:
                 lease_path_for(self.data / "allocs"),
                 self.network_policy.wait_for_container_firewall_rules,
                 HostDirectoryChecker([self.data, Path(config.run), config.containerd_dir]),
+                partial(isolate_for_drill, self.layout, self._is_dns_isolated),
             )
             await self._serve(self.runtime, stop)
 
@@ -389,7 +386,10 @@ class NodeServer:
     def _start_loops(
         self, group: asyncio.TaskGroup, loops: Iterable[SupervisedLoop]
     ) -> list[asyncio.Task[None]]:
-        return [group.create_task(supervise(loop, self.failures)) for loop in loops]
+        return [
+            group.create_task(supervise_as_drill_allows(self.ledger, loop, self.failures))
+            for loop in loops
+        ]
 
     def _list_runtime_loops(self, runtime: NodeContainerRuntime) -> list[SupervisedLoop]:
         """Return the loops that must run before the agent adopts its containers."""
@@ -539,6 +539,9 @@ class NodeServer:
                 lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
             ),
         )
+
+    def _is_dns_isolated(self) -> bool:
+        return self.edge is not None and self.edge.is_dns_isolated
 
     def _decrypt_secret(self, secret: Secret) -> str:
         return decrypt_latest_secret_version(self.cluster_key, secret)

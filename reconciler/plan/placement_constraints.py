@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from reconciler.errors import Conflict
 from reconciler.fsm.apply_volumes import node_bound_to_volume
+from reconciler.fsm.cluster_restore import can_reach_its_host
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Node, persistent_volumes
 from reconciler.language.spec import ServiceSpec, Workload, cdi_device_names
@@ -93,6 +94,8 @@ def _find_conflict(state: State, spec: Workload) -> tuple[str, str]:
     eligible = state.eligible_nodes(spec)
     if eligible is None:
         return "", ""
+    if state.drill and can_reach_its_host(spec):
+        return "a drill starts nothing with a folder, a device or privileges", "test it elsewhere"
     for mount in spec.folders:
         if state.permitted_host_directory_for_mount(spec, mount.name) is None:
             return _explain_denied_folder(state, spec, mount.name)

@@ -28,7 +28,7 @@ from tests.cli.conftest import CliRunner
 
 LOCAL_COMMANDS = {
     *("agent", "init", "join", "leave", "doctor", "dev", "dev kill", "dev start"),
-    *("validate", "fmt", "new", "import", "logout", "context remove", "version"),
+    *("validate", "fmt", "new", "import", "login", "logout", "context remove", "version"),
     *("open", "forward", "bisect", "git remote", "git wait", "top"),
 }
 """Commands whose options all act on this machine. They are never run here."""
@@ -79,6 +79,10 @@ SENT_AS = {
     "logs --ignore-case": "grep=(?i)x",
     "logs --status": "status=*{}*",
     "plan --source": "name={}",
+    "restore --from": "location={}",
+    "restore --finish": "POST=/v1/restore/finish",
+    "restore --key-file": "key={}",
+    "restore --password-file": "password={}",
     "restore --store": "POST=/v1/store/restore",
     "run --detach": "!piped=true",
     "secret set --registry": "registries={}",
@@ -115,7 +119,10 @@ NEEDS = {
     "logs": "--grep x web",
     "logs --access": "web",
     "logs --status": "--access",
+    "restore": "--from /store --password-file web.mill",
+    "restore --finish": "",
     "restore --passphrase-file": "backup",
+    "restore --store": "",
     "rollback --reason": "--hold web",
     "spawn": "web",
     **dict.fromkeys(("tasks --pause", "tasks --resume"), "web"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 from reconciler.api.client import Client
 from reconciler.api.sse import ProgressEventData
 from reconciler.api.types.volumes import SetBackupStoreRequest
-from tests.docs.pages import find_fenced_blocks
+from tests.docs.pages import read_page
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import curl
 from tests.end_to_end.test_pushed_images import push_with_skopeo
@@ -85,33 +86,22 @@ def list_volume_dirs(cluster: EndToEndCluster, volume: str) -> list[Path]:
 
 async def run_documented_recovery(
     cluster: EndToEndCluster, directory: Path, store: str, password: str
-) -> str:
-    """Run the manual's commands for a total loss and return their output.
-
-    The first command is skipped, because `mill dev` has already bootstrapped the cluster.
-    """
+) -> subprocess.CompletedProcess[str]:
+    """Run the manual's command for a total loss, without the `mill init` that `mill dev` did."""
     (directory / "key.txt").write_text("ID:KEY\n")
     (directory / "password.txt").write_text(f"{password}\n")
-    (block,) = [
-        fence.text for fence in find_fenced_blocks("") if "\nmill restore --store\n" in fence.text
-    ]
-    output = ""
-    for line in block.replace("s3:https://s3.example.com/backups", store).splitlines()[1:]:
-        result = await asyncio.to_thread(
-            subprocess.run,
-            [Path(sys.executable).with_name("mill"), *line.split()[1:]],
-            cwd=directory,
-            capture_output=True,
-            text=True,
-            env=os.environ
-            | {
-                "MILL_ADDRESS": cluster.dev.api_url("node-1"),
-                "MILL_TOKEN": cluster.bootstrap.token,
-            },
-        )
-        assert result.returncode == 0, (line, result.stdout, result.stderr)
-        output += result.stdout + result.stderr
-    return output
+    page = read_page("docs/troubleshooting/disaster-recovery.md")
+    line = re.findall(r"mill init --restore (s3:.*)", page)[0]
+    arguments = line.replace("s3:https://s3.example.com/backups", store).split()
+    return await asyncio.to_thread(
+        subprocess.run,
+        [Path(sys.executable).with_name("mill"), "restore", "--from", *arguments],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        env=os.environ
+        | {"MILL_ADDRESS": cluster.dev.api_url("node-1"), "MILL_TOKEN": cluster.bootstrap.token},
+    )
 
 
 @covers("all machines are lost")
@@ -153,16 +143,19 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         run_cluster(tmp_path / "second", registry, nodes=1) as new_cluster,
         new_cluster.client() as client,
     ):
-        output = await run_documented_recovery(
-            new_cluster, tmp_path, str(store), store_info.password
-        )
-        assert "restoring images from the backup store for pushed" in output
-
-        async def is_serving() -> bool:
-            rows = (await client.services()).services
-            return [row.replicas.healthy for row in rows] == [1, 1, 1]
-
-        await eventually(is_serving)
+        for location, password, code in (
+            (store, "not the password", 6),
+            (tmp_path / "nowhere", store_info.password, 5),
+        ):
+            result = await run_documented_recovery(new_cluster, tmp_path, str(location), password)
+            assert result.returncode == code, result.stderr
+        assert not (await client.store()).location, "a failure changes nothing"
+        for _ in range(2):  # the second run only reports
+            result = await run_documented_recovery(
+                new_cluster, tmp_path, str(store), store_info.password
+            )
+            assert result.returncode == 0, result.stdout + result.stderr
+            assert "services: 3 of 3 healthy" in result.stdout
         assert (await curl(new_cluster.http_port(), "pushed.test")).endswith("200")
         assert [row.digest for row in (await client.images()).images] == [web_image.digest]
         assert (list_volume_dirs(new_cluster, "files")[-1] / "photo").read_bytes() == b"of a cat"

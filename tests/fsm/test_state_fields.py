@@ -236,6 +236,7 @@ SETTINGS: dict[str, tuple[c.AnyCommand, ...]] = {
 """For each admin call that stores a setting, commands of which the last is the one it proposes."""
 
 ACTIONS = {
+    "POST /v1/rebuild",
     "POST /v1/restore",
     "POST /v1/restore/finish",
     "POST /v1/store/restore",

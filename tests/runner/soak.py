@@ -70,6 +70,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
             _pytest("", "tests/machines/scripted_setup.py"),
             _module("tests.packaging.unattended"),
         ],
+        "drill": [_pytest("", "tests/machines/rebuild_and_drill.py")],
         "rolling-upgrade": [_module("tests.machines.rolling")],
         "twenty-nodes": [_module("tests.machines.twenty_nodes")],
         "deploys": [

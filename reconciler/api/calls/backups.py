@@ -7,6 +7,7 @@ from typing import Annotated
 from reconciler.api.calls import Call, Header, Query, RawCall, Route, Stream
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.progress import ProgressEventData
+from reconciler.api.types.rebuilds import RebuildRequest, RebuildResponse
 from reconciler.api.types.volumes import (
     BackupPasswordResponse,
     BackupStoreResponse,
@@ -105,6 +106,19 @@ class FinishRestore(Call[FinishRestoreResponse], frozen=True):
     """Resume the alarms, log exports, certificate renewal and sources of a restored cluster."""
 
     route = Route("POST", "/v1/restore/finish", role="admin")
+
+
+class RebuildCluster(Call[RebuildResponse], frozen=True):
+    """Rebuild a whole cluster from a backup store, or run a drill; repeating it resumes."""
+
+    route = Route("POST", "/v1/rebuild", role="admin", right="secrets")
+    body: RebuildRequest
+
+
+class ShowRebuild(Call[RebuildResponse], frozen=True):
+    """Get the progress or result of the cluster's rebuild or drill."""
+
+    route = Route("GET", "/v1/rebuild", role="admin", served_by="lead", audit_exempt=True)
 
 
 class BackUpVolume(Stream[ProgressEventData], frozen=True):

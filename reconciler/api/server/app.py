@@ -30,6 +30,7 @@ from reconciler.api.server.auth import (
 )
 from reconciler.api.server.auth_rate_limit import client_address_for_rate_limit
 from reconciler.api.server.cluster_file.drift import handle_and_record_drift
+from reconciler.api.server.drill_guard import check_call_is_allowed_in_drill
 from reconciler.api.server.endpoint_definitions import (
     STREAM_KEEPALIVE_INTERVAL_S,
     Endpoint,
@@ -411,6 +412,7 @@ class ApiApp:
             assert token is not None, "on the leader, the token is found or rejected"
             check_token_may_call_endpoint(endpoint, token)
             ctx = msgspec.structs.replace(ctx, token=token)
+        check_call_is_allowed_in_drill(endpoint.method, endpoint.path, ctx.local_cluster_state)
         failures = self.server_context.backend.failures
         try:
             if failures is None or endpoint.method != "GET":  # a write must not be half done

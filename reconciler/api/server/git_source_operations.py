@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import structlog
 
+from reconciler.api.server.drill_guard import check_is_no_drill
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.requests import DeployRequest
@@ -69,12 +70,14 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
 
     async def read_commit(self, name: str, branch: str, commit: str) -> CommitManifests:
         """Read the manifests at one commit of a git source, for example to plan its deploy."""
+        check_is_no_drill(self.ledger.state, "read the repository")
         return await self._require_controller().read_commit(name, branch, commit, self.reader)
 
     async def list_commits_since_applied(
         self, name: str, commit: str
     ) -> CommitHistory | RepositoryUnreachable:
         """Describe the commits that deploying `commit` would add to a source's running commit."""
+        check_is_no_drill(self.ledger.state, "read the repository")
         controller = self._require_controller()
         return await controller.list_commits_since_applied(name, commit, self.history_reader)
 
@@ -83,6 +86,7 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         respond.
         """
         self._check_exists(name)
+        check_is_no_drill(self.ledger.state, "read the repository")
         return await self._require_preview_controller().resolve_refs(
             self.ledger.state.sources[name], refs
         )

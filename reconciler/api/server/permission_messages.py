@@ -49,6 +49,7 @@ _ACTION_PHRASES = {
     "GET /v1/backup": "back up the cluster",
     "POST /v1/restore": "restore the cluster",
     "POST /v1/restore/finish": "finish the restore of the cluster",
+    "POST /v1/rebuild": "rebuild the cluster",
     "POST /v1/store/restore": "restore the cluster",
     "PUT /v1/store": "set the backup location",
     "DELETE /v1/store": "unset the backup location",

@@ -715,6 +715,8 @@ class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     """
 
     at: str | UnsetType = UNSET
+    drill: bool | UnsetType = UNSET
+    """True if the cluster is a recovery drill."""
     cluster: str
     node: str
     leader: str | None

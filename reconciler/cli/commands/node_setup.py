@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import re
 import socket
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from reconciler import IMPORT_ROOT
 from reconciler.api.address import address_to_base_url
 from reconciler.cli import contexts, output
+from reconciler.cli.cluster_rebuild import build_rebuild_request, rebuild_options, run_rebuild
 from reconciler.cli.commands.doctor import _last_agent_failure, _warn_of_host_problems
 from reconciler.cli.commands.firewall import offer_to_open_ports
 from reconciler.cli.commands.nodes import format_drain_step
@@ -24,6 +26,7 @@ from reconciler.cli.options import (
     CliSettings,
     MillCommand,
     RenamedOption,
+    list_given_options,
     pass_settings,
     reject_options,
     trusted_proxies_option,
@@ -35,6 +38,7 @@ from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:
     from reconciler.api.sse import ProgressEventData
+    from reconciler.api.types.rebuilds import RebuildRequest
     from reconciler.machine.installation import NodeInstallation
     from reconciler.node.config import NodeConfig
 
@@ -91,8 +95,93 @@ _start_option = click.option(
 @click.option(
     "--if-needed", is_flag=True, help="Succeed if this machine has already created a cluster"
 )
+@click.option(
+    "--restore",
+    "location",
+    metavar="LOCATION",
+    help="Start the agent, and rebuild a lost cluster from this backup store",
+)
+@rebuild_options
 @pass_settings
 def initialize_cluster(
+    settings: CliSettings,
+    /,
+    data: Path,
+    advertise: str,
+    name: str,
+    prefix: str,
+    clear: bool,
+    start: bool,
+    if_needed: bool,
+    location: str | None,
+    **options: Any,
+) -> int:
+    """Create a cluster with this machine as its first node.
+
+    The cluster is up once the node's agent runs.
+
+    With --restore, this is `mill init --start --if-needed` followed by `mill restore --from`. If it
+    is interrupted, repeat it.
+
+    Examples:
+      sudo mill init
+      sudo mill init --advertise 10.0.0.1 --cidr 10.88.0.0/16
+      sudo mill init --start --if-needed
+      sudo mill init --restore /mnt/backups --password-file password.txt
+    """
+    require_linux("init")
+    if location is None:
+        if given := list_given_options(click.get_current_context(), *options):
+            raise click.UsageError(f"{given[0]} requires --restore LOCATION")
+        node = _create_first_node(settings, data, advertise, name, prefix, clear, start, if_needed)
+        if node["token"]:
+            print_notice(
+                settings,
+                "        mill token create --join     to add a machine, once the agent is running",
+            )
+        if settings.json:
+            print_json(node)
+        return 0
+    request = build_rebuild_request(location, **options)
+    start = _prepare_rebuild(settings, data, request)
+    node = _create_first_node(settings, data, advertise, name, prefix, clear, start, True)
+    local = dataclasses.replace(settings, context=str(node["cluster"]), address="", token="")
+    result = run_rebuild(local, request).value
+    if settings.json:
+        print_json({**node, "restore": result})
+    return 0 if result.success else 1
+
+
+def _prepare_rebuild(settings: CliSettings, data: Path, request: RebuildRequest) -> bool:
+    """Raise the errors that a rebuild would begin with, before the machine is changed. Return
+    whether the agent has yet to be started.
+    """
+    from reconciler.machine.backup_store_check import check_backup_is_readable
+    from reconciler.machine.installation import (
+        NodeInstallation,
+        check_prerequisites,
+        find_agent_pid,
+    )
+
+    check_prerequisites()
+    installation = NodeInstallation(data)
+    if not installation.config_path.exists():
+        print_notice(settings, "  opening the backup store ...")
+        asyncio.run(check_backup_is_readable(request))
+    try:
+        _check_agent_can_start(installation)
+    except Malformed as error:
+        if installation.config_path.exists() and find_agent_pid(installation) is not None:
+            return False
+        error.hint = (
+            f"run mill init without --restore, start {_agent_command_line(data)}, and then repeat "
+            "this command"
+        )
+        raise
+    return True
+
+
+def _create_first_node(
     settings: CliSettings,
     data: Path,
     advertise: str,
@@ -101,17 +190,8 @@ def initialize_cluster(
     clear: bool,
     start: bool,
     if_needed: bool,
-) -> None:
-    """Create a cluster with this machine as its first node.
-
-    The cluster is up once the node's agent runs.
-
-    Examples:
-      sudo mill init
-      sudo mill init --advertise 10.0.0.1 --cidr 10.88.0.0/16
-      sudo mill init --start --if-needed
-    """
-    require_linux("init")
+) -> dict[str, object]:
+    """Create the cluster unless `if_needed` finds it, and return the result for --json."""
     from reconciler.machine.existing_node import find_first_node
     from reconciler.machine.installation import (
         DISABLE_ENCRYPTION_HINT,
@@ -134,8 +214,7 @@ def initialize_cluster(
             installation, name, advertise, addresses.prefix, "clear" if clear else ""
         )
     ):
-        _finish_existing_node(settings, installation, existing, start, token=None)
-        return
+        return _finish_existing_node(settings, installation, existing, start, token=None)
     installation.check_not_initialized()
     asyncio.run(
         check_no_network_overlap(addresses, installation.resource_name_tag, bootstrapping=True)
@@ -164,19 +243,13 @@ def initialize_cluster(
     if not start:
         offer_to_open_ports(settings, installation, is_encrypted=not clear)
     _start_agent_or_offer(settings, installation, start)
-    print_notice(
-        settings, "        mill token create --join     to add a machine, once the agent is running"
-    )
-    if settings.json:
-        print_json(
-            {
-                "cluster": bootstrap.cluster,
-                "node": bootstrap.node,
-                "address": bootstrap.address,
-                "token": bootstrap.token,
-                "changed": True,
-            }
-        )
+    return {
+        "cluster": bootstrap.cluster,
+        "node": bootstrap.node,
+        "address": bootstrap.address,
+        "token": bootstrap.token,
+        "changed": True,
+    }
 
 
 @click.command("join", cls=MillCommand)
@@ -246,9 +319,11 @@ def join_existing_cluster(
     if start:
         _check_agent_can_start(installation)
     if if_needed and (existing := find_joined_node(installation, token, name, advertise)):
-        _finish_existing_node(
+        node = _finish_existing_node(
             settings, installation, existing, start, number=existing.local_peer.number
         )
+        if settings.json:
+            print_json(node)
         return
     installation.check_not_initialized()
     _warn_of_host_problems(settings, installation)
@@ -575,22 +650,19 @@ def _finish_existing_node(
     config: NodeConfig,
     start: bool,
     **json_fields: object,
-) -> None:
+) -> dict[str, object]:
     """Report that this machine is already the requested node, and start its agent if requested,
-    which an interrupted earlier run may not have done.
+    which an interrupted earlier run may not have done. Return the result for --json.
     """
     print_notice(settings, f"  this machine is already node {config.name} of {config.cluster}")
     changed = start and _start_agent(settings, installation)
-    if settings.json:
-        print_json(
-            {
-                "cluster": config.cluster,
-                "node": config.name,
-                "address": f"https://{config.local_peer.api_address}",
-                **json_fields,
-                "changed": changed,
-            }
-        )
+    return {
+        "cluster": config.cluster,
+        "node": config.name,
+        "address": f"https://{config.local_peer.api_address}",
+        **json_fields,
+        "changed": changed,
+    }
 
 
 def _check_agent_can_start(installation: NodeInstallation) -> None:

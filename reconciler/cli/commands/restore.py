@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,9 +13,28 @@ from reconciler.api.calls.backups import (
     RestoreClusterFromStore,
 )
 from reconciler.cli.api_requests import Reply, send_call
+from reconciler.cli.cluster_rebuild import (
+    STORE_OPTIONS,
+    build_rebuild_request,
+    rebuild_options,
+    run_rebuild,
+)
 from reconciler.cli.commands.backup import passphrase_file_option, read_backup_file
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings, reject_options
-from reconciler.cli.output import format_count, print_notice, print_success, sanitize_line, warn
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    list_given_options,
+    pass_settings,
+    reject_options,
+)
+from reconciler.cli.output import (
+    format_count,
+    print_json,
+    print_notice,
+    print_success,
+    sanitize_line,
+    warn,
+)
 from reconciler.errors import Malformed
 
 if TYPE_CHECKING:
@@ -25,80 +44,90 @@ if TYPE_CHECKING:
 @click.command("restore", cls=MillCommand)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False), required=False)
 @click.option(
+    "--from",
+    "location",
+    metavar="LOCATION",
+    help="Rebuild everything from this backup store: settings, images, data and services",
+)
+@rebuild_options
+@click.option(
     "--store",
     is_flag=True,
-    help="Use the newest cluster backup in the location set by `mill volume store`",
+    help="Load only the settings, from the location set by `mill volume store`",
 )
-@click.option(
-    "--cluster",
-    default="",
-    metavar="NAME",
-    help="With --store: the cluster to restore, if several share the location",
-)
-@click.option(
-    "--at",
-    "snapshot",
-    default="",
-    metavar="ID",
-    help="With --store: the backup to use instead of the newest",
-)
-@click.option("--no-tokens", is_flag=True, help="Omit the backup's tokens, as after a break-in")
 @passphrase_file_option
 @click.option(
     "--finish",
     is_flag=True,
-    help="Resume the alarms, log exports, certificate renewal and sources of a restored cluster",
+    help="End the pause that follows a restore from FILE or with --store",
 )
 @pass_settings
 def restore_cluster(
     settings: CliSettings,
+    /,
     file: Path | None,
+    location: str | None,
     store: bool,
-    cluster: str,
-    snapshot: str,
-    no_tokens: bool,
     passphrase_file: Path | None,
     finish: bool,
-) -> None:
+    **options: Any,
+) -> int:
     """Restore a cluster backup into an empty cluster.
 
-    The restored cluster is paused, because it may be a test copy: it sends no notifications or
-    logs, orders no certificates, and its sources are suspended. Restore the data with `mill volume
-    restore --all`, then end the pause with --finish.
+    With --from, mill rebuilds the whole cluster, and exits with 0 if every volume is restored and
+    every service is healthy. If the command is interrupted, repeat it.
+
+    FILE and --store load only the settings, and pause the cluster, because it may be a test copy:
+    it sends no notifications or logs, orders no certificates, and its sources are suspended.
+    Restore the data with `mill volume restore --all`, then end the pause with --finish.
 
     Arguments:
-      FILE: File written by `mill backup`; omit it with --store
+      FILE: File written by `mill backup`
 
     Examples:
+      mill restore --from /mnt/backups --password-file password.txt
+      mill restore --from /mnt/backups --password-file password.txt --drill
       mill restore cluster.backup
       mill restore --store
       mill restore --finish
+
+    See also:
+      docs/troubleshooting/disaster-recovery.md
     """
+    if file is not None and (finish or location is not None):
+        raise click.UsageError(f"FILE cannot be combined with {'--finish' if finish else '--from'}")
+    if location is not None:
+        reject_options("store", "passphrase_file", "finish", beside="--from")
+        result, raw = run_rebuild(settings, build_rebuild_request(location, **options))
+        if settings.json:
+            print_json(raw)
+        return 0 if result.success else 1
+    if given := list_given_options(click.get_current_context(), *STORE_OPTIONS):
+        raise click.UsageError(f"{given[0]} requires --from LOCATION")
     if finish:
-        if file is not None:
-            raise click.UsageError("FILE cannot be combined with --finish")
-        reject_options(
-            "store", "cluster", "snapshot", "no_tokens", "passphrase_file", beside="--finish"
-        )
+        reject_options("store", "passphrase_file", *options, beside="--finish")
         _finish_restore(settings)
-    elif store or snapshot or cluster:
+    elif store or options["snapshot"] or options["cluster"]:
         if file is not None or passphrase_file is not None:
             raise Malformed(
                 "FILE and --passphrase-file cannot be used when restoring from the backup store",
                 hint="restore either from a file or with --store",
             )
-        call = RestoreClusterFromStore(at=snapshot, cluster=cluster, no_tokens=no_tokens)
+        call = RestoreClusterFromStore(
+            at=options["snapshot"], cluster=options["cluster"], no_tokens=options["no_tokens"]
+        )
         _print_restore_result(settings, send_call(settings, call))
     elif file is None:
         raise Malformed(
-            "cannot restore the cluster: a backup file or --store is required",
-            hint="pass --store to restore the newest backup from the backup store",
+            "cannot restore the cluster: --from, a backup file or --store is required",
+            hint="rebuild a lost cluster with: mill restore --from LOCATION --password-file FILE",
         )
     else:
         data, passphrase = read_backup_file(settings, file, passphrase_file)
         _print_restore_result(
             settings, send_call(settings, RestoreClusterFromFile(data, passphrase))
         )
+    return 0
 
 
 def _finish_restore(settings: CliSettings) -> None:

@@ -109,6 +109,8 @@ def _format_status(
         f"{sanitize_line(response.cluster)}: {format_count(len(response.nodes), 'node')}, {when}, "
         f"index {response.index}{_format_encryption(response.encryption)}"
     ]
+    if response.drill:
+        output.insert(0, "drill: this cluster only tests backups, and affects nothing outside")
     output += [f"warning: {sanitize_line(warning)}" for warning in response.warnings]
     output += _format_unprotected_volumes(response.unprotected_volumes or ())
     for running in (*((response.deploy,) if response.deploy else ()), *response.beside):

@@ -29,6 +29,7 @@ from reconciler.cli.options import (
     pass_settings,
 )
 from reconciler.cli.output import (
+    confirm_by_typing_name,
     format_age,
     print_notice,
     print_result,
@@ -317,11 +318,15 @@ MAX_LOGIN_INPUT_CHARS = 64 * 1024
 
 @click.command("login", cls=MillCommand)
 @click.argument("line", nargs=-1)
+@click.option("--yes", is_flag=True, help="Do not ask before moving a context to a rebuilt cluster")
 @pass_settings
-def log_in(settings: CliSettings, line: tuple[str, ...]) -> None:
+def log_in(settings: CliSettings, line: tuple[str, ...], yes: bool) -> None:
     """Log in to a cluster.
 
     Saves a context on this computer and makes it the current one.
+
+    The line that a rebuild prints has no token. It gives the lost cluster's context, or the one in
+    --context, the new addresses and CA.
 
     Arguments:
       LINE: Login line printed by `mill token create --name NAME` (default: read from standard
@@ -333,13 +338,17 @@ def log_in(settings: CliSettings, line: tuple[str, ...]) -> None:
     """
     from reconciler.api.token_formats import parse_login_code
 
-    if settings.context:
-        warn("--context has no effect on a login: the context is named after the cluster", settings)
     credentials = parse_login_code(" ".join(line) or _read_login_line())
-    cluster = ClusterContext(
-        credentials.addresses, credentials.token, _fetch_cluster_ca(credentials)
-    )
-    name = _choose_context_name(credentials)
+    if credentials.token:
+        if settings.context:
+            warn(
+                "--context has no effect on a login: the context is named after the cluster",
+                settings,
+            )
+        name, token = _choose_context_name(credentials), credentials.token
+    else:
+        name, token = _confirm_move_to_rebuilt_cluster(settings, credentials, yes)
+    cluster = ClusterContext(credentials.addresses, token, _fetch_cluster_ca(credentials))
     _verify_token(cluster)
     save_and_select_context(name, cluster)
     name_suffix = f" as {sanitize_line(credentials.name)}" if credentials.name else ""
@@ -353,6 +362,32 @@ def log_in(settings: CliSettings, line: tuple[str, ...]) -> None:
             "  check the cluster with: mill status",
         ],
     )
+
+
+def _confirm_move_to_rebuilt_cluster(
+    settings: CliSettings, credentials: LoginCode, yes: bool
+) -> tuple[str, str]:
+    """Return the name and token of a lost cluster's context, once the user agrees to send that
+    token to the new addresses.
+    """
+    name = settings.context or credentials.cluster
+    context = load_contexts().clusters.get(name)
+    if context is None:
+        raise NotFound(
+            f"this line has no token, and this computer has no context {name} to take one from",
+            hint="name the lost cluster's context with --context, or ask an admin to run: "
+            "mill token create --name NAME",
+        )
+    if not yes:
+        confirm_by_typing_name(
+            sanitize_line(
+                f"This sends the token of context {name} to {', '.join(credentials.addresses)}. "
+                "Continue only if your admin has rebuilt the cluster there."
+            ),
+            "context",
+            name,
+        )
+    return name, context.token
 
 
 def _read_login_line() -> str:

@@ -50,13 +50,14 @@ class DnsZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     """All names in `.mill`: services by name and allocations by ID.
 
     `worlds`: for each preview, the real service name behind each alias. `inside`: the preview that
-    each client address belongs to.
+    each client address belongs to. `isolated`: other names fail instead of being forwarded.
     """
 
     services: dict[str, DnsServiceRecord] = {}
     allocations: dict[str, DnsAllocationRecord] = {}
     worlds: dict[str, dict[str, str]] = {}
     inside: dict[str, str] = {}
+    isolated: bool = False
 
 
 def dns_process_directory(directory: Path) -> CompanionProcessDirectory:

@@ -46,7 +46,7 @@ def build_dns_zone_with_previews(
     """
     # An environment's services may outlive their source, so the specs decide.
     if not (state.previewed or alias_check.is_any_field_set(state)):
-        return dns.DnsZone(services, allocations)
+        return dns.DnsZone(services, allocations, isolated=state.drill)
     aliases: dict[str, dict[str, str]] = {}
     for name, service in sorted(state.services.items()):
         spec = service_spec_used_for_routing(state, service)
@@ -58,7 +58,7 @@ def build_dns_zone_with_previews(
         for holder in state.active_allocs_and_runs()
         if (workload := spec_of_container(state, holder)) and (namespace := workload.dns_namespace)
     }
-    return dns.DnsZone(services, allocations, aliases, namespace_by_address)
+    return dns.DnsZone(services, allocations, aliases, namespace_by_address, state.drill)
 
 
 def create_alias_check() -> SpecFieldCheck:

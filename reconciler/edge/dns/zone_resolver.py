@@ -103,8 +103,14 @@ class ZoneResolver:
     def resolve(self, query: bytes, tcp: bool) -> bytes | None:
         """Return the encoded response, None to forward the query, or NO_RESPONSE to drop it.
 
-        Without a zone, names in `.mill` get SERVFAIL.
+        Without a zone, names in `.mill` get SERVFAIL, as do all others in an isolated zone.
         """
+        response = self._resolve_in_zone(query, tcp)
+        if response is None and self._zone is not None and self._zone.isolated:
+            return servfail_response(query)
+        return response
+
+    def _resolve_in_zone(self, query: bytes, tcp: bool) -> bytes | None:
         if len(query) < _HEADER_BYTES or query[2] & _QR_MASK:
             return NO_RESPONSE
         question = _parse_question(query)

@@ -24,11 +24,7 @@ from reconciler.executor.agent.restic import (
     snapshot_lineage_tag,
     to_snapshot_records,
 )
-from reconciler.executor.rpc.messages import (
-    BackupJobReport,
-    ClusterBackupRequest,
-    FetchClusterBackupRequest,
-)
+from reconciler.executor.rpc.messages import BackupJobReport, ClusterBackupRequest
 from reconciler.language.value_formatting import format_approximate_duration
 
 log = structlog.get_logger()
@@ -49,7 +45,7 @@ async def back_up_cluster(
         yield data
 
     lineage_tag = snapshot_lineage_tag(request.line)
-    tags = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG)
+    tags: tuple[str, ...] = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG)
     tags += snapshot_tags_for_images(request.images)
     if request.replaces:
         tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
@@ -85,14 +81,21 @@ def find_expired_cluster_backups(snapshots: Sequence[ResticSnapshot], new_id: st
 
 
 async def fetch_cluster_backup(
-    request: FetchClusterBackupRequest,
     repository: restic.ResticRepository,
+    cluster: str,
+    id_prefix: str,
     publish: Callable[[BackupJobReport], None],
 ) -> BackupJobReport:
     """Publish a cluster backup in chunks, and return a report that identifies it."""
-    listed = await restic.list_snapshots(repository, require_all=not request.snapshot)
+    try:
+        listed = await restic.list_snapshots(repository, require_all=True)
+        is_listing_complete = True
+    except restic.DamagedSnapshotError:
+        if not id_prefix:
+            raise
+        listed, is_listing_complete = await restic.list_snapshots(repository), False
     snapshots = filter_complete_snapshots(listed)
-    snapshot = select_cluster_backup(snapshots, request.cluster, request.snapshot)
+    snapshot = select_cluster_backup(snapshots, cluster, id_prefix)
     lineage = get_snapshot_lineage(snapshot)
     siblings = [item for item in snapshots if get_snapshot_lineage(item) == lineage]
 
@@ -113,7 +116,9 @@ async def fetch_cluster_backup(
         done=True,
         snapshot=snapshot.short_id,
         line=lineage,
-        is_latest=snapshot is siblings[-1] and lineage not in _find_replaced_lineages(snapshots),
+        is_latest=is_listing_complete
+        and snapshot is siblings[-1]
+        and lineage not in _find_replaced_lineages(snapshots),
     )
 
 

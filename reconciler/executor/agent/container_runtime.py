@@ -157,9 +157,11 @@ class NodeContainerRuntime:
         lease_path: Path,
         wait_for_network_policy: Callable[[str], Awaitable[None]],
         folders: HostDirectoryChecker,
+        isolate_for_drill: Callable[[], Awaitable[None]],
     ) -> None:
         self._client = client
         self._folders = folders
+        self._isolate_for_drill = isolate_for_drill
         self._layout = layout
         self._logs = logs
         self._files_dir = directory
@@ -327,6 +329,8 @@ class NodeContainerRuntime:
             raise
 
     async def _ensure_network(self, request: StartRequest) -> str:
+        if request.drill and request.address:
+            await self._isolate_for_drill()
         if request.network:
             await self._wait_for_network_policy(request.alloc)
         if request.address:

@@ -84,6 +84,18 @@ class RepositoryNotFoundError(BackupStoreError):
     problem_type = "no-repository"
 
 
+class StoreDirectoryMissingError(BackupStoreError):
+    """The directory of a local store does not exist on this node."""
+
+    problem_type = "no-store-directory"
+
+
+class DamagedSnapshotError(BackupStoreError):
+    """The repository has a snapshot that cannot be listed."""
+
+    problem_type = "damaged-snapshot"
+
+
 class WrongStorePasswordError(BackupStoreError):
     """The repository is encrypted with another password."""
 
@@ -241,7 +253,7 @@ async def list_snapshots(
 ) -> list[ResticSnapshot]:
     """Return the readable snapshots, oldest first.
 
-    With `require_all`, raise BackupStoreError if one is unreadable, because it may be the newest.
+    With `require_all`, raise DamagedSnapshotError if one is unreadable: it may be the newest.
     """
     warnings: list[str] = []
     stdout = await _run_read_only(
@@ -251,7 +263,7 @@ async def list_snapshots(
     snapshots.sort(key=lambda snapshot: (snapshot.time, snapshot.id))
     if require_all and (warning := next(filter(_UNREADABLE_SNAPSHOT_RE.search, warnings), "")):
         readable = filter_complete_snapshots(snapshots)
-        raise BackupStoreError(
+        raise DamagedSnapshotError(
             f"a backup in {redact_repository_location(repository.location)} is damaged: {warning}",
             hint=f"use the newest readable one, from {readable[-1].time:%Y-%m-%d %H:%M} UTC, with: "
             f"--at {readable[-1].short_id}"

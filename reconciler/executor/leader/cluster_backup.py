@@ -48,7 +48,13 @@ from reconciler.fsm.secret_encryption import (
     encrypt_with_new_nonce,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import EncryptedText, HostedRepository, Service, Token
+from reconciler.fsm.state_records import (
+    BackupStore,
+    EncryptedText,
+    HostedRepository,
+    Service,
+    Token,
+)
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.plan.backups import workloads_whose_image_has_no_backup
@@ -275,9 +281,11 @@ async def restore_backup(
     cluster_key: bytes,
     random: RandomBytes,
     origin: ClusterRestore = FROM_FILE,
+    store: BackupStore | None = None,
 ) -> tuple[int, BackupContents]:
     """Restore a backup, and return the log index at which it is complete and the restored contents.
-    `origin` says where the backup came from, and whether its tokens may return.
+    `origin` says where the backup came from, and whether its tokens may return. `store` replaces
+    the backup's own store, which may have had another address or key.
 
     Runs only on the leader. Raises Conflict, without changing anything, if the cluster is not
     empty.
@@ -289,6 +297,11 @@ async def restore_backup(
         services=_renumber_services(backup.contents.services, ClusterAddressPlan(state.prefix)),
         tokens={} if origin.tokens_omitted else _rename_tokens(backup.contents.tokens, state),
     )
+    if store is not None:
+        contents = replace(contents, store=store)
+    if state.drill:
+        origin = replace(origin, tokens_omitted="a drill does not load them")
+        contents = replace(contents, tokens={}, pages=replace(contents.pages, sign_in=None))
     restore = replace(
         origin,
         cluster=contents.cluster,

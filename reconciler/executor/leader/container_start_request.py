@@ -30,6 +30,7 @@ from reconciler.fsm.state_records import (
     TaskRun,
     persistent_volumes,
 )
+from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.host_paths import is_within_directory
 from reconciler.language.spec import (
     HostFolderMount,
@@ -135,6 +136,8 @@ def backup_verification_start_request(
         )
         for mounted in spec.volumes
     )
+    if state.drill and attribute_granting_host_access(spec):
+        request = msgspec.structs.replace(request, privileged=False, devices=(), capabilities=())
     return msgspec.structs.replace(request, mounts=mounts, host_mounts=(), network="")
 
 
@@ -168,6 +171,7 @@ def _base_start_request(
         host_mounts=tuple(_build_host_mount(state, spec, alloc.node, m) for m in spec.folders),
         auth=encrypted_registry_credentials(state, spec.registry_auth),
         stop_timeout_ms=stop_timeout_ms,
+        drill=state.drill,
         **copy_shared_fields(spec, StartRequest, *_EXPLICIT_FIELDS),
     )
 

@@ -38,9 +38,10 @@ from reconciler.executor.leader.lifecycle.stop_old_allocs import OldAllocShutdow
 from reconciler.executor.leader.tasks.controller import TaskRunController, TaskScheduleController
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
+from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.retention import list_deploys_to_keep
-from reconciler.util.containment import FailureTracker, SupervisedLoop, contain, supervise
+from reconciler.util.containment import FailureTracker, SupervisedLoop, contain
 
 log = structlog.get_logger()
 
@@ -78,7 +79,11 @@ class LeaderLoops(msgspec.Struct):
         try:
             async with asyncio.TaskGroup() as group:
                 for loop in (*self._list_core_loops(term), *self.extra_loops):
-                    group.create_task(supervise(loop, failures, self.agents.timings.retry_delay_s))
+                    group.create_task(
+                        supervise_as_drill_allows(
+                            self.ledger, loop, failures, self.agents.timings.retry_delay_s
+                        )
+                    )
         finally:
             log.info("leading_no_more", term=term)
 

@@ -176,6 +176,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     host_mounts: tuple[HostMount, ...] = added_in_format(6, ())
     cpu_max_milli: int = added_in_format(1, 0)
     local_restarts: int = added_in_format(9, 0)
+    drill: bool = added_in_format(10, False)
+    """Start the container only once nothing outside the cluster can be reached from this node."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):

@@ -83,6 +83,7 @@ def _build_status(
     ]
     return ClusterStatusResponse(
         index=state.index,
+        drill=state.drill or UNSET,
         cluster=state.cluster,
         node=backend.node,
         leader=None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -11,8 +12,10 @@ from reconciler.api.calls import backups as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, require_leader_only_component
+from reconciler.api.server.views.rebuilds import build_rebuild_response
+from reconciler.api.types.rebuilds import RebuildRequest, RebuildResponse
 from reconciler.api.types.volumes import ClusterRestoreResponse, FinishRestoreResponse
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.cluster_backup import (
     FROM_FILE,
     DecryptedBackup,
@@ -21,14 +24,20 @@ from reconciler.executor.leader.cluster_backup import (
     decrypt_backup,
     restore_backup,
 )
+from reconciler.executor.leader.cluster_rebuild import explain_unreadable_backup
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobFailedError
 from reconciler.fsm.backup_contents import BackupContents
 from reconciler.fsm.cluster_restore import (
     ClusterRestore,
     describe_missing_settings,
     list_restored_tokens,
 )
-from reconciler.fsm.commands import FinishRestore
+from reconciler.fsm.commands import BeginDrill, FinishRestore, RequestVolumeRestores
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import BackupStore
 from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
+from reconciler.plan.volume_recovery import list_volume_outcomes
 
 
 async def restore_cluster_from_file(
@@ -74,12 +83,105 @@ async def finish_restore(ctx: RequestContext, _call: calls.FinishRestore) -> Fin
     )
 
 
+async def rebuild_cluster(ctx: RequestContext, call: calls.RebuildCluster) -> RebuildResponse:
+    """Load a backup from a store into an empty cluster, whose loops then restore the rest.
+
+    If that has already happened, only retry the volumes that failed, and report the progress.
+    """
+    body, backend = call.body, ctx.server_dependencies
+    operations = require_leader_only_component(backend.backups())
+    if not body.password:
+        raise Unprocessable("the backup password is empty", hint="pass --password-file FILE")
+    store = operations.describe_store(body.location, body.key, body.password)
+    async with ctx.server_context.backup_crypto_slot:
+        state = await backend.ledger.read_linearizable()
+        if state.drill and not body.drill:
+            raise Conflict(
+                "cannot rebuild this cluster: it is a drill",
+                hint="create a new cluster for a real recovery, or pass --drill",
+            )
+        if _is_same_rebuild(state, store, body):
+            if not hmac.compare_digest(
+                body.password.encode(), operations.get_backup_password().encode()
+            ):
+                raise explain_unreadable_backup("wrong-password", "", store.location)
+            await _retry_failed_volumes(ctx, state)
+            return build_rebuild_response(ctx, ctx.local_cluster_state, operations.job_progress)
+        check_cluster_is_empty(state)
+        backup, origin = await _read_backup(operations, store, body)
+        if sum(node.status == "ready" for node in state.nodes.values()) < body.wait_nodes:
+            return RebuildResponse(
+                index=state.index,
+                phase="nodes",
+                cluster=backup.contents.cluster,
+                backup=origin.snapshot,
+                taken_at=responses.format_rfc3339(backup.contents.time_ms),
+                drill=body.drill,
+            )
+        if body.drill and not state.drill:
+            await backend.ledger.propose_command(BeginDrill())
+        origin = replace(_without_tokens(origin) if body.no_tokens else origin, is_rebuild=True)
+        await _load_backup(ctx, backup, origin, store)
+    return build_rebuild_response(ctx, ctx.local_cluster_state, operations.job_progress)
+
+
+async def show_rebuild(ctx: RequestContext, _call: calls.ShowRebuild) -> RebuildResponse:
+    """Return the progress or the result of the cluster's rebuild."""
+    state = await ctx.read_cluster_state()
+    if state.restore is None or not state.restore.is_rebuild:
+        raise NotFound(
+            "this cluster was not rebuilt from a backup store",
+            hint="rebuild an empty cluster with: mill restore --from LOCATION",
+        )
+    operations = require_leader_only_component(ctx.server_dependencies.backups())
+    return build_rebuild_response(ctx, state, operations.job_progress)
+
+
+def _is_same_rebuild(state: State, store: BackupStore, request: RebuildRequest) -> bool:
+    """Return True if the cluster is already the result of this request."""
+    restore = state.restore
+    return (
+        restore is not None
+        and restore.is_rebuild
+        and state.drill == request.drill
+        and state.store is not None
+        and state.store.location == store.location
+        and (not request.cluster or restore.lineage.startswith(request.cluster))
+        and restore.snapshot.startswith(request.at.strip().lower()[: len(restore.snapshot)])
+        and not (request.no_tokens and restore.tokens)
+    )
+
+
+async def _retry_failed_volumes(ctx: RequestContext, state: State) -> None:
+    failed = tuple(item.volume for item in list_volume_outcomes(state) if item.status == "failed")
+    if failed:
+        await ctx.server_dependencies.ledger.propose_command(
+            RequestVolumeRestores(failed, by=ctx.caller_name)
+        )
+
+
+async def _read_backup(
+    operations: BackupOperations, store: BackupStore, request: RebuildRequest
+) -> tuple[DecryptedBackup, ClusterRestore]:
+    try:
+        return await operations.fetch_cluster_backup(store, request.at, request.cluster)
+    except BackupJobFailedError as error:
+        raise explain_unreadable_backup(error.cause_type, error.what, store.location) from error
+    except Unprocessable as error:  # the backup is damaged, or a newer version wrote it
+        raise explain_unreadable_backup(
+            "", f"{error.what}; {error.hint}", store.location
+        ) from error
+
+
 def _without_tokens(origin: ClusterRestore) -> ClusterRestore:
     return replace(origin, tokens_omitted="--no-tokens was given")
 
 
 async def _load_backup(
-    ctx: RequestContext, backup: DecryptedBackup, origin: ClusterRestore
+    ctx: RequestContext,
+    backup: DecryptedBackup,
+    origin: ClusterRestore,
+    store: BackupStore | None = None,
 ) -> tuple[int, BackupContents]:
     """Restore the hosted repositories of a backup, and then load its state."""
     backend = ctx.server_dependencies
@@ -92,7 +194,7 @@ async def _load_backup(
         }
         backup = assign_nodes_to_restored_repositories(backup, nodes)
     return await restore_backup(
-        backend.ledger, backup, backend.cluster_key, backend.random_bytes, origin
+        backend.ledger, backup, backend.cluster_key, backend.random_bytes, origin, store
     )
 
 
@@ -125,4 +227,6 @@ CALLS = bind(
     calls.RestoreClusterFromFile.handled_by(restore_cluster_from_file),
     calls.RestoreClusterFromStore.handled_by(restore_cluster_from_store),
     calls.FinishRestore.handled_by(finish_restore),
+    calls.RebuildCluster.handled_by(rebuild_cluster),
+    calls.ShowRebuild.handled_by(show_rebuild),
 )

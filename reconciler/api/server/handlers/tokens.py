@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import base64
-import hashlib
-import ssl
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from reconciler.api.address import address_to_base_url
 from reconciler.api.calls import tokens as calls
 from reconciler.api.server import responses
 from reconciler.api.server.auth import hash_token, parse_bearer_token
@@ -26,14 +23,9 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
 )
 from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.login_codes import build_login_code, compute_ca_fingerprint
 from reconciler.api.server.lookups import require_node_join_support
-from reconciler.api.token_formats import (
-    MAX_LOGIN_ADDRESSES,
-    JoinToken,
-    LoginCode,
-    format_join_token,
-    format_login_code,
-)
+from reconciler.api.token_formats import JoinToken, format_join_token
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.tokens import (
     CallerTokenResponse,
@@ -198,7 +190,7 @@ async def _create_join_token(ctx: RequestContext, body: CreateTokenRequest) -> C
     text = format_join_token(
         JoinToken(
             address=local_node.api.partition("://")[2] or local_node.api,
-            fingerprint=_ca_fingerprint(require_node_join_support(ctx).ca_pem),
+            fingerprint=compute_ca_fingerprint(require_node_join_support(ctx).ca_pem),
             id=token.id,
             secret=secret,
             prefix=ctx.local_cluster_state.prefix,
@@ -256,7 +248,9 @@ async def _store_token_and_respond(
         uses=token.uses if token.role == "join" else UNSET,
         expires_at=responses.format_optional_timestamp(token.expires_ms),
         name=token.name or UNSET,
-        login=_build_login_code(ctx, token, text) if token.name else UNSET,
+        login=build_login_code(ctx, ctx.local_cluster_state.cluster, text, token.name)
+        if token.name
+        else UNSET,
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
         project=token.project or UNSET,
@@ -291,25 +285,6 @@ def _normalize_token_name(raw_name: str) -> str:
     return name
 
 
-def _build_login_code(ctx: RequestContext, token: Token, text: str) -> str:
-    """Build the login code that a user passes to `mill login`, with this node's address listed
-    first.
-    """
-    state, local_node = ctx.local_cluster_state, ctx.server_dependencies.node
-    nodes = sorted(state.nodes.values(), key=lambda node: (node.name != local_node, node.name))
-    addresses = tuple(node.api for node in nodes)[:MAX_LOGIN_ADDRESSES]
-    uses_tls = any(address_to_base_url(node.api).startswith("https:") for node in nodes)
-    return format_login_code(
-        LoginCode(
-            state.cluster,
-            addresses,
-            text,
-            token.name,
-            _ca_fingerprint(require_node_join_support(ctx).ca_pem) if uses_tls else "",
-        )
-    )
-
-
 def _validate_services(body: CreateTokenRequest) -> tuple[str, ...]:
     """Validate and return the token's service names. The services need not exist yet."""
     names = tuple(sorted(set(body.services)))
@@ -334,10 +309,6 @@ def _compute_expiry_ms(ctx: RequestContext, expires: str, default_ms: int) -> in
             hint=f"use a duration such as 1h or 30d, at most {MAX_DURATION_MS // 86_400_000}d",
         )
     return ctx.server_dependencies.clock.wall_ms() + ttl_ms if ttl_ms else 0
-
-
-def _ca_fingerprint(ca_pem: bytes) -> str:
-    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(ca_pem.decode("ascii"))).hexdigest()
 
 
 def _random_urlsafe_text(ctx: RequestContext, count: int) -> str:

@@ -292,7 +292,7 @@ class TaskScheduleController(msgspec.Struct):
     async def run(self) -> None:
         while True:
             state, now_ms = self.ledger.state, self.agents.cluster_time_ms()
-            if now_ms is None or is_rebuilding(state):
+            if now_ms is None or state.drill or is_rebuilding(state):
                 await asyncio.sleep(self.agents.timings.retry_delay_s)
                 continue
             ready = [

@@ -245,6 +245,18 @@ class BackupOperations(msgspec.Struct, frozen=True):
             raise NotFound(NO_STORE_MESSAGE, hint=NO_STORE_HINT)
         return decrypt_secret_value(self.cluster_key, STORE_PASSWORD_LABEL, store.password)
 
+    def describe_store(self, raw_location: str, key: str | None, password: str) -> BackupStore:
+        """Return the record of an existing store, without opening it or changing the state."""
+        location, problem = parse_backup_location(raw_location)
+        if problem:
+            raise Unprocessable(problem)
+        return BackupStore(
+            location=location,
+            password=self._seal(STORE_PASSWORD_LABEL, password),
+            key=self._seal(STORE_KEY_LABEL, key) if key else None,
+            at_ms=self.ledger.clock.wall_ms(),
+        )
+
     async def fetch_cluster_backup(
         self, store: BackupStore | None, snapshot: str, cluster: str = ""
     ) -> tuple[DecryptedBackup, ClusterRestore]:
@@ -256,6 +268,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         began_ms = self.ledger.clock.wall_ms()
         state = replace(self.ledger.state, store=store)
         place = backup_repository_config(state, CLUSTER_BACKUP_KEY)
+        place = replace(place, read_only=True, marked=False)
         report, data = await self.jobs.run_to_completion(
             self.local_node,
             FetchClusterBackupRequest(

@@ -129,7 +129,9 @@ class BackupLoop(msgspec.Struct):
             if any(record.is_held for record in seen.volumes.values())
             else POLL_INTERVAL_S,
             lambda current: (
-                current.backups is not seen.backups or current.volumes is not seen.volumes
+                current.backups is not seen.backups
+                or current.volumes is not seen.volumes
+                or current.restore is not seen.restore
             ),
         )
 

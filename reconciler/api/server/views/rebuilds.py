@@ -1,0 +1,71 @@
+"""Build the API response about a cluster's rebuild or drill."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from reconciler.api.address import parse_host
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.login_codes import build_login_code
+from reconciler.api.server.responses import format_optional_timestamp, format_rfc3339
+from reconciler.api.types.rebuilds import RebuildItemRow, RebuildResponse
+from reconciler.fsm.cluster_restore import describe_missing_settings, list_restored_tokens
+from reconciler.fsm.state import State
+from reconciler.plan.cluster_rebuild import RebuildItem, assess_rebuild, is_complete
+
+
+def build_rebuild_response(
+    ctx: RequestContext, state: State, job_progress: Callable[[str], str]
+) -> RebuildResponse:
+    """Describe the rebuild in `state`. `job_progress` returns the current step of a backup job."""
+    restore, now_ms = state.restore, ctx.server_dependencies.clock.wall_ms()
+    assert restore is not None, "the caller checked"
+    items = assess_rebuild(state, now_ms)
+    is_done = bool(restore.finished_ms) and all(item.status != "pending" for item in items)
+    tokens = list_restored_tokens(state)
+    return RebuildResponse(
+        index=state.index,
+        phase="done" if is_done else "restoring",
+        cluster=restore.cluster,
+        backup=restore.snapshot,
+        taken_at=format_rfc3339(restore.taken_ms),
+        drill=state.drill,
+        success=is_done and is_complete(items),
+        began_at=format_rfc3339(restore.began_ms),
+        elapsed=max(0, (restore.recovered_ms or now_ms) - restore.began_ms) / 1000,
+        items=tuple(_build_row(item, job_progress) for item in items),
+        tokens=tokens,
+        tokens_omitted=restore.tokens_omitted,
+        login=build_login_code(ctx, restore.cluster) if is_done and tokens else "",
+        steps=tuple(_list_manual_steps(state)) if is_done and not state.drill else (),
+        warnings=describe_missing_settings(restore),
+    )
+
+
+def _build_row(item: RebuildItem, job_progress: Callable[[str], str]) -> RebuildItemRow:
+    return RebuildItemRow(
+        kind=item.kind,
+        name=item.name,
+        status=item.status,
+        detail=(job_progress(item.job) if item.job else "") or item.detail,
+        command=item.command,
+        data_at=format_optional_timestamp(item.data_ms),
+    )
+
+
+def _list_manual_steps(state: State) -> Iterator[str]:
+    specs = filter(None, map(state.live_spec, state.services))
+    hosts = sorted({state.pages.host, *(r.host for spec in specs for r in spec.routes)} - {""})
+    if hosts:
+        addresses = sorted({parse_host(node.api) for node in state.nodes.values()})
+        yield f"point the DNS records of {', '.join(hosts)} at {', '.join(addresses)}"
+    if not list_restored_tokens(state):
+        yield "create tokens for users and CI: mill token create --name NAME"
+    for name, source in sorted(state.sources.items()):
+        if source.status == "suspended":
+            yield f"source {name} is suspended; to deploy from it again: mill git resume {name}"
+    if state.absent_nodes:
+        yield (
+            f"replace {', '.join(state.absent_nodes)}: mill token create --join; a machine that "
+            "joins under an old name gets its labels and folders"
+        )

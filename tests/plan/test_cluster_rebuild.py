@@ -1,0 +1,87 @@
+"""What a rebuild waits for, and what it reports as lost."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.language.spec import ServiceSpec, VolumeBackupSpec
+from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, is_recovered
+from tests.plan.cluster import GIB, PlanningCluster, make_service
+from tests.plan.test_volume_recovery import begin_restore, database, restored, running, volume
+
+HOUR_MS = 3_600_000
+
+
+def rebuild(*specs: ServiceSpec, drill: bool = False) -> PlanningCluster:
+    cluster = restored(running(*specs).state)
+    restore = ClusterRestore(is_rebuild=True, loaded_ms=cluster.state.time_ms)
+    cluster.state = replace(cluster.state, restore=restore, drill=drill)
+    return cluster
+
+
+def statuses(cluster: PlanningCluster, later_ms: int = 0) -> dict[str, str]:
+    items = assess_rebuild(cluster.state, cluster.state.time_ms + later_ms)
+    return {f"{item.kind} {item.name}": item.status for item in items if item.kind != "backup"}
+
+
+def start(cluster: PlanningCluster, service: str, *steps: str) -> None:
+    cluster.submit(c.ScheduleAlloc(alloc=service, service=service, node="node-1", slot=0))
+    for status in steps or ("starting", "running", "healthy"):
+        was = cluster.state.allocations[service].status
+        cluster.submit(c.SetAllocStatus(alloc=service, status=status, was=was))
+
+
+def test_service_has_time_to_become_healthy_only_after_all_data_is_back() -> None:
+    cluster = rebuild(database("db"), make_service("web"))
+    start(cluster, "web", "starting", "running")
+    assert set(statuses(cluster, HOUR_MS).values()) == {"pending"}, "the volume may be large"
+    begin_restore(cluster, "db")
+    cluster.submit(c.EndBackupJob(volume="db", job="r", error="the store is damaged"))
+    assert statuses(cluster)["service web"] == "pending"
+    assert statuses(cluster, HOUR_MS) == {
+        "volume db": "failed",
+        "service db": "waiting",
+        "service web": "failed",
+    }
+
+
+def test_services_that_no_node_fits_do_not_delay_the_end_but_make_it_incomplete() -> None:
+    cluster = rebuild(
+        database("db", nodes=("fast",)),
+        make_service("large", replicas=2, memory_bytes=5 * GIB),
+        make_service("web"),
+    )
+    start(cluster, "large")
+    start(cluster, "web")
+    items = assess_rebuild(cluster.state, cluster.state.time_ms)
+    assert (is_recovered(items), is_complete(items)) == (True, False)
+    assert [(item.name, item.command) for item in items if item.status == "waiting"] == [
+        ("db", "mill label NODE fast"),
+        ("db", ""),
+        ("large", ""),
+    ]
+
+
+def test_rebuild_is_complete_only_once_the_new_cluster_is_backed_up() -> None:
+    cluster = rebuild(make_service("web"))
+    start(cluster, "web")
+    cluster.submit(c.FinishRestore())
+    assert not is_complete(assess_rebuild(cluster.state, cluster.state.time_ms))
+    cluster.submit(c.BeginBackupJob(job="b", kind="backup", volume="", node="node-1"))
+    cluster.submit(c.EndBackupJob(volume="", job="b"))
+    assert is_complete(assess_rebuild(cluster.state, cluster.state.time_ms))
+
+
+def test_drill_starts_no_privileged_service_and_fails_if_its_backup_does_not_verify() -> None:
+    checked = volume("db", backup=VolumeBackupSpec(check=("test",)))
+    cluster = rebuild(database("db", privileged=True, volumes=(checked,)), drill=True)
+    assert statuses(cluster) == {
+        "volume db": "not tested",
+        "service db": "not tested",
+        "check db": "pending",
+    }
+    cluster.submit(c.BeginBackupJob(job="v", kind="verify", volume="db", node="node-1"))
+    cluster.submit(c.EndBackupJob(volume="db", job="v", error="no backup found"))
+    assert statuses(cluster)["check db"] == "failed"
