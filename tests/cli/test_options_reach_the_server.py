@@ -7,6 +7,7 @@ another path through its command. A proxy records all requests, and passes on on
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import json
 import re
@@ -25,6 +26,7 @@ from reconciler.cli.helptext import iter_all_commands
 from reconciler.cli.main import cli
 from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
+from tests.docs.pages import ROOT, parse_python
 
 LOCAL_COMMANDS = {
     *("agent", "init", "join", "leave", "doctor", "dev", "dev kill", "dev start"),
@@ -94,6 +96,7 @@ SENT_AS = {
     "token create --service": "services={}",
     "ui set --client-id": "client={}",
     "ui set --scope": "scopes={}",
+    "volume forget --restore": "POST=*/recover",
     "volume restore --all": "GET=/v1/store",
     "volume store --key-file": "key={}",
     "volume store --password-file": "password={}",
@@ -131,6 +134,7 @@ NEEDS = {
     "token create --uses": "--join",
     "token revoke": "t-admin",
     "ui set": "--issuer https://example.com --client-id x",
+    "volume forget --restore": "--lost web",
     "volume forget --yes": "--lost web",
     "volume restore": "web",
     "volume restore --all": "",
@@ -286,13 +290,15 @@ def list_cases(path: str) -> Iterator[Case]:
 async def find_lost_options(proxy: RecordingProxy, path: str) -> AsyncIterator[str]:
     """Yield a description of each option of a command that does not arrive as expected."""
     cases = list(list_cases(path))
-    flags = [case.words for case in cases if len(case.words) == 1 and "--no-" not in case.name]
+    flags = [case for case in cases if len(case.words) == 1 and "--no-" not in case.name]
     baselines = {
         rest: (await proxy.run(*path.split(), *rest))[0] for rest in {case.rest for case in cases}
     }
     for case in cases:
         without = baselines[case.rest]
-        for flag in [[], *(flag for flag in flags if flag != case.words and case.patterns)]:
+        # A flag that needs the option has a case of its own.
+        beside = [f.words for f in flags if case.words[0] not in (*f.words, *f.rest)]
+        for flag in [[], *(beside if case.patterns else ())]:
             # Options come first: `mill run` passes those after its arguments to the container.
             line = [*path.split(), *case.words, *flag, *case.rest]
             sent, stderr = await proxy.run(*line)
@@ -333,3 +339,29 @@ def test_tables_name_only_existing_commands_and_options() -> None:
     assert len(names) > 150
     names |= {name.rpartition(" ")[2] for name in names} | COMMANDS.keys()
     assert {*LOCAL_COMMANDS, *NOT_SENT, *SENT_AS, *NEEDS} <= names
+
+
+def test_no_argument_is_passed_under_the_name_of_another() -> None:
+    """Find swapped options in the commands that are not run here, and in the server's handlers."""
+    functions = [
+        (file, node)
+        for package in ("cli", "api", "ui", "machine", "dev")
+        for file in (ROOT / "reconciler" / package).rglob("*.py")
+        for node in ast.walk(parse_python(file.read_text()))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+    parameters = {node.name: [arg.arg for arg in node.args.args] for _, node in functions}
+
+    def has_swapped_arguments(call: ast.Call) -> bool:
+        callee = parameters.get(getattr(call.func, "id", ""), ())
+        values = dict(zip(callee, call.args, strict=False))
+        values |= {item.arg: item.value for item in call.keywords if item.arg}
+        passed = {key: ast.unparse(value).rpartition(".")[2] for key, value in values.items()}
+        return any(key != value and passed.get(value) == key for key, value in passed.items())
+
+    assert [
+        f"{file}:{node.lineno}"
+        for file, function in functions
+        for node in ast.walk(function)
+        if isinstance(node, ast.Call) and has_swapped_arguments(node)
+    ] == []
