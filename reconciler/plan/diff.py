@@ -394,7 +394,10 @@ def _replaced_manual_change_warnings(
         return ()
     origin = origin_of_last_service_change(state, service)
     kind = origin.kind if origin else "manual"
-    is_expected = discard_hotfix or is_same_declared_spec(
+    # Ending a hold discards the rollback. The user has not asked to lose a later hotfix.
+    source = state.sources.get(owner)
+    is_held = source is not None and (source.hold is not None or service.name in source.resumed)
+    is_expected = (discard_hotfix and not is_held) or is_same_declared_spec(
         desired.spec, state.live_spec(service.name)
     )
     if kind == "watch" or (is_expected and kind != "rollback"):

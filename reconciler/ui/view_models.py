@@ -200,6 +200,7 @@ def build_source_view(
         )
         for deploy in state.deploys
         if deploy.origin.source == source.name
+        or (source.hold and source.hold.undone_by and source.hold.undone_by == deploy.reverted_by)
     ]
     is_explained = bool(source.status == "gated" and source.gated) or any(
         commit.deploy.has_failed and commit.deploy.record.origin.commit == source.head

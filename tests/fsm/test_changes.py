@@ -20,7 +20,7 @@ from reconciler.fsm.apply_helpers import emit_event
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, PinnedSecretVersion
 from reconciler.language.read import read_manifest
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import ProjectAlias, ServiceSpec
 from reconciler.plan.releases.change_history import (
     find_last_change_before_alarm,
     list_cluster_changes,
@@ -138,6 +138,26 @@ def test_outage_during_restore_names_the_restore_not_an_earlier_restart(machine:
     )
     assert change is not None
     assert (change.summary, change.by) == ("Restored volume data", "dan")
+
+
+@pytest.mark.parametrize("subject", ["web", "data"])
+def test_alarm_blames_no_change_that_cannot_have_caused_it(
+    machine: FsmDriver, subject: str
+) -> None:
+    deploy_with_origin(machine, replace(COMMIT_ORIGIN, commit="b" * 40, subject="Fix the README"))
+    deploy_with_origin(
+        machine,
+        DeployTrigger(author="bob"),
+        make_service("wiki", project=ProjectAlias("wiki", "wiki")),
+    )
+    used = {alloc.node for alloc in machine.state.allocations.values()}
+    submit_all(machine, *map(c.DrainNode, sorted(machine.state.nodes.keys() - used)))
+    if subject == "web":
+        submit_all(machine, c.SetSecret("password", b"n" * 12, b"new"))
+    changes = list_cluster_changes(machine.state)
+    assert {"drain", "deploy"} <= {change.kind for change in changes[:4]}
+    change = find_last_change_before_alarm(machine.state, changes, machine.now_ms, subject)
+    assert change.summary == "Add prices"
 
 
 def test_restore_warns_only_if_a_secret_is_newer_than_the_backup(machine: FsmDriver) -> None:

@@ -26,6 +26,7 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
+from reconciler.language.spec import referenced_resources
 from reconciler.plan.releases.history import (
     WorkloadVersion,
     deploy_number,
@@ -134,26 +135,59 @@ def find_last_change_before_alarm(
     service or a node.
 
     A service may depend on any other of the same source or project without declaring it, so changes
-    to those count. Changes to nodes concern everything, except the node's own alarm.
+    to those count, and to the nodes that have run them. A volume or a host stands for the services
+    that use it. For any other subject, every change counts, except a node's own failure.
     """
-    record = state.services.get(subject) or state.tasks.get(subject)
-    related = {
-        name
-        for records in (state.services, state.tasks)
-        for name, other in records.items()
-        if record is not None and _get_stack(state, other) == _get_stack(state, record)
+    stacks = {_get_stack(state, record) for record in _list_workloads_of_subject(state, subject)}
+    workloads: dict[str, Service | Task] = {**state.services, **state.tasks}
+    related = {name for name, record in workloads.items() if _get_stack(state, record) in stacks}
+    nodes = {
+        *(alloc.node for alloc in state.allocations.values() if alloc.service in related),
+        *(run.node for run in state.runs.values() if run.name in related),
     }
     for change in changes:
         if change.effect_ms is None or max(change.at_ms, change.effect_ms) > at_ms:
             continue
         if change.kind in ("node", "drain"):
-            if (change.kind, change.subject) != ("node", subject):
-                return change
-        elif (change.status != "failed" or change.is_reverted) and (
-            record is None or related & set(change.services)
-        ):
+            is_cause = (change.kind, change.subject) != ("node", subject) and (
+                not nodes or change.subject in nodes
+            )
+        elif change.kind == "secret" and subject in state.services:
+            # Containers keep their version of a secret until a deploy, which is then the change.
+            is_cause = _is_read_without_deploy(state, subject, change.subject)
+        else:
+            is_cause = (change.status != "failed" or change.is_reverted) and (
+                not stacks
+                or bool(related & set(change.services))
+                or (change.kind == "secret" and subject not in workloads)
+            )
+        if is_cause:
             return change
     return None
+
+
+def _list_workloads_of_subject(state: State, subject: str) -> list[Service | Task]:
+    if record := state.services.get(subject) or state.tasks.get(subject):
+        return [record]
+    return [
+        service
+        for name, service in state.services.items()
+        if (spec := state.live_spec(name))
+        and any(
+            resource.kind in ("volume", "host") and resource.name == subject
+            for resource in referenced_resources(spec)
+        )
+    ]
+
+
+def _is_read_without_deploy(state: State, service: str, secret: str) -> bool:
+    """Return True if a service's routes use a secret, whose new value takes effect at once."""
+    spec = state.live_spec(service)
+    return spec is not None and any(
+        resource.use in ("logins", "certificate")
+        and resource.name in (secret, secret.rpartition(".")[0])
+        for resource in referenced_resources(spec)
+    )
 
 
 def _get_stack(state: State, record: Service | Task) -> tuple[str, str]:
