@@ -53,6 +53,7 @@ EXPECTED_WARNINGS = (
     "the nodes run different versions of mill",
     "what containers of different nodes send each other is not encrypted",  # before 0.6.0
     "container traffic between nodes is not encrypted",
+    "source held is held after a rollback",
 )
 """Prefixes of the warnings that docs/reference/machines.md says to expect around an upgrade."""
 
@@ -184,6 +185,51 @@ def deploy_concurrently(machines: LabCluster, number: int, round_: int) -> None:
     print(f"  two deploys at once ended with {codes}", flush=True)
 
 
+@dataclass
+class PausedSources:
+    """The sources `suspended` and `held`, each with a commit that it must not deploy."""
+
+    machines: LabCluster
+    live: dict[str, str] = field(default_factory=dict)
+
+    def push(self, name: str, round_: int) -> str:
+        directory = self.machines.directory / f"source-{name}"
+        directory.mkdir(exist_ok=True)
+        text = OTHER_MANIFEST.replace("REG", self.machines.registry).replace("other", name)
+        (directory / "app.mill").write_text(text.replace('ROUND = "0"', f'ROUND = "{round_}"'))
+        git = ["git", "-C", str(directory), "-c", "user.name=Ada", "-c", "user.email=a@example.com"]
+        for words in ("init -q -b main", "add .", f"commit -q -m round-{round_}"):
+            subprocess.run([*git, *words.split()], check=True)
+        return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+
+    def pause(self) -> None:
+        """Add and pause the sources, unless the release is too old to hold one."""
+        if self.machines.run_mill(1, "git", "rollback", "--help").returncode:
+            return
+        for name in ("suspended", "held"):
+            self.live[name] = self.push(name, 0)
+            url = f"file://{self.machines.directory}/source-{name}"
+            self.machines.mill(1, "git", "add", name, url, "--poll", "1s")
+            self.machines.mill(1, "git", "wait", name, "--commit", self.live[name])
+        self.machines.mill(1, "git", "wait", "held", "--commit", self.push("held", 1))
+        self.machines.mill(1, "git", "rollback", "held")
+        self.machines.mill(1, "git", "suspend", "suspended")
+        for name in self.live:
+            self.push(name, 2)
+
+    def check(self, via: int) -> None:
+        for name, commit in self.live.items():
+            source = self.machines.mill_json(via, "git", "show", name)
+            assert (source["status"], source["applied"]) == (name, commit), source
+
+    def resume(self) -> None:
+        for name in self.live:
+            commit = self.push(name, 3)
+            self.machines.mill(1, "git", "resume", name)
+            self.machines.mill(1, "git", "wait", name, "--commit", commit)
+            print(f"the source {name} stayed {name}, and deployed once it was resumed", flush=True)
+
+
 def main() -> None:
     """Upgrade three machines from a release to this version and a later one, then go back."""
     parser = argparse.ArgumentParser(
@@ -206,12 +252,16 @@ def main() -> None:
         newer = create_next_version(directory)
         with lab_cluster(3, directory / "lab", images) as machines:
             form_cluster_at_version(machines, 3, release_tree)
+            sources = PausedSources(machines)
+            sources.pause()
             with under_load(machines, 3) as results:
                 for round_, tree in enumerate((ROOT, newer, ROOT)):
                     for turn, number in enumerate(upgrade_order(machines, 3)):
                         upgrade_node(machines, number, tree)
                         print(f"node-{number} runs {tree.name}", flush=True)
                         deploy_concurrently(machines, number, 3 * round_ + turn + 1)
+                        sources.check(number)
+            sources.resume()
             for label, figures in results.items():
                 print(
                     label,

@@ -44,6 +44,7 @@ from reconciler.executor.leader.rehearsal.simulation_fakes import (
 from reconciler.executor.rpc.messages import AgentRequest, Heartbeat, VolumeSpaceReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, LOGS_RPC, LocalRpcDispatcher
 from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.executor.storage.image_rpc_messages import REPLICATE_IMAGE_RPC, ReplicationProgress
 from reconciler.fsm.commands import PushImage
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state_records import DeployTrigger
@@ -107,6 +108,10 @@ async def _return_nothing(*_: object) -> tuple[()]:
     return ()
 
 
+async def _copy_image(_request: object) -> AsyncIterator[ReplicationProgress]:
+    yield ReplicationProgress(done=True)
+
+
 class ContainerStart(NamedTuple):
     """A new container. `replaces` has the versions that its service ran at that time."""
 
@@ -132,6 +137,7 @@ class NodeProcess:
         self.handlers = {
             LOGS_RPC: self.runtime.read_logs,
             BUILD_IMAGE_RPC: self._build_image,
+            REPLICATE_IMAGE_RPC: _copy_image,
             METRICS_RPC: self.node.metrics.collect,
             COUNT_RESPONSES: self.node.metrics.count_responses,
             BACKUP_JOB_RPC: partial(self.runtime.run_backup_job, self.node.clock.wall_ms),

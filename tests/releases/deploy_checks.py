@@ -64,11 +64,11 @@ class DeployChecker:
                 f"a {origin['kind']} changed {changes[0].service} to {changes[0].version}",
             )
         if origin["kind"] != "git":
-            if origin["kind"] == "rollback" and origin["commit"] and origin["source"]:
-                running = self._running_commits[origin["source"]]
-                self._commits_before[deploy["id"]] = running
-                world.sources[origin["source"]].approved -= running - {origin["commit"]}
-                self._running_commits[origin["source"]] = {origin["commit"]}
+            if deploy["id"] in world.rollback_targets:
+                name, commit = world.rollback_targets[deploy["id"]]
+                running = self._commits_before[deploy["id"]] = self._running_commits[name]
+                world.sources[name].approved -= running - {commit}
+                self._running_commits[name] = {commit}
             return
         source = world.sources[origin["source"]]
         if source.suspended_since and int(deploy["id"][2:]) > source.suspended_since:
@@ -168,7 +168,8 @@ class DeployChecker:
     def _record_failure(self, deploy: Deploy) -> None:
         """Remember the faulty versions and new keys of a commit that mill has rolled back."""
         if deploy["id"] in self._commits_before:  # a rollback was undone
-            self._running_commits[deploy["origin"]["source"]] = self._commits_before[deploy["id"]]
+            name, _ = self._world.rollback_targets[deploy["id"]]
+            self._running_commits[name] = self._commits_before[deploy["id"]]
         if deploy["origin"]["kind"] != "git":
             return
         source = self._world.sources[deploy["origin"]["source"]]

@@ -237,6 +237,8 @@ def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
     if target := _finish_rollback(
         world, source, before, known, preview, list(before), has_hold=True
     ):
+        deploy = next(d for d in world.list_deploys()[known:] if d["origin"]["kind"] == "rollback")
+        world.rollback_targets[deploy["id"]] = source, target.sha
         name = world.service_name(source, "report")
         task = next(
             row for row in world.reader.get_json("/v1/tasks")["tasks"] if row["name"] == name

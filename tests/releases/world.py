@@ -84,6 +84,8 @@ class StoryWorld:
         self.violations: list[Violation] = []
         self.suggestions: list[str] = []
         self.approved_plan: ApprovedPlan | None = None
+        self.rollback_targets: dict[str, tuple[str, str]] = {}
+        """The source and the commit of each rollback of a whole source, by deploy."""
         self.check_result = "success"
         self.is_hurried = self.is_staging = False
         self.leader_kill_delay_s: float | None = None
