@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls import alarms, backups, certificates, sources, web_ui
+from reconciler.api.calls import alarms, backups, certificates, cluster_file, sources, web_ui
 from reconciler.errors import Conflict
 from reconciler.fsm.state import State
 
@@ -17,6 +17,7 @@ _FORBIDDEN_ACTIONS: dict[tuple[str, str], str] = {
         (alarms.SendTestNotification, "send a notification"),
         (certificates.ConfigureAcme, "contact an ACME server"),
         (certificates.RenewCertificate, "order a certificate"),
+        (cluster_file.ApplyClusterFile, "apply a cluster file"),
         (sources.AddSource, "add a source"),
         (sources.ResumeSource, "resume a source"),
         (sources.SyncSource, "sync a source"),
