@@ -22,6 +22,7 @@ SCRIPTS = {
     [
         ("postgres", "sh -c 'while true; do pg_dump -h postgres -p 5433; sleep 9; done'", None),
         ("postgres", "sleep infinity", None),
+        ("postgres", "sh -c 'A=$$B/$$C; echo \"$$(date) ($$N bytes)\"; (pg_dump; sleep 9)'", None),
         ("postgres", "/dump.sh", None),
         ("postgres", "su postgres -c 'pg_upgrade --link'", None),
         ("mysql", "sh -c 'mysql -h db < x; sleep 9'", None),

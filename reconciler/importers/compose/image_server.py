@@ -24,16 +24,16 @@ from reconciler.importers.known_images import (
 )
 from reconciler.importers.manifest_writer import ImportedService, ServerVerdict
 
-_COMMAND_SEPARATOR_RE = re.compile(r"[;&|\n()`]")
+_COMMAND_SEPARATOR_RE = re.compile(r"[;&|\n]")
 _WRAPPER_RE = re.compile(
     r"""(?:(?:\S*/)?(?:(?:ba|a|da)?sh|exec|env|tini|dumb-init|nice|numactl|nohup|sudo|if|then|else
-    |do|while|until|!|(?:gosu|su-exec|su|runuser)\s+(?:-\S*\s+)*\S+)\s+(?:-\S*\s+)*|\w+=\S*\s+)*""",
+    |do|while|until|!|(?:gosu|su-exec|su|runuser)\s+(?:-\S*\s+)*\S+)\s+(?:-\S*\s+)*|\w+=\S*\s*)*""",
     re.VERBOSE,
 )
 """The words before a program that only start it."""
 _ENTRYPOINT_RE = re.compile(r".*entry-?point(\.sh)?|run\.sh")
-_LAUNCHER_RE = re.compile(r".*\.(sh|bash|py)|supervisord|s6-.*|runsvdir|init|\$.*")
-"""Programs that may start any other."""
+_LAUNCHER_RE = re.compile(r".*\.(sh|bash|py)|supervisord|s6-.*|runsvdir|init|pg_ctl|\$.*")
+"""Programs that may leave a server running."""
 _DATABASE_CLIENT_RE = re.compile(
     r"pg_(dump(all)?|isready|restore)|psql|(mysql|mariadb)(-?(dump|admin))?|\w+-cli|mongo(dump|sh)?"
     r"|rabbitmqadmin|mc|kafka-topics(\.sh)?|sqlcmd|etcdctl|crond?"
@@ -41,7 +41,7 @@ _DATABASE_CLIENT_RE = re.compile(
 _SERVER_WORD_RE = re.compile(r"\b(serve|server|start|apache2|php-fpm|run)\b")
 _SERVER_ALIASES = {
     3306: r"(mysql|mariadb)d([-_]safe)?",
-    5432: r"postmaster|pg_ctl|patroni",
+    5432: r"postmaster|patroni",
     6379: r"(redis|valkey|keydb)(-stack)?-server",
 }
 _MAX_SCRIPT_DEPTH = 3
@@ -102,7 +102,7 @@ def _expand_commands(
     script: str, scripts: Mapping[str, str | None], depth: int = 0
 ) -> Iterator[tuple[str, str]]:
     """Yield the program and the arguments of each command; "-" is the image's default."""
-    script = re.sub(r"(?m)^\s*#.*|\\\r?\n|[\"']", "", script)
+    script = re.sub(r"(?m)^\s*#.*|\\\r?\n|\$\([^()]*\)|[\"'()]", "", script)
     for command in _COMMAND_SEPARATOR_RE.split(script):
         words = _WRAPPER_RE.sub("", " ".join(command.split()), count=1)
         path, _, arguments = words.partition(" ")
