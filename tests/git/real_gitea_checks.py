@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import secrets
 from typing import Any
 
 import httpx
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state_records import GitTag, Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
-from reconciler.git.forges.forge_checks import CheckResults, read_checks
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, read_checks
 from tests.support.gitea import USER, Gitea, running_gitea
 
 TIMEOUT_S = 120
@@ -52,6 +53,26 @@ class Runner:
         self._call("UpdateTask", state={"id": task["id"], "result": f"RESULT_{result}"})
 
 
+def create_collaborator_token(gitea: Gitea) -> str:
+    """Return the token of a user who may write to the repository, but does not own it."""
+    login = {"username": "ci", "password": secrets.token_hex(12)}
+    gitea.call("POST", "admin/users", **login, email="ci@example.com", must_change_password=False)
+    response = httpx.put(
+        f"{gitea.url}/api/v1/repos/{USER}/app/collaborators/ci",
+        json={"permission": "write"},
+        headers={"authorization": f"token {gitea.token}"},
+        trust_env=False,
+    )
+    assert response.is_success, response.text
+    response = httpx.post(
+        f"{gitea.url}/api/v1/users/ci/tokens",
+        json={"name": "mill", "scopes": ["write:repository"]},
+        auth=(login["username"], login["password"]),
+        trust_env=False,
+    )
+    return str(response.json()["sha1"])
+
+
 async def check_gate(gitea: Gitea) -> None:
     """Fail a commit's build on main, then let the same commit pass on a branch and a tag."""
     url = gitea.create_private_repository("app")
@@ -87,6 +108,9 @@ async def check_gate(gitea: Gitea) -> None:
         await runner.run_job("v1", "SUCCESS")
     await expect(replace(main, tags="v*", seen_tags=(GitTag("v1", commit),)), test="passed")
     await expect(replace(main, branch="HEAD"), build="failed", test="skipped")
+    refused = await read_checks(main, commit, ["test"], create_collaborator_token(gitea))
+    assert isinstance(refused, ChecksUnavailable), refused
+    print("collaborator:", refused.reason, flush=True)
     assert not await send_status_once(main, CommitStatus(commit, "replaced", "x"), gitea.token)
     assert gitea.read_statuses("app", commit)["mill/app"] == ("error", "x")
 

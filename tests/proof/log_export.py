@@ -23,8 +23,10 @@ import httpx
 import pytest
 
 from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.task_runs import StartTaskRun
 from reconciler.dev.cluster import find_node_pids
 from reconciler.executor.agent.logfile import read_last_lines
+from reconciler.executor.requests import StartTaskRunRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually_ignoring_errors, run_cluster
 from tests.end_to_end.conftest import registry as registry  # noqa: PLC0414
 from tests.end_to_end.test_tasks import run_mill
@@ -297,8 +299,8 @@ async def test_victoria_logs_gets_every_line_after_a_wrong_path_and_tenant(
     async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
         async with cluster.client() as client:
             await client.set_secret("login", base64.b64encode(b"mill:hunter2").decode())
-        await deploy(cluster, build_manifest("/v1/logs", "7"))
-        assert (await run_mill(cluster, "run", "--detach", "odd"))[0] == 0
+            await deploy(cluster, build_manifest("/v1/logs", "7"))
+            await client.call(StartTaskRun(StartTaskRunRequest(task="odd")))
         await wait_for_alarms(cluster, "is failing .*HTTP 400: unsupported path")
         await deploy(cluster, build_manifest(path, "seven"))
         await wait_for_alarms(cluster, "is failing .*HTTP 400: .*seven")

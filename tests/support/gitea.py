@@ -141,7 +141,7 @@ def running_gitea() -> Iterator[Gitea]:
         try:
             _wait_until_healthy(server, f"http://127.0.0.1:{port}", log)
             identity = ("--username", USER, "--email", "team@example.com", "--random-password")
-            run("admin", "user", "create", *identity, "--must-change-password=false")
+            run("admin", "user", "create", *identity, "--admin", "--must-change-password=false")
             token = run(
                 "admin",
                 "user",
