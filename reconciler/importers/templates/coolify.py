@@ -101,7 +101,8 @@ def convert_public_urls(service: ImportedService) -> dict[tuple[str, str], int]:
             ports[url.host, url.path] = url.port or service.ports[0]
             service.block.add_todo(
                 f"{url.host} is a placeholder. Replace it with the service's public host name, "
-                "in the route and in every `env`."
+                "in the route and in every `env`. For HTTPS, add tls = true to the route, and "
+                "write https in those URLs."
             )
     return ports
 
