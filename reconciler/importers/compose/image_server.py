@@ -35,7 +35,7 @@ _ENTRYPOINT_RE = re.compile(r".*entry-?point(\.sh)?|run\.sh")
 _LAUNCHER_RE = re.compile(r".*\.(sh|bash|py)|supervisord|s6-.*|runsvdir|init|pg_ctl|\$.*")
 """Programs that may leave a server running."""
 _DATABASE_CLIENT_RE = re.compile(
-    r"pg_(dump(all)?|isready|restore)|psql|(mysql|mariadb)(-?(dump|admin))?|\w+-cli|mongo(dump|sh)?"
+    r"pg_dump(all)?|pg_isready|pg_restore|psql|(mysql|mariadb)(-?(dump|admin))?|\w+-cli|mongo(dump|sh)?"
     r"|rabbitmqadmin|mc|kafka-topics(\.sh)?|sqlcmd|etcdctl|crond?"
 )
 _SERVER_WORD_RE = re.compile(r"\b(serve|server|start|apache2|php-fpm|run)\b")
