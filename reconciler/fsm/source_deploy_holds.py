@@ -95,7 +95,7 @@ def reject_deploy_of_source_on_hold(state: State, command: StartDeploy) -> State
             f"cannot deploy the commit: source {source.name} is held (paused after a rollback)",
             f"mill git resume {source.name}",
         )
-    return lift_source_deploy_hold(state, source)
+    return state if command.keeps_hold else lift_source_deploy_hold(state, source)
 
 
 def origin_of_last_service_change(state: State, service: Service) -> DeployTrigger | None:

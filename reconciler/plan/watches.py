@@ -14,15 +14,23 @@ from reconciler.fsm.apply_deploys import affected_workloads
 from reconciler.fsm.commands import (
     AnyCommand,
     EndDeployWatch,
+    ReleaseSourceHold,
     RevertDeploy,
     RollBackDeploy,
     WarnDeploy,
 )
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
+from reconciler.fsm.state_records import (
+    Deploy,
+    DeployFailure,
+    Revision,
+    ServiceChange,
+    Task,
+    TaskChange,
+)
 from reconciler.language.spec import Workload
-from reconciler.plan.releases.history import deploy_number
+from reconciler.plan.releases.history import deploy_number, get_version
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.rolled_back import find_rolled_back_build
@@ -133,25 +141,41 @@ def make_revert_commands(
 def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     """Return the commands that must precede a deploy's first container, once its images are built.
 
-    They cancel a commit that has built a version which was rolled back. Otherwise, they end the
-    watches that conflict with the deploy, each with a warning.
+    They cancel a commit that has built a version which was rolled back, or that its source's hold
+    keeps out. Otherwise, they end that hold, and the watches that conflict with the deploy.
     """
+    source = state.sources.get(deploy.origin.source) if deploy.origin.commit else None
+    hold = source.hold if source and deploy.origin.kind == "git" else None
+    is_held = hold is not None and hold.at_ms <= deploy.started_ms
+    if hold is not None and is_held and _changes_any_of(state, deploy, hold.services):
+        reason = f"source {hold.source} is held, and this commit does not build what is running"
+        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, outside=True))]
     if deploy.checks_builds and (part := find_rolled_back_build(state, deploy)):
         reason = (
             f"{part.description}; commit a fix, or retry with: mill git sync "
             f"{deploy.origin.source} --retry"
         )
         return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, cancelled=True))]
-    ended = list_watches_ended_by(state, deploy)
-    if not ended:
-        return []
-    # Warnings are emitted in order, so those of the admission come first.
-    commands: list[AnyCommand] = [
-        WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]
-    ]
+    commands: list[AnyCommand] = [ReleaseSourceHold(deploy.origin.source)] if is_held else []
+    if ended := list_watches_ended_by(state, deploy):
+        # Warnings are emitted in order, so those of the admission come first.
+        commands += [WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]]
     for watched, reason in ended:
         commands.append(make_early_watch_end(state, watched, f"{deploy.id} has started: {reason}"))
         if deploy.origin.kind != "rollback":
             warning = f"this deploy ends the watch of {watched.id} early, because {reason}"
             commands.append(WarnDeploy(deploy.id, warning, keep=True))
     return commands
+
+
+def _changes_any_of(state: State, deploy: Deploy, names: Collection[str]) -> bool:
+    """Return True if a deploy gives any of these workloads another version, except a migration."""
+    pairs: list[tuple[ServiceChange | TaskChange, Revision | Task | None]] = [
+        *((c, state.live_revision(c.service)) for c in deploy.changes if c.service in names),
+        *((c, state.tasks.get(c.task)) for c in deploy.tasks if c.task in names),
+    ]
+    return any(
+        running is None or not version.is_same_as(get_version(state, running))
+        for change, running in pairs
+        if not (version := get_version(state, change)).runs_only_in_deploys
+    )

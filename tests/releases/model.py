@@ -70,6 +70,7 @@ class Commit(NamedTuple):
 
     number: int
     version: int
+    is_revert: bool = False
 
     @property
     def sha(self) -> str:
@@ -173,7 +174,9 @@ class World:
     async def read_commit(
         self, _location: Any, _branch: str, path: str, sha: str, **_: object
     ) -> CommitManifests:
-        return CommitManifests(sha, _render(self.find_commit(sha), path))
+        commit = self.find_commit(sha)
+        subject = "Revert" if commit.is_revert else "Change"
+        return CommitManifests(sha, _render(commit, path), subject=subject)
 
     async def is_ancestor(
         self, _location: Any, _branch: str, old: str, new: str, **_: object
@@ -195,7 +198,8 @@ class World:
             self.submit(command)
         deploy = self.state.deploys[deploy_id]
         if deploy.outcome != "running":
-            self.submit(c.EndRollback(deploy_id, "cancelled"))
+            outcome = "cancelled" if deploy.failure.cancelled else "rolled_back"
+            self.submit(c.EndRollback(deploy_id, outcome))
             return deploy_id
         source = "staging" if "staging" in deploy.origin.source else "prod"
         before = self.find_running(source)
@@ -281,7 +285,7 @@ class World:
             _require(not is_back, 1, "a rollback has brought back what was rolled back")
             return
         commit = self.find_commit(deploy.origin.commit)
-        is_asked_for = facts.asked == commit.number == self.commits[-1].number
+        is_asked_for = facts.asked == commit.number == self.commits[-1].number or commit.is_revert
         _require(not is_back or is_asked_for, 1, "a commit has brought back what was rolled back")
         _require(not facts.is_suspended, 2, "a suspended source has deployed")
         _require(not facts.is_held or version == before, 2, "a held source has deployed")
@@ -353,6 +357,8 @@ class World:
         prod, is_gated = self.facts["prod"], "staging" in self.facts
         if len(self.commits) < max_commits:
             yield from ("push change", "push readme")
+            if prod.is_held and self.commits[-1].version:
+                yield "push revert"
         for name, facts in self.facts.items():
             if facts.watched:
                 yield from (f"pass-watch {name}", f"fail-watch {name}")
@@ -377,7 +383,8 @@ class World:
 
     async def push(self, kind: str) -> None:
         number = len(self.commits)
-        self.commits += (Commit(number, number if kind == "change" else self.commits[-1].version),)
+        versions = {"change": number, "readme": self.commits[-1].version, "revert": 0}
+        self.commits += (Commit(number, versions[kind], is_revert=kind == "revert"),)
 
     async def pass_watch(self, source: str) -> None:
         """Let the period of a watch pass without a failure."""

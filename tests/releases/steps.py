@@ -36,7 +36,7 @@ def push(world: StoryWorld, *commits: str) -> None:
         before = files = world.forge.head.files
         for change in changes.split("+"):
             files = _change_files(world, files, change)
-        commit = world.forge.push(f"Change {changes}", files)
+        commit = world.forge.push("Revert" if changes == "revert" else f"Change {changes}", files)
         commit.check = world.check_result
         changed = ", ".join(f"{k}={v}" for k, v in vars(files).items() if v != vars(before)[k])
         world.transcript.append(f"git push  # {commit.sha[:7]}: {changed or 'no change'}")

@@ -44,3 +44,17 @@ async def test_old_fault_breaks_a_promise(mutant: str, monkeypatch: pytest.Monke
         await world.run_event(event)
     with pytest.raises(BrokenPromiseError, match=f"promise {promise}:"):
         await world.run_event(last)
+
+
+@pytest.mark.parametrize(("second", "is_held"), [("readme", False), ("change", True)])
+async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
+    second: str, is_held: bool
+) -> None:
+    world = await create_world(is_gated=False)
+    for event in ("push change", f"push {second}", "rollback prod"):
+        await world.run_event(event)
+    running = world.find_running("prod")
+    await world.run_event("push revert")
+    source = world.state.sources["prod"]
+    assert (source.status, source.quarantined) == ("held" if is_held else "synced", ())
+    assert world.find_running("prod") == running

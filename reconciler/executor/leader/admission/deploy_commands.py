@@ -131,10 +131,12 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         ),
     )
     if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+        held = source.hold.services if source and source.hold else ()
         is_retry = manifest is not None and manifest.request.retry
         start = replace(
             start,
             keeps_watches=True,
+            keeps_hold=any(spec.name in held for spec in unbuilt),
             checks_builds=source is not None and bool(unbuilt) and not is_retry,
             kept_tasks=list_task_versions_to_keep(state, source.name) if source else (),
         )

@@ -12,6 +12,7 @@ from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
 )
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.container_settings import attribute_granting_host_access
@@ -124,12 +125,22 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     if source is None or source.hold is None or not request.origin.commit:
         return
     held = {*source.hold.services}
+    # Only a build shows whether a revert has the running image, and `review_built_deploy` then
+    # decides. Other commits are not built for that, because each would leave a failed deploy.
+    awaits_build = request.origin.subject.startswith("Revert") and state.all_nodes_support_format(
+        SOURCE_STATE_FORMAT
+    )
+    diffs: list[ServiceDiff | TaskDiff] = [diff for diff in plan.diffs if diff.service in held]
+    diffs += [diff for diff in plan.task_diffs if diff.task in held]
     if (
         find_undone_hold(state, source)  # what runs is the bad version again
         or any(change.action == "update" for change in plan.secrets)
         or list_moving_workloads(state, source.name) & held
-        or any(_changes_workload(state, diff) for diff in plan.diffs if diff.service in held)
-        or any(_changes_workload(state, diff) for diff in plan.task_diffs if diff.task in held)
+        or any(
+            _changes_workload(state, diff)
+            for diff in diffs
+            if not (awaits_build and diff.spec and diff.spec.build and not diff.digest)
+        )
     ):
         raise Unprocessable(
             f"cannot deploy the commit: source {source.name} is held after a rollback",
