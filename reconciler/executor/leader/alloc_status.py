@@ -1,7 +1,7 @@
 """Interpret agent reports: an allocation's condition, and how and why its container exited.
 
-Causes are inferred from the exit code, the last log lines and the manifest. One sign is enough to
-name a cause, because the program's own output is shown below it. All functions are pure.
+Causes are inferred from the exit code, the last log lines and the manifest. A line is evidence only
+if the program ended because of it: see `_select_fatal_lines`. All functions are pure.
 """
 
 from __future__ import annotations
@@ -34,11 +34,40 @@ _SECCOMP_DENIED_RE = re.compile(
     re.IGNORECASE,
 )
 """Matches errors caused by the seccomp profile, as opposed to file permissions."""
-_CRLF_RE = re.compile(r"\\r['\"]|\r['\":]|\^M")
+_CRLF_RE = re.compile(
+    r"^(?=.*(?:not found|no such|bad interpreter|invalid|illegal|unexpected|can't|cannot))"
+    r".*(?:\\r['\"]|\r['\":]|\^M)",
+    re.IGNORECASE,
+)
 """Matches how shells and `env` print a carriage return after a command that they cannot find."""
 _PERMISSION_DENIED_RE = re.compile(r"permission denied|EACCES", re.IGNORECASE)
 _READ_ONLY_RE = re.compile(r"read-only file system|EROFS", re.IGNORECASE)
 _NO_SPACE_RE = re.compile(r"no space left on device|ENOSPC", re.IGNORECASE)
+_HARMLESS_RE = re.compile(
+    r"[\[<(=\"](?:warn(?:ing)?|note|notice|info|debug)\b|^\W*(?:warn(?:ing)?|note|notice|info)\b"
+    r"|(?-i:\b(?:WARN(?:ING)?|NOTICE|INFO|DEBUG)\b)",
+    re.IGNORECASE,
+)
+_RECOVERY_RE = re.compile(
+    r"fall(?:ing|s|en)?[ -]?back|fell back|\bcontinuing\b|\bignor(?:ed|ing)\b|\bdisabling\b"
+    r"|\busing .{1,40} instead|\bready (?:for|to)\b|\blistening (?:on|at)\b",
+    re.IGNORECASE,
+)
+_ERROR_RE = re.compile(
+    r"error\b|exception\b|\b(?:fatal|panic|emerg|crit(?:ical)?|failed|cannot|could not|unable to"
+    r"|invalid|unknown|missing|not found|refused|no such|does not exist|required|not set)\b"
+    r"|permission denied|no space left|read-only file system",
+    re.IGNORECASE,
+)
+_CONSEQUENCE_RE = re.compile(
+    r"^\s+at |^\s+(?:errno|code|syscall|path):|abort|giving up|\bexit(?:ed|ing)?\b|shutting down"
+    r"|failed to (?:launch|start)|(?:start|startup|initialization) failed|troubleshooting",
+    re.IGNORECASE,
+)
+"""Matches the lines that follow any fatal error, and name no cause of their own."""
+_SYSTEM_ERROR_RE = re.compile(
+    r"operation not permitted|permission denied|no space left|read-only file system", re.IGNORECASE
+)
 
 _SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 
@@ -63,7 +92,10 @@ def describe_container_exit(report: AllocReport, spec: Workload | None = None) -
         return f"{summary}, after a process in it was killed: out of memory{limit_note}"
     if report.refused_forks and code:
         return f"{summary}, after it reached its limit of processes and threads"
-    cause = next(filter(None, (diagnose(report.tail, spec) for diagnose in _DIAGNOSERS)), "")
+    evidence = _select_fatal_lines(report.tail)
+    cause = _diagnose_exec_failure(report.tail) or next(
+        filter(None, (diagnose(evidence, spec) for diagnose in _DIAGNOSERS)), ""
+    )
     if not cause and not code and isinstance(spec, ServiceSpec):
         cause = (
             "a service must keep running in the foreground; use a `task` for a command that exits"
@@ -71,7 +103,30 @@ def describe_container_exit(report: AllocReport, spec: Workload | None = None) -
     return f"{summary}: {cause}" if cause else summary
 
 
-def _diagnose_exec_failure(tail: tuple[str, ...], _: Workload | None) -> str:
+def _select_fatal_lines(tail: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the last log lines that can explain an exit, newest first.
+
+    Warnings cannot, nor can a line that is followed by a recovery or by a different error. A full
+    disk counts even then, because it makes programs fail in many ways.
+    """
+    selected: list[str] = []
+    last_error: str | None = None
+    for line in reversed(tail):
+        if _RECOVERY_RE.search(line):
+            break
+        if _HARMLESS_RE.search(line):
+            continue
+        system_error = match[0].lower() if (match := _SYSTEM_ERROR_RE.search(line)) else ""
+        if last_error is None or last_error == system_error != "" or _NO_SPACE_RE.search(line):
+            selected.append(line)
+        if last_error is None and (
+            system_error or (_ERROR_RE.search(line) and not _CONSEQUENCE_RE.search(line))
+        ):
+            last_error = system_error
+    return tuple(selected)
+
+
+def _diagnose_exec_failure(tail: tuple[str, ...]) -> str:
     """Explain the error that runc prints if the kernel cannot execute the program, or return ""."""
     last = tail[-1] if tail else ""
     if not last.startswith("exec "):
@@ -106,7 +161,7 @@ def _diagnose_seccomp(tail: tuple[str, ...], spec: Workload | None) -> str:
 
 
 def _diagnose_write_failure(tail: tuple[str, ...], spec: Workload | None) -> str:
-    """Explain a failed write that a manifest setting caused, or return ""."""
+    """Explain a failed write that a manifest setting or a full disk caused, or return ""."""
     if spec is None:
         return ""
     files = [mount.path for mount in spec.files]
@@ -131,13 +186,14 @@ def _diagnose_write_failure(tail: tuple[str, ...], spec: Workload | None) -> str
             )
         if _NO_SPACE_RE.search(line) and _find_mentioned_path(line, [_SHM_PATH]):
             return f"{_SHM_PATH} is full: `shm_size` is {format_size(spec.shm_bytes)}"
-        if _PERMISSION_DENIED_RE.search(line):
-            volume = _find_mentioned_path(line, (mount.path for mount in spec.volumes))
-            if volume:
-                return (
-                    f"the files in the volume at {volume} are not owned by the container's "
-                    "user: `chown` them, or set `user`"
-                )
+        volume = _find_mentioned_path(line, (mount.path for mount in spec.volumes))
+        if volume and _NO_SPACE_RE.search(line):
+            return f"the disk is full under the volume at {volume}"
+        if volume and _PERMISSION_DENIED_RE.search(line):
+            return (
+                f"the files in the volume at {volume} are not owned by the container's "
+                "user: `chown` them, or set `user`"
+            )
     return ""
 
 
@@ -154,10 +210,9 @@ def _find_mentioned_path(line: str, paths: Iterable[str]) -> str:
 
 
 _DIAGNOSERS: tuple[Callable[[tuple[str, ...], Workload | None], str], ...] = (
-    _diagnose_exec_failure,
+    _diagnose_write_failure,
     _diagnose_line_endings,
     _diagnose_seccomp,
-    _diagnose_write_failure,
 )
 
 

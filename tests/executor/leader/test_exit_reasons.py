@@ -50,6 +50,7 @@ def exit_message(*tail: str, code: int = 1, oom: bool = False, extra: str = "") 
             ("dd: error writing '/cache/x': No space left on device",),
             "/cache is full: its limit is 64M",
         ),
+        (("/data/wal: No space left on device", "PANIC: bad checkpoint"), "the disk is full"),
         (("bus error: /dev/shm/q: No space left on device",), "`shm_size` is"),
     ],
 )
@@ -70,6 +71,50 @@ def test_known_log_pattern_names_exit_cause(tail: tuple[str, ...], why: str) -> 
 )
 def test_no_cause_is_guessed_from_unrelated_log_lines(tail: tuple[str, ...]) -> None:
     assert exit_message(*tail) == "exited with code 1"
+
+
+IO_URING = "io_uring_queue_init() failed with EPERM"
+
+
+@pytest.mark.parametrize(
+    "tail",
+    [
+        (f"[Warning] {IO_URING}",),
+        (f"2026-01-01 10:00:00 WARN {IO_URING}", "bye"),
+        (f"{IO_URING}: falling back to libaio",),
+        (IO_URING, "using a thread pool instead"),
+        (IO_URING, "[Note] ready for connections"),
+        (IO_URING, "[ERROR] unknown variable 'max_conections'", "[ERROR] Aborting"),
+        (IO_URING, "KeyError: 'SECRET_KEY'"),
+        ("chmod: /data/x: Permission denied", "FATAL: password authentication failed"),
+        ("warning: cannot write /data/pid: Permission denied",),
+        ("received 'PING\\r'",),
+    ],
+)
+def test_problem_that_the_program_survived_is_not_the_cause(tail: tuple[str, ...]) -> None:
+    assert exit_message(*tail, extra='seccomp = "default"') == "exited with code 1"
+
+
+@pytest.mark.parametrize(
+    "tail",
+    [
+        ("[Note] starting", f"[ERROR] {IO_URING}", "[ERROR] Aborting"),
+        ("bwrap: No permissions to create new namespace, likely because the kernel forbids it",),
+        (
+            "Failed to move to new namespace: errno = Operation not permitted",
+            "[FATAL:zygote_host_impl_linux.cc] Check failed: Operation not permitted (1)",
+            "Error: Failed to launch the browser process!",
+            "    at onClose (/app/node_modules/launch.js:310:24)",
+        ),
+    ],
+)
+def test_blocked_call_that_ended_the_program_is_the_cause(tail: tuple[str, ...]) -> None:
+    assert "seccomp" in exit_message(*tail, extra='seccomp = "default"')
+
+
+def test_full_file_system_is_named_before_seccomp() -> None:
+    tail = ("/cache/x: No space left on device", f"error: {IO_URING}")
+    assert "/cache is full" in exit_message(*tail, extra='seccomp = "default"')
 
 
 def test_write_to_read_only_root_names_the_setting() -> None:
