@@ -34,6 +34,11 @@ from google.protobuf.empty_pb2 import Empty
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.containerd import grpc_methods, reset_process_limits
 from reconciler.executor.containerd.reset_process_limits import MAX_OPEN_FILES
+from reconciler.executor.containerd.state_directory import (
+    drop_stale_state_link,
+    link_state_to_memory,
+    remove_state_directory,
+)
 from reconciler.language.container_settings import CAPABILITIES
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import wait_for_first_completed
@@ -143,8 +148,11 @@ def start_daemon(directory: Path) -> int:
             stop_daemon(directory)
             pid = None
         if pid is None:
+            drop_stale_state_link(paths.state)
             for namespace, container_id in _find_dead_tasks(paths):
                 _remove_task_state(paths, namespace, container_id)
+            if not _list_tasks(paths):  # Running shims use the paths of their bundles.
+                link_state_to_memory(paths.state)
             pid = _spawn_daemon(paths)
         return _wait_until_serving(paths, pid)
 
@@ -206,6 +214,9 @@ def stop_daemon(directory: Path) -> None:
         _signal_and_wait(pid, signal.SIGTERM, STOP_TIMEOUT_S) or _signal_and_wait(
             pid, signal.SIGKILL, STOP_TIMEOUT_S
         )
+    paths = daemon_paths(directory)
+    if paths.state.is_symlink() and not _list_tasks(paths):
+        remove_state_directory(paths.state)
 
 
 def purge_daemon(directory: Path) -> None:
@@ -222,6 +233,7 @@ def purge_daemon(directory: Path) -> None:
         if _is_shim(argv) and address_args in pairwise(argv):
             _signal_and_wait(pid, signal.SIGKILL, STOP_TIMEOUT_S)
     _unmount_below(paths.directory)
+    remove_state_directory(paths.state)
     shutil.rmtree(paths.directory, ignore_errors=True)
     if paths.socket.parent != paths.directory:
         shutil.rmtree(paths.socket.parent, ignore_errors=True)
@@ -245,9 +257,9 @@ def _list_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
 def _find_dead_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
     """Return the namespace and id of each task that has state but no shim, as after a boot.
 
-    containerd and runc expect their state on a tmpfs, and do not sync it. Here it is on disk, so a
-    power cut can leave empty files. containerd then fails to clean up, and can never create that
-    task again. The state cannot move to /run, because running shims use its paths.
+    containerd and runc expect their state on a tmpfs, and do not sync it. runc's is on disk, and
+    containerd's may be, so a power cut can leave empty files. containerd then fails to clean up,
+    and can never create that task again.
     """
     # The shim's address is not compared, so that a moved socket never ends a running container.
     shims = [dict(pairwise(argv)) for _, argv in iter_command_lines() if _is_shim(argv)]
@@ -269,7 +281,7 @@ def _remove_task_state(paths: DaemonPaths, namespace: str, container_id: str) ->
         with contextlib.suppress(OSError, ValueError):
             for address in re.findall(r'unix://([^"\s]+)', (bundle / name).read_text()):
                 Path(address).unlink(missing_ok=True)
-    _unmount_below(bundle)
+    _unmount_below(bundle.resolve())
     shutil.rmtree(runc_root / container_id, ignore_errors=True)
     if not os.path.ismount(bundle / "rootfs"):  # never delete the container's own files
         shutil.rmtree(bundle, ignore_errors=True)
@@ -301,6 +313,12 @@ def _spawn_daemon(paths: DaemonPaths) -> int:
                 "-I",
                 "-S",
                 reset_process_limits.__file__,
+                # For each exec, a shim writes a temporary file there, or else in /tmp.
+                *(
+                    ("env", f"XDG_RUNTIME_DIR={paths.state.resolve()}")
+                    if paths.state.is_symlink()
+                    else ()
+                ),
                 "ionice",
                 "-t",
                 "-c",
