@@ -52,6 +52,9 @@ from reconciler.util.processes import pids_in_cgroup
 PIPE_BUFFER_BYTES = 1024 * 1024
 HANGUP_GRACE_S = 5.0
 """How long a command may take to exit by itself after the user disconnects."""
+PAUSE_WAIT_S, _PAUSE_POLL_INTERVAL_S = 20.0, 0.5
+"""How long a command waits for a container that a backup has paused."""
+_PAUSED_ERROR = "cannot exec in a paused"
 KILLED_EXIT_CODE = 137
 _EXIT_POLL_INTERVAL_S = 0.2
 _FIFO_OPEN_RETRY_DELAY_S = 0.005
@@ -89,7 +92,9 @@ class ExecFifos(NamedTuple):
         into stdout.
         """
         exec_dir = base_dir / f"{container_id}.{secrets.token_hex(6)}"
-        exec_dir.mkdir(mode=0o700, parents=True)
+        for directory in reversed([parent for parent in exec_dir.parents if not parent.exists()]):
+            directory.mkdir(mode=0o700, exist_ok=True)
+        exec_dir.mkdir(mode=0o700)
         fifos = cls(exec_dir, ())
         os.mkfifo(fifos.stdin, 0o600)
         for name in (fifos.stdout,) if terminal else (fifos.stdout, fifos.stderr):
@@ -313,15 +318,27 @@ async def start_exec(
             options.user, SnapshotLayers(await get_snapshot_mounts(client, container_id))
         ).with_groups(map(int, record.labels.get(GROUPS_LABEL, "").split()))
     process = build_process_spec(msgspec.json.decode(record.spec.value)["process"], options, user)
-    fifos = ExecFifos.create(base_dir, container_id, terminal=options.size is not None)
-    try:
-        pid = await client.await_ignoring_cancellation(
-            _start_with_fifos(client, container_id, fifos, process, options.size)
-        )
-    except BaseException:
-        fifos.close()
-        raise
-    return ExecProcess(client, container_id, fifos, pid, record.labels.get(CGROUP_LABEL, ""))
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + PAUSE_WAIT_S
+    while True:
+        fifos = ExecFifos.create(base_dir, container_id, terminal=options.size is not None)
+        try:
+            pid = await client.await_ignoring_cancellation(
+                _start_with_fifos(client, container_id, fifos, process, options.size)
+            )
+        except BaseException as error:
+            fifos.close()
+            if not (isinstance(error, ContainerRuntimeError) and _PAUSED_ERROR in error.what):
+                raise
+            if loop.time() > deadline:
+                raise ContainerRuntimeError(
+                    f"cannot run a command in {container_id}: it is paused, usually for a backup",
+                    hint="try again when the backup has finished; see: mill volume list",
+                ) from error
+            await asyncio.sleep(_PAUSE_POLL_INTERVAL_S)
+        else:
+            cgroup = record.labels.get(CGROUP_LABEL, "")
+            return ExecProcess(client, container_id, fifos, pid, cgroup)
 
 
 async def attach_to_main_process(

@@ -13,6 +13,7 @@ import pytest
 
 from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.containerd import pull
+from reconciler.executor.containerd.cgroups import freeze_cgroups
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import (
     create_and_start,
@@ -21,6 +22,7 @@ from reconciler.executor.containerd.containers import (
 )
 from reconciler.executor.containerd.exec import ExecOptions, start_exec
 from reconciler.executor.containerd.pull import PulledImage
+from reconciler.executor.containerd.rootfs import CGROUP_LABEL, get_container_record
 from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,
@@ -313,6 +315,20 @@ async def test_container_stop_is_reported_as_the_exit_reason(
     assert await session.wait_for_exit() == ExitFrame(
         137, "the command was killed because one stopped"
     )
+
+
+async def test_command_waits_for_a_container_that_a_backup_has_paused(
+    exec_sessions: ExecSessionManager, client: ContainerdClient, tmp_path: Path
+) -> None:
+    record = await get_container_record(client, "one")
+    options = ExecOptions(args=("busybox", "true"))
+    async with freeze_cgroups([record.labels[CGROUP_LABEL]]):
+        starting = asyncio.create_task(start_exec(client, "one", options, tmp_path / "exec"))
+        done, _ = await asyncio.wait([starting], timeout=1)
+        assert not done
+    process = await starting
+    assert await process.wait() == 0
+    await process.clean_up(has_exited=True)
 
 
 async def test_restarted_agent_kills_commands_of_the_previous_agent(
