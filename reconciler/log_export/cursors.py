@@ -123,7 +123,8 @@ class ChunkReader:
             self.close()
             return LogChunk(removed, b"", None, has_gap=True)
         self._position = LogPosition(
-            find_last_timestamp(block) or position.timestamp, position.lines + block.count(b"\n")
+            find_last_timestamp(block) or self._follower.last_read_timestamp,
+            position.lines + block.count(b"\n"),
         )
         return LogChunk(self._position, block, size)
 

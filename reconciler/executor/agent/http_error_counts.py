@@ -135,7 +135,7 @@ class _AllocationResponses:
             self._dropped[slot] = 0
         self._requests[slot] += 1
         self._total_requests += 1
-        self.last_request_s = max(self.last_request_s, at_s)
+        self.last_request_s = at_s
 
     def mark_failed(self, at_s: int, entry: AccessLogEntry) -> None:
         """Mark the request that was just added as an error."""

@@ -26,6 +26,9 @@ RUNS_FILE = "runs"  # the last timestamp before each of the two newest runs
 REMOVED_FILE = "removed"  # the position of the last line that rotation has removed
 PIPED_FILE = "piped"  # exists if stdout was piped to the caller of `mill run`
 STDERR_MARKER = "Z stderr "
+SHIFT_FILE = "shifted"  # the range of timestamps that was last moved back, and how far
+MAX_FUTURE_US = 60_000_000
+"""Timestamps that are further ahead came from a wrong clock."""
 MAX_LINE_BYTES = 16 * 1024  # longer lines are split, to limit a reader's memory
 BLOCK_BYTES = 64 * 1024
 """Small, because each of many readers holds a few blocks, but well above the longest line."""
@@ -40,6 +43,7 @@ _SECOND_US = 1_000_000
 _TIMESTAMP_RE = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
 _MARK_OFFSET = TIMESTAMP_BYTES + len(" stdout")
 _MARK_RE = re.compile(rb"^(.{%d})\+" % _MARK_OFFSET, re.MULTILINE)
+_LINE_START_RE = re.compile(b"^" + _TIMESTAMP_RE.pattern, re.MULTILINE)
 _STREAMS = {name.encode(): name for name in ("stdout", "stderr", NOTICE_STREAM, GAP_STREAM)}
 
 
@@ -60,6 +64,20 @@ class LogPosition(msgspec.Struct, frozen=True, array_like=True):
 
 class ContinuedLine(bytes):
     """A part of a long line, other than the last."""
+
+
+class TimestampShift(msgspec.Struct, frozen=True, array_like=True):
+    """A correction that moved a log's timestamps from `first` to `last` back by `shift_us`."""
+
+    first: str
+    last: str
+    shift_us: int
+
+    def apply(self, stamp: str) -> str:
+        """Return the new value of a timestamp."""
+        if not (self.first <= stamp <= self.last and _TIMESTAMP_RE.fullmatch(stamp.encode())):
+            return stamp
+        return _format_timestamp(_parse_timestamp_us(stamp) - self.shift_us)
 
 
 class LineSplitter:
@@ -123,6 +141,11 @@ class LogFile:
         with suppress(OSError):  # on a full disk, readers fall back to the leader's clock
             temp_path.write_text("\n".join(newest))
             temp_path.replace(self._directory / RUNS_FILE)
+
+    def correct_future_timestamps(self) -> None:
+        """Move the timestamps of a clock that was ahead back, so that new lines get true ones."""
+        if shift := correct_future_timestamps(self._directory):
+            self._last_us = _parse_timestamp_us(shift.last) - shift.shift_us
 
     def close(self) -> None:
         """Close the file. Nothing is buffered."""
@@ -200,6 +223,8 @@ class LogFollower:
 
     def read(self) -> bytes:
         """Return up to BLOCK_BYTES of the next lines, or b"" if there are no new ones."""
+        if self._after > _format_timestamp(time.time_ns() // 1000).encode():
+            self._follow_correction()
         if self._file is None:
             self._file = self._open_first_file()
         while self._file is not None:
@@ -225,6 +250,18 @@ class LogFollower:
         if self._file is not None:
             self._file.close()
             self._file = None
+
+    def _follow_correction(self) -> None:
+        """Move the position with its line, if the log's timestamps have been moved back."""
+        with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+            data = (self._directory / SHIFT_FILE).read_bytes()
+            moved = msgspec.json.decode(data, type=TimestampShift).apply(self.last_read_timestamp)
+            # During another jump, new lines may get timestamps of the same range.
+            if moved != self.last_read_timestamp and (
+                _read_last_timestamp(self._directory) < self._after
+            ):
+                self._after = moved.encode()
+                self.close()
 
     def _open_first_file(self) -> BinaryIO | None:
         """Open the newest file that starts at or before `after`, or else the oldest file."""
@@ -379,6 +416,50 @@ def read_container_restart_times(directory: Path) -> list[str]:
     )
 
 
+def correct_future_timestamps(directory: Path) -> TimestampShift | None:
+    """Move a log's last lines back so that they end now, if they are in the future. Blocking.
+
+    Timestamps must increase, so otherwise all later lines would be in the future too. The lines
+    since the clock's jump are moved, or all lines if there was no jump. They are overwritten in
+    place, newest last, so that the order holds at every moment. Raises OSError.
+    """
+    last = _read_last_timestamp(directory).decode()
+    shift_us = _parse_timestamp_us(last) - time.time_ns() // 1000 if last else 0
+    if shift_us <= MAX_FUTURE_US:
+        return None
+    with ExitStack() as stack:
+        first, first_us = last, _parse_timestamp_us(last)
+        for block in iter_blocks_newest_first(directory, stack):
+            for stamp in reversed(extract_timestamps(block)):
+                if (stamp_us := _parse_timestamp_us(stamp)) < first_us - shift_us:
+                    break
+                first, first_us = stamp, stamp_us
+            else:
+                continue
+            break
+    shift = TimestampShift(first, last, shift_us)
+    for name in reversed(LOG_FILE_NAMES):
+        with suppress(FileNotFoundError), (directory / name).open("r+b") as file:
+            while block := _read_complete_lines(file):
+                if find_last_timestamp(block) >= first:
+                    moved = _LINE_START_RE.sub(lambda m: shift.apply(m[0].decode()).encode(), block)
+                    os.pwrite(file.fileno(), moved, file.tell() - len(block))
+    with suppress(OSError):  # On a full disk, readers miss lines until the old timestamps pass.
+        if restarts := read_container_restart_times(directory):
+            (directory / RUNS_FILE).write_text("\n".join(map(shift.apply, restarts)))
+        if (removed := read_removed_position(directory)).timestamp:
+            position = LogPosition(shift.apply(removed.timestamp), removed.lines)
+            _write_removed_position(directory, position)
+        (directory / SHIFT_FILE).write_bytes(msgspec.json.encode(shift))
+    return shift
+
+
+def _read_last_timestamp(directory: Path) -> bytes:
+    with ExitStack() as stack:
+        blocks = iter_blocks_newest_first(directory, stack)
+        return next(filter(None, map(_last_timestamp, blocks)), b"")
+
+
 def read_removed_position(directory: Path) -> LogPosition:
     """Return the position up to which rotation has removed a log's lines."""
     try:
@@ -482,7 +563,7 @@ def find_end_of_whole_lines(block: bytes) -> int:
 
 
 def _parse_timestamp_us(ts: str) -> int:
-    seconds = calendar.timegm(time.strptime(ts[:19], "%Y-%m-%dT%H:%M:%S"))
+    seconds = calendar.timegm((int(ts[:4]), *(int(ts[at : at + 2]) for at in range(5, 18, 3))))
     return seconds * _SECOND_US + int(ts[20:26])
 
 

@@ -158,6 +158,14 @@ class LogStore:
         )
         return str(stdout), str(stderr)
 
+    async def correct_future_timestamps(self) -> None:
+        """Move the timestamps of all logs back, if they are in the future."""
+        for alloc in self.list_allocs():
+            try:
+                await self._request(logwriter.CorrectTimestampsRequest(alloc))
+            except LogProcessError as error:
+                log.warning("log_timestamps_not_corrected", alloc=alloc, reason=error.what)
+
     async def mark_container_restart(self, alloc: str) -> None:
         """Record in an allocation's log that its container is starting again. Call this before each
         start of an attached container.

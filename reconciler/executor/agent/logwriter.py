@@ -36,7 +36,7 @@ from reconciler.companion.process_directory import (
     CompanionProcessDirectory,
     notify_parent_ready_and_read_config,
 )
-from reconciler.executor.agent.logfile import LineSplitter, LogFile
+from reconciler.executor.agent.logfile import LineSplitter, LogFile, correct_future_timestamps
 from reconciler.executor.agent.singleton_lease import (
     LEASE_CHECK_INTERVAL_S,
     is_alloc_killed_on_lease_expiry,
@@ -98,6 +98,10 @@ class RemoveLogRequest(_AllocLogRequest, frozen=True, tag="Remove"):
     """A request to stop logging the allocation and delete its files."""
 
 
+class CorrectTimestampsRequest(_AllocLogRequest, frozen=True, tag="Correct"):
+    """A request to move the allocation's timestamps back, if they are in the future."""
+
+
 class PingLogWriterRequest(_LogWriterRequest, frozen=True, tag="Ping"):
     """A request that checks whether the log process responds."""
 
@@ -135,6 +139,7 @@ LogWriterRequest = (
     | CopyOutputToFifosRequest
     | FlushOutputFifosRequest
     | RemoveLogRequest
+    | CorrectTimestampsRequest
     | PingLogWriterRequest
     | StopLogWriterRequest
     | HandOverLogsRequest
@@ -452,6 +457,10 @@ class LogWriter:
                     self.flush_output_to_attached_client(alloc)
                 case RemoveLogRequest(alloc):
                     self.delete_alloc_logs(alloc)
+                case CorrectTimestampsRequest(alloc) if alloc in self._attached:
+                    self._attached[alloc][0].correct_future_timestamps()
+                case CorrectTimestampsRequest(alloc):
+                    correct_future_timestamps(self._directory / alloc)
                 case PingLogWriterRequest():
                     pass
                 case StopLogWriterRequest():

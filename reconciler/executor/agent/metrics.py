@@ -233,13 +233,15 @@ class _SeriesRecorder:
     def _advance_step(self) -> None:
         """Advance to the step of the current time.
 
-        If the clock was set back, the step stays. A large jump forward clears each point once.
+        If the clock was set back a little, the step stays. A larger jump clears the points that it
+        passes, each once.
         """
         step = self._clock.wall_ms() // 1000 // self.step_s
-        if step <= self.step and self.step - step < STEPS_PER_DAY:
+        if 0 <= self.step - step <= 1:
             return
         self._update_current_point()
-        for new_step in range(max(self.step + 1, step - STEPS_PER_DAY + 1), step + 1):
+        low, high = sorted((self.step, step))
+        for new_step in range(max(low + 1, high - STEPS_PER_DAY + 1), high + 1):
             self.hosts.clear_time_step(new_step)
             self.services.clear_time_step(new_step)
         self.step, self._step_counts = step, {}
@@ -342,6 +344,7 @@ class MetricsCollector:
                     if at_s * 1000 >= started_ms:
                         self.record_request(request)
             if not block:
+                started_ms = 0  # All further lines are new, even if the clock is set back.
                 await _wait_for_file_change(self._access_log_dir / LOG_FILE_NAMES[0], version)
 
     def _is_network_failure(self, request: AccessLogEntry) -> bool:
