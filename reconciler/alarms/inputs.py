@@ -41,6 +41,7 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The directories that each allocation's image declares as `VOLUME`."""
     probe_failures: Mapping[str, str] = {}
     """The last probe result of each allocation that is running but not healthy."""
+    certificate_expires_ms: int = 0
     log_exports: tuple[LogExportReport, ...] = ()
     failures: tuple[FailureReport, ...] = ()
     """The node's loops, and items of loops, that are failing."""

@@ -6,24 +6,16 @@ from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs
-from reconciler.executor.rpc.messages import MachineFault, MachineUsage
+from reconciler.alarms.resource_rules import evaluate_resource_alarms
+from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.node_versions import node_mill_version
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.value_formatting import (
-    format_approximate_duration,
-    format_approximate_size,
-)
+from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
-DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES = 10, 10 << 30
-"""A tenth of a disk must be free, or 10 GiB of a large disk. With less, the node accepts no images.
-"""
-MIN_DISK_FREE_BYTES = 1 << 30
-"""The minimum for a disk of any size: enough for an image or two, and the log with its archive."""
-MEMORY_RESERVE_DIVISOR = 20
 CLOCK_SKEW_THRESHOLD_MS = 10_000
 """The clock skew that raises an alarm. A smaller difference may only be a delayed heartbeat."""
 
@@ -84,7 +76,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     ),
                 )
             if report.usage is not None:
-                yield from evaluate_resource_usage_alarms(name, report.usage)
+                yield from evaluate_resource_alarms(state, name, report.usage)
     for receiver, reason in sorted(observed.delivery_errors.items()):
         yield make_alarm(
             AlarmKind.MESSAGE,
@@ -139,36 +131,6 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
         told=(f"{summary}: {fault.line}" if fault.line else summary,),
         line=fault.line,
     )
-
-
-def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[Alarm]:
-    """Yield alarms if a node is low on disk space or memory."""
-    full = usage.disk_free_bytes < min(
-        usage.disk_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
-    )
-    if full or usage.disk_free_bytes < MIN_DISK_FREE_BYTES:
-        yield make_alarm(
-            AlarmKind.DISK,
-            name,
-            "soon",
-            f"{name}: its disk is {'nearly full' if full else 'small'}: "
-            f"{format_approximate_size(usage.disk_free_bytes)} of "
-            f"{format_approximate_size(usage.disk_bytes)} are free",
-            hint="free up space or enlarge the disk; "
-            "a node with a full disk cannot write its Raft log or pull images",
-        )
-    if usage.memory_free_bytes < usage.memory_bytes // MEMORY_RESERVE_DIVISOR:
-        available = (
-            f"{format_approximate_size(usage.memory_free_bytes)} of "
-            f"{format_approximate_size(usage.memory_bytes)}"
-        )
-        yield make_alarm(
-            AlarmKind.MEMORY,
-            name,
-            "soon",
-            f"{name}: memory is low: {available} available",
-            hint="check `mill top`; a service may use up to its `memory_max`, or else its `memory`",
-        )
 
 
 def version_skew_warnings(state: State) -> Iterator[str]:

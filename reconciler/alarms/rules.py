@@ -14,11 +14,14 @@ from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, find_root_cause
 from reconciler.alarms.certificate_rules import evaluate_certificate_alarms
 from reconciler.alarms.deploy_rules import evaluate_rollback_alarms
 from reconciler.alarms.drift_rules import evaluate_drift_alarm
+from reconciler.alarms.expiry_rules import evaluate_clock_alarms, evaluate_expiry_alarms
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
 from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
+from reconciler.alarms.lower_causes import link_to_lower_causes
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
+from reconciler.alarms.resource_rules import evaluate_address_alarms
 from reconciler.alarms.restore_rules import evaluate_restore_alarms
 from reconciler.alarms.route_rules import evaluate_closed_route_alarms
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
@@ -49,6 +52,8 @@ class RuleContext(NamedTuple):
 
 RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "machines": lambda c: evaluate_machine_alarms(c.state, c.observed),
+    "addresses": lambda c: evaluate_address_alarms(c.state),
+    "clock": lambda c: evaluate_clock_alarms(c.state, c.now_ms),
     "nodes": lambda c: evaluate_node_alarms(c.state, c.observed),
     "rollbacks": lambda c: evaluate_rollback_alarms(c.state, c.now_ms),
     "services": lambda c: evaluate_service_alarms(c.state, c.now_ms),
@@ -67,6 +72,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "data": lambda c: evaluate_ephemeral_data_alarms(c.state, c.observed),
     "certificates": lambda c: evaluate_certificate_alarms(c.state, c.observed, c.now_ms),
     "routes": lambda c: evaluate_closed_route_alarms(c.observed),
+    "expiry": lambda c: evaluate_expiry_alarms(c.state, c.observed, c.now_ms),
     "exports": lambda c: evaluate_log_export_alarms(c.state, c.observed),
 }
 """The rules, in the order of their alarms. A rule wraps each of its items in `contain`."""
@@ -84,6 +90,8 @@ def evaluate_alarms(
     for name, rule in RULES.items():
         with tracker.track(f"alarm rule {name}"), contain("", ""):
             alarms.extend(rule(RuleContext(state, observed, now_ms, tuple(alarms))))
+    with tracker.track("alarm rule causes"), contain("", ""):
+        alarms = link_to_lower_causes(state, observed, alarms)
     failures = [
         *((node, item) for node, health in observed.nodes.items() for item in health.failures),
         *(("", FailureReport(*item)) for item in tracker.list_failures(only_lasting=False)),

@@ -50,7 +50,7 @@ def rank_alarm_groups(
 
 
 def _assess_group(state: State, environments: _Environments, group: Sequence[Alarm]) -> UserImpact:
-    root, deploy = group[0], _find_failed_deploy(state, group[0])
+    root, deploy = group[0], find_failed_deploy(state, group[0])
     headline, detail = _describe_deploy(deploy) if deploy else _describe_alarm(root)
     noticed = [alarm for alarm in group if alarm.severity == "now" and _concerns_requests(alarm)]
     in_production = [alarm for alarm in noticed if not environments.of_alarm(alarm, None)]
@@ -109,7 +109,7 @@ def _list_changed_names(deploy: Deploy) -> list[str]:
     ]
 
 
-def _find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
+def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
     """Return the deploy whose failure or automatic rollback raised the alarm."""
     if alarm.kind == AlarmKind.DEPLOY:
         deploy = state.deploys.get(alarm.subject)

@@ -189,6 +189,8 @@ NOTES: dict[str, str] = {
     "node_labeled": "a label was added to a node or removed; `message`: which",
     "node_removed": "a node was removed from the cluster",
     "keys_used": "nodes switched to new keys for encrypting container traffic",
+    "clock_corrected": "stored times were moved back, because a clock had been ahead; `message`: "
+    "how far",
     "folder_set": "a host directory was registered or changed; `message`: its path",
     "folder_removed": "a host directory was unregistered",
     "secret_set": "a secret was created or updated",

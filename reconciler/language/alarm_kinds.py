@@ -83,7 +83,10 @@ class AlarmKind(StrEnum):
         "a node's machine has another problem", _NODE, in_node_list=True, in_doctor=True
     )
     DISK = "disk", AlarmTraits(
-        "a node's disk is nearly full", _NODE, in_node_list=True, in_doctor=True
+        "a file system of a node is running out of space or inodes",
+        _NODE,
+        in_node_list=True,
+        in_doctor=True,
     )
     MEMORY = "memory", AlarmTraits(
         "a node is nearly out of memory", _NODE, in_node_list=True, in_doctor=True
@@ -149,6 +152,10 @@ class AlarmKind(StrEnum):
     )
     CERTIFICATE = "certificate", AlarmTraits(
         "a certificate is about to expire, or cannot be obtained", "/routes#{}"
+    )
+    EXPIRY = "expiry", AlarmTraits(
+        "a token that is in use, a signing key or a certificate of the cluster is about to expire",
+        "/settings/tokens",
     )
     LOGIN = "login", AlarmTraits("the secret for a route's `auth` cannot be read", "/routes#{}")
     MESSAGE = "message", AlarmTraits(

@@ -240,6 +240,12 @@ def certificate_warnings(
             f"certificate {name} for {', '.join(hosts)} expires in {remaining_ms // DAY_MS} days: "
             "renew it"
         )
+    elif 0 < certificate.issuer_not_after_ms < now_ms + EXPIRY_WARNING_MS:
+        days = (certificate.issuer_not_after_ms - now_ms) // DAY_MS
+        yield (
+            f"the intermediate certificate of {name} "
+            f"{'has expired' if days < 0 else f'expires in {days} days'}: set a new chain"
+        )
 
 
 def _find_initial_problem(certificate: HostCertificate, hosts: tuple[str, ...], set_ms: int) -> str:

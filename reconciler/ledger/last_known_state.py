@@ -17,6 +17,7 @@ from pathlib import Path
 import structlog
 
 from reconciler.errors import MillError
+from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger, replay_state
 from reconciler.raft.history_archive import SnapshotAndEntriesToReplay
@@ -55,7 +56,9 @@ class AppliedPosition:
     def save(self, _applied_index: int) -> None:
         """Save the position of the ledger's state, without a sync, unless it is only a replay."""
         state = self._ledger.state
-        if state.index <= self.index and state.time_ms <= self.time_ms:
+        # A replay may pass through times in the future, which a later entry has corrected.
+        latest_ms = self._ledger.clock.wall_ms() + CLOCK_TOLERANCE_MS
+        if state.index <= self.index and not self.time_ms < state.time_ms <= latest_ms:
             return
         if not self.index and self._ledger.leader is None:
             return  # the state is a snapshot of unknown age

@@ -35,6 +35,7 @@ from reconciler.log_export.receiver import ReceiverClient
 from reconciler.log_export.records import ResourceLogs, parse_records
 from reconciler.log_export.selection import LogSelector, describe_log, remove_stdout
 from reconciler.util.clock import Clock
+from reconciler.util.clock_jumps import settled_time_ms
 
 log = structlog.get_logger()
 
@@ -107,7 +108,7 @@ class LogExporter:
         disk = shutil.disk_usage(self._logs_dir)
         if is_nearly_full(disk.total, disk.free):
             return set()
-        oldest_ns = (self._clock.wall_ms() - UNSENT_LOG_RETENTION_MS) * 1_000_000
+        oldest_ns = (settled_time_ms(self._clock.wall_ms()) - UNSENT_LOG_RETENTION_MS) * 1_000_000
         return {
             name
             for name, cursor in self._progress.cursors.items()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from reconciler.errors import MillError, Unavailable
+from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.pki.certificates import NodeIdentity
 
@@ -24,7 +25,7 @@ log = structlog.get_logger()
 # Renewal starts while a third of the lifetime remains, so weeks without a leader do no harm.
 
 
-MAX_CHECK_INTERVAL_S = 3_600.0
+MAX_CHECK_INTERVAL_S = 300.0
 """The longest sleep between checks, because clocks get adjusted and machines get suspended."""
 MAX_RETRY_DELAY_S = 60.0
 """The delay between attempts. It is shorter if the certificate is about to expire."""
@@ -52,11 +53,13 @@ class NodeCertificateRenewer:
     async def run(self) -> None:
         while True:
             due_s = self._identity.seconds_until_renewal()
-            if due_s > 0:
+            if due_s > 0 and not self._is_from_the_future():
                 await asyncio.sleep(min(due_s, MAX_CHECK_INTERVAL_S))
                 continue
             try:
                 await self.renew_now()
+                if self._identity.is_not_yet_valid():  # The leader's clock is ahead.
+                    await asyncio.sleep(MAX_CHECK_INTERVAL_S)
             except (MillError, OSError) as error:
                 remaining_s = self._identity.seconds_until_expiry()
                 log.warning(
@@ -74,6 +77,12 @@ class NodeCertificateRenewer:
                 await asyncio.sleep(
                     max(MIN_RETRY_DELAY_S, min(MAX_RETRY_DELAY_S, remaining_s / 20))
                 )
+
+    def _is_from_the_future(self) -> bool:
+        """Return True if the certificate is not valid yet, although this node's clock is right."""
+        return self._identity.is_not_yet_valid() and (
+            0 < self._ledger.state.time_ms <= self._ledger.clock.wall_ms() + CLOCK_TOLERANCE_MS
+        )
 
     async def renew_now(self) -> None:
         """Renew the certificate once. Raises MillError or OSError, leaving the previous certificate

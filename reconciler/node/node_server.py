@@ -66,12 +66,14 @@ from reconciler.executor.containerd.daemon import (
     start_daemon,
     stop_daemon_if_outdated,
 )
+from reconciler.executor.containerd.exec import kill_orphaned_execs
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
 from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.builds import BuildOutputReader
+from reconciler.executor.leader.clock_correction import MajorityClock
 from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
@@ -128,6 +130,7 @@ from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.node.local_restarts import LocalRestartController, LocalStateView
+from reconciler.node.log_clock_correction import correct_log_timestamps
 from reconciler.node.log_export_launcher import LogExportLauncher
 from reconciler.node.membership_tracking import (
     RaftMembershipView,
@@ -140,6 +143,8 @@ from reconciler.node.network_sync import (
     sync_peer_routes,
     watch_peer_reachability,
 )
+from reconciler.node.resources.disk_reserve import NodeDiskReserves
+from reconciler.node.resources.monitor import ResourceMonitor
 from reconciler.node.restart_records import RestartRecordSyncer
 from reconciler.oci.registry import list_tags, resolve_image_digest
 from reconciler.pki.certificates import CsrSigner, NodeIdentity, TlsIdentity
@@ -147,6 +152,7 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.ui.app import WebUiApp
 from reconciler.util.clock import RealClock
+from reconciler.util.clock_jumps import watch_system_clock
 from reconciler.util.containment import FailureTracker, SupervisedLoop, contain, describe_error
 
 log = structlog.get_logger()
@@ -189,6 +195,7 @@ class NodeServer:
         self.shutdown = shutdown
         self.data = Path(config.data)
         self.clock = RealClock()
+        self.cluster_clock = MajorityClock(lambda: self.leadership.agents)
         self.failures = FailureTracker(self.clock)
         self.identity_store = NodeIdentity(config.name, self.data / "identity")
         self.cluster_key = (self.data / "cluster.key").read_bytes()
@@ -230,6 +237,9 @@ class NodeServer:
             lambda: self.images,
             self.failures,
         )
+        self.resources = ResourceMonitor(
+            config, lambda: self.ledger.state, lambda: self.edge.envoy_pids() if self.edge else ()
+        )
         self.layout = config.network_layout
         self.logs = LogStore(self.data / "logs", self.layout.node_netns)
         self.log_exports = LogExportLauncher(
@@ -247,6 +257,12 @@ class NodeServer:
             orphaned_volumes_dir(self.data),
         )
         self.runtime: NodeContainerRuntime | None = None
+        self.disk_reserves = NodeDiskReserves(
+            (self.data, config.containerd_dir),
+            config.name,
+            self.ledger,
+            lambda: bool(self.replica.disk_failure_reason),
+        )
         self.images: ClusterImageRegistry | None = None
         self.exec_sessions: ExecSessionManager | None = None
         self.piped_commands: BackupCommandRunner | None = None
@@ -314,14 +330,18 @@ class NodeServer:
         )
         async with client, self.poller:
             await client.ensure_namespace()
-            self.exec_sessions = ExecSessionManager(client, self.data / "exec")
+            tmpfs_dir = find_tmpfs_directory(config.tag)
+            # Commands must start on a full disk too, so their pipes are in memory if possible.
+            pipes_dir = tmpfs_dir / "pipes" / config.name if tmpfs_dir else self.data
+            for name in ("exec", "piped"):  # Earlier versions kept them on disk.
+                await kill_orphaned_execs(client, self.data / name)
+            self.exec_sessions = ExecSessionManager(client, pipes_dir / "exec")
             await self.exec_sessions.kill_leftover_commands()
-            self.piped_commands = BackupCommandRunner(client, self.data / "piped")
+            self.piped_commands = BackupCommandRunner(client, pipes_dir / "piped")
             await self.piped_commands.kill_leftover_commands()
             store = PushedImageStore(client, DiskSpaceGuard(config.name, config.containerd_dir))
             self.images = ClusterImageRegistry(config.name, store, self.ledger, self.credentials)
             self.metrics = self._create_metrics()
-            tmpfs_dir = find_tmpfs_directory(config.tag)
             self.runtime = NodeContainerRuntime(
                 client,
                 self.layout,
@@ -413,11 +433,20 @@ class NodeServer:
         assert self.edge is not None, "created first"
         ledger, edge = self.ledger, self.edge
         self.drift = DriftCorrector(supervisor, runtime, self.clock, self._send_heartbeat_now)
+        assert self.images is not None, "created with the runtime"
+        client = self.images.store.client
         watch_peers = partial(
             watch_peer_reachability, ledger, self.layout, edge, self._missed_pings
         )
         return [
             SupervisedLoop("disk cleanup", self.cleanup.run, in_drill=True),
+            SupervisedLoop("resources", partial(self.resources.run, client), in_drill=True),
+            SupervisedLoop("disk reserve", self.disk_reserves.run, in_drill=True),
+            SupervisedLoop(
+                "log timestamps",
+                partial(correct_log_timestamps, ledger, self.logs, self.clock),
+                in_drill=True,
+            ),
             SupervisedLoop("drift correction", self.drift.run, in_drill=True),
             SupervisedLoop(
                 "local restarts", partial(self._run_local_restarts, supervisor), in_drill=True
@@ -517,8 +546,9 @@ class NodeServer:
         """Create the ledger, and the parts that stand in for a leader while there is none."""
         self.state_machine = StateMachine()
         self.replica = RaftReplica(self._raft_settings(), self.state_machine)
-        self.ledger = Ledger(self.replica, self.state_machine, self.clock)
+        self.ledger = Ledger(self.replica, self.state_machine, self.cluster_clock)
         self.applied_position = AppliedPosition(self.data / "applied", self.ledger)
+        watch_system_clock(self.applied_position.time_ms)
         self.restart_records = RestartRecordSyncer(self.applied_position, self.data / "allocs")
         self.local_view = LocalStateView(self.ledger, self.applied_position)
         self.local_restarts: LocalRestartController | None = None
@@ -710,7 +740,8 @@ class NodeServer:
             held=self.port_monitor.ports_in_use,
             space=self.volumes.report_disk_space(),
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
-            use=read_machine_usage(self.data),
+            use=self.resources.report(),
+            certificate_expires_ms=self.identity_store.expires_ms,
             faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
             advisories=self.optional_features.list_missing(),
             cdi_devices=list_device_names(),
@@ -762,6 +793,7 @@ class NodeServer:
             send_report,
             time.monotonic,
             sync_stop_mark=self.restart_records.sync_stop_mark,
+            make_room=self.disk_reserves.make_room,
         )
         handlers: RpcHandlers = {
             **self.ca.rpc_handlers,
@@ -932,7 +964,7 @@ class NodeServer:
             ),
             ca=None if is_loopback(self.config.local_peer.host) else ca_pem,
             cluster_key=self.cluster_key,
-            clock=self.clock,
+            clock=self.cluster_clock,
             random_bytes=os.urandom,
             ingress=f"{self.config.local_peer.host}:{self.config.http_port}",
             https_port=self.config.https_port,

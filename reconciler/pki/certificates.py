@@ -11,6 +11,7 @@ import hashlib
 import ipaddress
 import os
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -21,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from reconciler.errors import MillError
+from reconciler.util.clock_jumps import unconfirmed_jump_ms
 from reconciler.util.files import write_private_file
 
 CA_VALIDITY_DAYS = 3650
@@ -327,7 +329,8 @@ def _certificate_builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW)
+        # If the clock has just jumped ahead, the certificate must stay valid after its correction.
+        .not_valid_before(now - CLOCK_SKEW - datetime.timedelta(milliseconds=unconfirmed_jump_ms()))
         .not_valid_after(now + datetime.timedelta(days=days))
     )
 
@@ -423,7 +426,17 @@ class NodeIdentity:
         overdue.
         """
         not_before, not_after = _validity_period(self.identity.cert_pem)
-        return (not_after - (not_after - not_before) / 3 - self._now()).total_seconds()
+        lifetime = min(not_after - not_before, datetime.timedelta(days=IDENTITY_VALIDITY_DAYS))
+        return (not_after - lifetime / 3 - self._now()).total_seconds()
+
+    @property
+    def expires_ms(self) -> int:
+        """The certificate's expiry time, in ms since the epoch."""
+        return round(_validity_period(self.identity.cert_pem)[1].timestamp() * 1000)
+
+    def is_not_yet_valid(self) -> bool:
+        """Return True if the certificate was issued by a clock that was ahead of this one."""
+        return self._now() < _validity_period(self.identity.cert_pem)[0] - CLOCK_SKEW
 
     def seconds_until_expiry(self) -> float:
         """Return the seconds until the certificate expires; negative if it has expired."""
@@ -447,6 +460,7 @@ class NodeIdentity:
         return renewed.ca_pem, renewed.cert_pem, renewed.key_pem
 
 
+@lru_cache(4)  # Every heartbeat reports the expiry.
 def _validity_period(cert_pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
     cert = x509.load_pem_x509_certificate(cert_pem)
     return cert.not_valid_before_utc + CLOCK_SKEW, cert.not_valid_after_utc

@@ -46,6 +46,8 @@ class HostCertificate(msgspec.Struct, frozen=True):
     not_before_ms: int
     not_after_ms: int
     missing_issuer: str = ""
+    issuer_not_after_ms: int = 0
+    """When the intermediate certificate that signed the leaf expires; 0 if there is none."""
 
     def __repr__(self) -> str:
         return f"HostCertificate({', '.join(self.names)}, key=***)"
@@ -247,6 +249,7 @@ def _build_chain(
         _to_ms(leaf.not_valid_before_utc.timestamp()),
         _to_ms(leaf.not_valid_after_utc.timestamp()),
         _intermediate_issuer_name(leaf) if issuer is None and len(chain) == 1 else "",
+        _to_ms(chain[1].not_valid_after_utc.timestamp()) if len(chain) > 1 else 0,
     )
 
 

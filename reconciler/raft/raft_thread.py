@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -32,6 +31,7 @@ from reconciler.raft.settings_and_members import (
 from reconciler.raft.snapshot import SnapshotStore
 from reconciler.raft.socket_poller import EpollPoller
 from reconciler.raft.transport import TlsTransport
+from reconciler.util.clock_jumps import settled_time_ms
 
 STOP_TIMEOUT_S = 10.0  # the Raft thread's last tick may be in the middle of a slow sync
 MAX_WAIT_S = 1.0  # a tick waits for a message or its next deadline, but no longer than this
@@ -103,7 +103,9 @@ class RaftThread:
             cleanup.callback(self._poller.close)
             self._transport = transport = TlsTransport(settings, self._poller)
             cleanup.callback(transport.destroy)
-            self._archive = CompactedLogArchive(settings.directory, time.time)
+            self._archive = CompactedLogArchive(
+                settings.directory, lambda: settled_time_ms() / 1000
+            )
             parts = RaftNodeDependencies(
                 self._journal,
                 SnapshotStore(self._disk),

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm, group_by_root_cause
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
-from reconciler.alarms.machine_rules import CLOCK_SKEW_THRESHOLD_MS, MAX_DISK_RESERVE_BYTES
+from reconciler.alarms.machine_rules import CLOCK_SKEW_THRESHOLD_MS
 from reconciler.alarms.rules import RULES, evaluate_alarms
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
+from reconciler.executor.rpc.resource_usage import MAX_DISK_RESERVE_BYTES
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
 from reconciler.language.alarm_kinds import AlarmKind

@@ -38,6 +38,7 @@ WITHOUT_ITEMS = {
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
     *("leadership", "node certificate", "peer pings", "node addresses", "ports", "log process"),
+    *("clock", "resources", "disk reserve", "log timestamps"),
     *("network overlaps", "tunnels", "host checks", "firewall", "peer routes", "uplink"),
 }
 """Loops whose pass is one operation, or reads nothing that a user has stored."""

@@ -117,7 +117,10 @@ async def test_cleanup_keeps_replaced_images_while_a_node_has_format_5(
     nodes = {name: replace(node, format=node_format) for name, node in machine.state.nodes.items()}
     ledger, replica = memory_ledger()
     replica.machine.state = replace(machine.state, nodes=nodes, index=0)
-    removed = {image.digest for image in await remove_expired_images(ledger, NORMAL_RETENTION)}
+    removed = {
+        image.digest
+        for image in await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
+    }
     assert removed == {"never deployed", *(digests[:3] if removes_replaced else ())}
 
 

@@ -19,6 +19,7 @@ import structlog
 from reconciler.api.types.tokens import AuditRow
 from reconciler.executor.rpc import peer_client
 from reconciler.util.clock import Clock
+from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
@@ -127,7 +128,7 @@ class AuditLog:
         return self._fd
 
     def _prune_files(self, files: Sequence[Path]) -> None:
-        oldest_s = self._clock.wall_ms() / 1000 - RETENTION_DAYS * 86_400
+        oldest_s = settled_time_ms(self._clock.wall_ms()) / 1000 - RETENTION_DAYS * 86_400
         for number, path in enumerate(reversed(files), 2):
             # The file about to be created counts as number 1.
             if number > MAX_FILES or path.stat().st_mtime < oldest_s:

@@ -67,6 +67,7 @@ class NodeHealthView(msgspec.Struct, frozen=True):
             runtime_error=agent.heartbeat.runtime_error,
             faults=agent.heartbeat.warnings,
             usage=agent.heartbeat.use,
+            certificate_expires_ms=agent.heartbeat.certificate_expires_ms,
             failed_checks=agent.heartbeat.faults,
             clock_skew_ms=agents.clock_skew_ms(agent) if agents else 0,
             advisories=agent.heartbeat.advisories,

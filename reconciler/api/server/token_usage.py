@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING
-
 import structlog
 
+from reconciler.alarms.expiry_rules import is_token_expiring
 from reconciler.errors import MillError
 from reconciler.fsm.commands import RecordTokenUse
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
-
-if TYPE_CHECKING:
-    pass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    pass
+from reconciler.util.aligned_timers import sleep_until_next_tick
 
 log = structlog.get_logger()
 TOKEN_USE_RESOLUTION_MS = 3_600_000
 """A token in constant use adds only one small log entry per hour."""
-TOKEN_USE_FLUSH_INTERVAL_S = 60.0
+TOKEN_USE_FLUSH_INTERVAL_S, CHECKS_PER_FLUSH = 60.0, 15
 
 
 class TokenUsageTracker:
@@ -57,7 +49,13 @@ class TokenUsageTracker:
     async def flush_periodically(self, ledger: Ledger) -> None:
         """Write token usage to the Raft log periodically, until cancelled. Runs on the leader."""
         while True:
-            await asyncio.sleep(TOKEN_USE_FLUSH_INTERVAL_S)
+            for _ in range(CHECKS_PER_FLUSH):
+                await sleep_until_next_tick(TOKEN_USE_FLUSH_INTERVAL_S / CHECKS_PER_FLUSH)
+                tokens, now_ms = ledger.state.tokens, ledger.clock.wall_ms()
+                if any(
+                    is_token_expiring(tokens[key], now_ms) for key in self._seen & tokens.keys()
+                ):
+                    break  # Its alarm depends on the recorded use.
             due = self.pop_recently_used_token_ids(ledger.state, ledger.clock.wall_ms())
             if due:
                 try:

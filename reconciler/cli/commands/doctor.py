@@ -334,9 +334,10 @@ def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[Diagnosed
 
 async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
     """Return the problems that this machine would have as a node."""
-    from reconciler.alarms.machine_rules import evaluate_resource_usage_alarms
+    from reconciler.alarms.resource_rules import evaluate_resource_alarms
     from reconciler.executor.agent.metrics import read_machine_usage
     from reconciler.executor.rpc.messages import MachineFault
+    from reconciler.fsm.state import State
     from reconciler.machine.installation import AGENT_PORT, API_PORT, LOG_PORT, find_agent_pid
     from reconciler.net.wireguard import tunnel_port
     from reconciler.node.diagnostics import INGRESS_PORTS, run_preflight_checks
@@ -362,6 +363,6 @@ async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
         *await run_preflight_checks(f"m{installation.resource_name_tag}up", required_ports),
         *(
             MachineFault(problem.kind, problem.what.removeprefix(": "), problem.hint)
-            for problem in (evaluate_resource_usage_alarms("", usage) if usage else ())
+            for problem in (evaluate_resource_alarms(State(), "", usage) if usage else ())
         ),
     ]

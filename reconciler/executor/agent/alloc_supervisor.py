@@ -8,6 +8,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from itertools import count
 from pathlib import Path
 
 import msgspec
@@ -58,6 +59,7 @@ class AllocSupervisor:
     """Supervises all allocations of this node.
 
     `sync_stop_mark` makes an allocation's stop mark durable, before its container is stopped.
+    `make_room` frees a little space on a full disk, and returns True if a start may succeed now.
     """
 
     def __init__(
@@ -68,7 +70,9 @@ class AllocSupervisor:
         now: Callable[[], float],
         lease_s: float = LEASE_DURATION_S,
         sync_stop_mark: Callable[[str], Awaitable[None]] | None = None,
+        make_room: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._make_room = make_room
         self._sync_stop_mark = sync_stop_mark
         self._restartable: set[str] = set()
         """The allocations that a leader has started on this node and has not stopped."""
@@ -124,7 +128,7 @@ class AllocSupervisor:
             request = msgspec.structs.replace(request, local_restarts=local_restarts)
         try:
             if current is None or request.restarts > current.restarts:
-                save_start_request(self._requests_dir, request)
+                self._save_start_request(request)
         except OSError as error:
             log.warning("order_unwritten", alloc=request.alloc, reason=str(error))
             self._send_report(
@@ -145,6 +149,15 @@ class AllocSupervisor:
             actor.set_desired_state(request)
         else:
             self._launch(self._create_actor(request.alloc, request))
+
+    def _save_start_request(self, request: StartRequest) -> None:
+        for attempt in count(1):
+            try:
+                save_start_request(self._requests_dir, request)
+                return
+            except OSError as error:
+                if not _can_retry_on_full_disk(error, attempt, self._make_room):
+                    raise
 
     def restart_locally(self, request: StartRequest, reason: str) -> bool:
         """Start a service's allocation again without a leader, and return True if that is allowed.
@@ -346,6 +359,7 @@ class AllocSupervisor:
             self._has_other_container,
             self._lease,
             self._pause_counts,
+            self._make_room,
             None if request is not None and request.once else self._sync_stop_mark,
         )
         self._actors[alloc] = actor
@@ -385,6 +399,8 @@ class AllocSupervisor:
 
 # -- allocation actors -----------------------------------------------------------------------------
 
+MAX_FULL_DISK_ATTEMPTS = 8
+"""The program that filled the disk may take the freed space before a start does."""
 TAIL_LINES = 20
 """The number of log lines that a failed deploy shows."""
 TAIL_REPORT_INTERVAL_MS = 1_000
@@ -416,6 +432,7 @@ class AllocRunner(msgspec.Struct):
     has_other_container: Callable[[str, str], bool]
     lease: SingletonLease
     pause_counts: Counter[str]
+    make_room: Callable[[], bool]
     sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
     local_restart_reason: str = ""
     is_restart_due: bool = False
@@ -553,7 +570,7 @@ class AllocRunner(msgspec.Struct):
             AllocReport(alloc=self.alloc, phase="starting", restarts=request.restarts)
         )
         try:
-            self.volumes = await self.runtime.start(request)
+            self.volumes = await self._start_container(request)
         except ContainerStartError as failure:
             log.warning("start_failed", alloc=self.alloc, reason=failure.what)
             self._report_start_failure(request, failure.what, node_fault=failure.node_fault)
@@ -567,6 +584,16 @@ class AllocRunner(msgspec.Struct):
         self._publish_report(
             AllocReport(alloc=self.alloc, phase="running", restarts=request.restarts)
         )
+
+    async def _start_container(self, request: StartRequest) -> tuple[str, ...]:
+        attempt = 0
+        while True:
+            attempt += 1
+            try:
+                return await self.runtime.start(request)
+            except ContainerStartError as error:
+                if request.once or not _can_retry_on_full_disk(error, attempt, self.make_room):
+                    raise
 
     def _report_start_failure(
         self, request: StartRequest, reason: str, *, node_fault: bool
@@ -764,6 +791,12 @@ class AllocRunner(msgspec.Struct):
                 await asyncio.sleep(STOP_RETRY_DELAY_S)
         self.has_container = False
         return exit_status
+
+
+def _can_retry_on_full_disk(error: Exception, attempt: int, make_room: Callable[[], bool]) -> bool:
+    """Return True if a start ran out of disk space, and has been given some."""
+    is_full = "no space left on device" in str(error).lower()
+    return is_full and attempt < MAX_FULL_DISK_ATTEMPTS and make_room()
 
 
 async def _wait_forever() -> None:

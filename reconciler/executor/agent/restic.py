@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import subprocess
+import time
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -21,12 +22,13 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
 
 from reconciler.errors import MillError, printable
+from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.util.linux_syscalls import memfd_create
 
@@ -35,6 +37,7 @@ OPEN_TIMEOUT_S = 60.0
 COMMAND_TIMEOUT_S = 24 * 3600.0
 """The timeout for one transfer, which allows for a terabyte at 12 MB/s."""
 CHUNK_BYTES = 1 << 20
+ORDER_TAG_PREFIX = "order="
 _DUMP_PATH = "/dump"
 """The only file in the snapshot of a stream."""
 MAX_STDERR_LINE_CHARS = 600
@@ -141,6 +144,8 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
     short_id: str
     time: datetime
     tags: tuple[str, ...] = ()
+    order_ms: int = 0
+    """Its place among the repository's snapshots, which `sort_snapshots` sets."""
 
     @property
     def started_at_ms(self) -> int:
@@ -260,7 +265,7 @@ async def list_snapshots(
         repository, "snapshots", "--json", timeout_s=OPEN_TIMEOUT_S, warnings=warnings
     )
     snapshots = msgspec.json.decode(stdout or b"[]", type=list[ResticSnapshot] | None) or []
-    snapshots.sort(key=lambda snapshot: (snapshot.time, snapshot.id))
+    snapshots = sort_snapshots(snapshots, round(time.time() * 1000))
     if require_all and (warning := next(filter(_UNREADABLE_SNAPSHOT_RE.search, warnings), "")):
         readable = filter_complete_snapshots(snapshots)
         raise DamagedSnapshotError(
@@ -271,6 +276,41 @@ async def list_snapshots(
             else "examine the repository with: restic check",
         )
     return snapshots
+
+
+def sort_snapshots(snapshots: Iterable[ResticSnapshot], now_ms: int) -> list[ResticSnapshot]:
+    """Return snapshots in the order in which they were made, even if a clock was ahead meanwhile.
+
+    A snapshot that is dated in the future gets the time of the next one, or else `now_ms`.
+    """
+    ordered = sorted(
+        (msgspec.structs.replace(item, order_ms=_read_order_ms(item)) for item in snapshots),
+        key=lambda snapshot: (snapshot.order_ms, snapshot.time, snapshot.id),
+    )
+    next_time = datetime.fromtimestamp(now_ms / 1000, UTC)
+    for position, snapshot in reversed(list(enumerate(ordered))):
+        if snapshot.started_at_ms > now_ms + CLOCK_TOLERANCE_MS:
+            ordered[position] = msgspec.structs.replace(snapshot, time=next_time)
+        next_time = ordered[position].time
+    return ordered
+
+
+def order_tags(snapshots: Sequence[ResticSnapshot], now_ms: int) -> tuple[str, ...]:
+    """Return the tag that sorts a new snapshot after the listed ones, if its time would not.
+
+    Otherwise a restore would choose an older snapshot, and pruning would delete the new one.
+    """
+    last_ms = snapshots[-1].order_ms if snapshots else 0
+    return (f"{ORDER_TAG_PREFIX}{last_ms + 1}",) if last_ms >= now_ms else ()
+
+
+def _read_order_ms(snapshot: ResticSnapshot) -> int:
+    numbers = (
+        tag.removeprefix(ORDER_TAG_PREFIX)
+        for tag in snapshot.tags
+        if tag.startswith(ORDER_TAG_PREFIX)
+    )
+    return next((int(number) for number in numbers if number.isdecimal()), snapshot.started_at_ms)
 
 
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:

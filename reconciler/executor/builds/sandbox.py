@@ -22,11 +22,8 @@ from reconciler.errors import MillError
 from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagnose_machine_network
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
 from reconciler.executor.containerd.cgroups import host_cgroup_version, remove_cgroup
-from reconciler.executor.storage.disk_space_guard import (
-    DISK_RESERVE_DIVISOR,
-    MAX_DISK_RESERVE_BYTES,
-    PushRejectedError,
-)
+from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.net import netns

@@ -129,6 +129,14 @@ def count_denied_forks(cgroup: str, root: Path = CGROUP_ROOT) -> int:
     return 0
 
 
+def count_threads(cgroup: str, root: Path = CGROUP_ROOT) -> int:
+    """Return the number of processes and threads in a cgroup, or 0 if it is gone."""
+    for directory in (f"{root}/pids/{cgroup}", f"{root}/{cgroup}"):
+        with contextlib.suppress(OSError):
+            return int(read_kernel_file(f"{directory}/pids.current"))
+    return 0
+
+
 def limit_cpu(cgroup: str, quota_us: int | None) -> None:
     """Set a running container's CPU quota per period. None removes the limit.
 

@@ -259,12 +259,13 @@ class AgentPool:
             and nodes[agent.node].status != "down"
         ]
 
-    def cluster_time_ms(self) -> int | None:
+    def cluster_time_ms(self, min_clocks: int = 1) -> int | None:
         """Return the median wall time of the nodes, so that one wrong clock (even the leader's) is
         ignored.
 
-        Returns None unless more than half of the available nodes have reported their time. On a tie
-        the earlier time wins, because a delayed job is better than a skipped one.
+        Returns None unless more than half of the available nodes have reported their time, and at
+        least `min_clocks`. On a tie the earlier time wins, because a delayed job is better than a
+        skipped one.
         """
         offsets_ms = [
             agent.clock_offset_ms
@@ -272,7 +273,7 @@ class AgentPool:
             if agent.connected and agent.clock_offset_ms is not None
         ]
         up = sum(node.status != "down" for node in self._ledger.state.nodes.values())
-        if not offsets_ms or 2 * len(offsets_ms) <= up:
+        if len(offsets_ms) < min_clocks or 2 * len(offsets_ms) <= up:
             return None
         return round(median_low(offsets_ms) + self._clock.monotonic() * 1000)
 

@@ -41,6 +41,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.retention import list_deploys_to_keep
+from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.util.containment import FailureTracker, SupervisedLoop, contain
 
 log = structlog.get_logger()
@@ -152,7 +153,9 @@ class LeaderLoops(msgspec.Struct):
         while True:
             await asyncio.sleep(TRIM_INTERVAL_S)
             await self.ledger.propose_command(
-                trim_history_command(self.ledger.state, self.ledger.clock.wall_ms())
+                trim_history_command(
+                    self.ledger.state, settled_time_ms(self.ledger.clock.wall_ms())
+                )
             )
 
 

@@ -24,6 +24,7 @@ from reconciler.fsm.images import (
     strip_cluster_registry_prefix,
 )
 from reconciler.fsm.state import State
+from reconciler.util.clock_jumps import settled_time_ms
 
 # The leader copies images to a second node: both those pushed to the cluster and running images
 # from external registries.
@@ -51,7 +52,11 @@ class PushedImageReplicator(ReplicationLoopBase, kw_only=True):
             if agent.connected and agent.heartbeat.use
         ]
         low = any(is_low_on_space(disk.disk_bytes, disk.disk_free_bytes) for disk in disks)
-        await remove_expired_images(self.ledger, LOW_DISK_RETENTION if low else NORMAL_RETENTION)
+        await remove_expired_images(
+            self.ledger,
+            LOW_DISK_RETENTION if low else NORMAL_RETENTION,
+            settled_time_ms(self.ledger.clock.wall_ms()),
+        )
 
     def get_replication_status(self, state: State, name: str) -> ReplicationStatus:
         """Describe a pushed image for replication: the nodes that have it, the nodes that could,

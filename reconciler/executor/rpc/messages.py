@@ -11,6 +11,7 @@ from typing import Literal
 
 import msgspec
 
+from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitUsage, ResourceUser
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
 from reconciler.versioned_structs import VersionedStruct, added_in_format
@@ -335,12 +336,19 @@ class VolumeSpaceReport(VersionedStruct, frozen=True, kw_only=True):
 
 
 class MachineUsage(VersionedStruct, frozen=True, kw_only=True):
-    """The total and free disk space and memory of a node's machine."""
+    """The total and free disk space and memory of a node's machine.
+
+    `file_systems`: that of the node's directory, and any other that is running out. `limits`: the
+    kernel limits that are nearly reached. `memory_users`: set only while memory is low.
+    """
 
     disk_bytes: int
     disk_free_bytes: int
     memory_bytes: int
     memory_free_bytes: int
+    file_systems: tuple[FileSystemUsage, ...] = added_in_format(1, ())
+    limits: tuple[KernelLimitUsage, ...] = added_in_format(1, ())
+    memory_users: tuple[ResourceUser, ...] = added_in_format(1, ())
 
 
 class TunnelStatusReport(VersionedStruct, frozen=True):
@@ -394,6 +402,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `ipv6_addresses`: the IPv6 addresses of its ingress.
     `failures`: its loops, and items of loops, that are failing.
     `closed_routes`: the routes that its Envoy has rejected.
+    `certificate_expires_ms`: the end of the node's own certificate.
     """
 
     at_ms: int
@@ -416,6 +425,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
     failures: tuple[FailureReport, ...] = added_in_format(1, ())
     closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
+    certificate_expires_ms: int = added_in_format(1, 0)
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from reconciler.errors import MillError
+from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
 from reconciler.language.value_formatting import format_approximate_size
-
-if TYPE_CHECKING:
-    pass
-
-
-# How much of a disk images may use.
-
-
-DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES = 10, 10 << 30
-"""A tenth of the disk, but at most 10 GiB, is reserved for containers and the log."""
 
 
 class PushRejectedError(MillError):

@@ -43,6 +43,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import UNUSED_REPOSITORY_RETENTION_MS, HostedRepository, RefUpdate
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.versioned_structs import VersionedStruct
 
 log = structlog.get_logger()
@@ -466,7 +467,7 @@ class RepositoryReplicator(ReplicationLoopBase, kw_only=True):
 
     async def remove_expired_images_or_repositories(self, state: State) -> None:
         """Remove the repositories that no source has used for the retention period."""
-        cutoff_ms = self.ledger.clock.wall_ms() - UNUSED_REPOSITORY_RETENTION_MS
+        cutoff_ms = settled_time_ms(self.ledger.clock.wall_ms()) - UNUSED_REPOSITORY_RETENTION_MS
         for name, repository in sorted(state.repositories.items()):
             if 0 < repository.unfollowed_ms < cutoff_ms:
                 await self.ledger.propose_command(c.DeleteHostedRepository(name))

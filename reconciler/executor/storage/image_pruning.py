@@ -41,14 +41,16 @@ PRUNE_NODE_RPC = RpcMethod(
 )
 
 
-async def remove_expired_images(ledger: Ledger, retention: ImageRetention) -> list[PushedImage]:
+async def remove_expired_images(
+    ledger: Ledger, retention: ImageRetention, now_ms: int
+) -> list[PushedImage]:
     """Remove the images that `retention` does not keep from the state, and return them.
 
     Runs on the leader only. Raises ProposalRejectedError if all of them came into use in the
     meantime.
     """
     state = ledger.state
-    digests = expired_image_digests(state, retention, ledger.clock.wall_ms())
+    digests = expired_image_digests(state, retention, now_ms)
     ignore_ended = state.all_nodes_support_format(PRUNE_MIN_FORMAT)
     if not ignore_ended:  # older nodes keep an image as long as the record of an ended allocation
         digests -= image_digests_referenced_by_state(state)

@@ -39,6 +39,7 @@ from reconciler.git.sources.source_controller import (
 )
 from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.util.containment import report_failure
 
 if TYPE_CHECKING:
@@ -263,7 +264,7 @@ class PreviewController:
             )
             for ref, commit in refs.items()
         ]
-        changes = plan_previews(source, previews, tips, state, now_ms)
+        changes = plan_previews(source, previews, tips, state, settled_time_ms(now_ms))
         poll_state.waiting_refs, poll_state.failed_polls, poll_state.last_error = (
             changes.waiting,
             0,

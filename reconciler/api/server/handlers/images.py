@@ -39,7 +39,9 @@ async def prune_images(ctx: RequestContext, call: calls.PruneImages) -> PruneIma
     await ledger.read_linearizable()
     try:
         removed = await remove_expired_images(
-            ledger, PRUNE_ALL_TAGS_RETENTION if call.all else PRUNE_RETENTION
+            ledger,
+            PRUNE_ALL_TAGS_RETENTION if call.all else PRUNE_RETENTION,
+            ledger.clock.wall_ms(),
         )
     except ProposalRejectedError:  # automatic cleanup was faster, or a deploy needs them now
         removed = []

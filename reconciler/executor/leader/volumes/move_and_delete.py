@@ -44,6 +44,7 @@ from reconciler.plan.volumes import (
     volumes_moving_together,
 )
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.util.containment import await_contained, contain
 from reconciler.versioned_structs import min_data_format_version_for
 
@@ -518,7 +519,7 @@ class VolumeMoveLoop(msgspec.Struct):
                 with contain("volume copy", copy.folder):
                     directories = self.reported_volume_directories(copy.node)
                     if copy.node not in state.nodes and can_remove_volume_copy(
-                        state, record, copy, self.ledger.clock.wall_ms()
+                        state, record, copy, settled_time_ms(self.ledger.clock.wall_ms())
                     ):
                         await self.ledger.propose_command(
                             c.RecordVolumeCopyRemoved(record.name, copy.folder)
@@ -527,7 +528,7 @@ class VolumeMoveLoop(msgspec.Struct):
                     if directories is None:
                         continue
                     is_unneeded = can_remove_volume_copy(
-                        state, record, copy, self.ledger.clock.wall_ms()
+                        state, record, copy, settled_time_ms(self.ledger.clock.wall_ms())
                     ) and (copy.why != "moved" or self._is_on_its_node(record))
                     if not is_unneeded and copy.folder in directories:
                         continue

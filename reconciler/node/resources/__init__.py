@@ -1,0 +1,1 @@
+"""Watch what can run out on a node's machine, and keep enough disk space for a repair."""

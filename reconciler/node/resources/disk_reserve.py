@@ -1,0 +1,137 @@
+"""Set disk space aside, so that a container that has filled the disk can still be replaced.
+
+The reserve is released in small parts, and only while the node needs them, because the program that
+filled the disk usually keeps writing and takes whatever is free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from reconciler.executor.storage.disk_usage import is_low_on_space
+from reconciler.fsm.state import State
+from reconciler.ledger.replicated_state import StateSource
+from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.files import sync_directory
+
+PARTS, MAX_PART_BYTES, RESERVE_DIVISOR = 256, 512 << 10, 32
+"""The reserve is a 32nd of the disk, at most 128 MiB. Each part is a file, and holds an inode."""
+START_PARTS, START_INODES = 4, 64
+"""The room that starting or removing a container needs at any one moment."""
+RAFT_LOG_PARTS = 64
+"""The room for reopening the Raft log, which copies its journal."""
+SMALL_DISK_BYTES = 32 << 30
+"""A larger disk gets its reserve only once it is low on space."""
+CHECK_INTERVAL_S, FULL_CHECK_INTERVAL_S, REFILL_INTERVAL_S = 4.0, 0.02, 15.0
+
+
+class DiskReserve:
+    """Preallocated files in `directory`. All methods block, and raise OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def refill(self) -> None:
+        """Create the missing parts, if the disk may need them and has room for them."""
+        status = os.statvfs(self._directory.parent)
+        total, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+        is_low_on_inodes = status.f_favail < status.f_files // 2
+        if total > SMALL_DISK_BYTES and not (is_low_on_space(total, free) or is_low_on_inodes):
+            return
+        part_bytes = _part_bytes(status)
+        if free < 2 * PARTS * part_bytes or (status.f_files and status.f_favail < 4 * PARTS):
+            return
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        for name in {str(number) for number in range(PARTS)} - set(os.listdir(self._directory)):
+            descriptor = os.open(self._directory / name, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.posix_fallocate(descriptor, 0, part_bytes)
+            finally:
+                os.close(descriptor)
+
+    def count_missing_parts(self, room_parts: int) -> int:
+        """Return how many parts must be released for this much room."""
+        status = os.statvfs(self._directory.parent)
+        # The node runs as root, so it can use the blocks that the file system reserves.
+        free_parts = status.f_bfree * status.f_frsize // _part_bytes(status)
+        return max(
+            0, room_parts - free_parts, START_INODES - status.f_ffree if status.f_files else 0
+        )
+
+    def release(self, count: int, keep: int = 0) -> bool:
+        """Delete up to `count` parts, but leave `keep`. Return False if none could be deleted."""
+        names = os.listdir(self._directory)[keep:][:count]
+        for name in names:
+            (self._directory / name).unlink()
+        if names:
+            sync_directory(self._directory)  # ext4 frees the blocks with its next journal commit.
+        return bool(names)
+
+
+def _part_bytes(status: os.statvfs_result) -> int:
+    share = status.f_blocks * status.f_frsize // RESERVE_DIVISOR // PARTS
+    return max(status.f_frsize, min(share, MAX_PART_BYTES))
+
+
+class NodeDiskReserves:
+    """Keeps a reserve on each file system of a node's `directories`, and releases it as needed."""
+
+    def __init__(
+        self,
+        directories: Sequence[Path],
+        node: str,
+        source: StateSource,
+        is_log_closed: Callable[[], bool],
+    ) -> None:
+        self._node, self._source, self._is_log_closed = node, source, is_log_closed
+        self._directories = directories
+        self._reserves: list[DiskReserve] = []
+
+    def make_room(self) -> bool:
+        """Release as much as the node's current work needs. Return True if it has that room."""
+        room_parts, keep = _decide_release(
+            self._source.state, self._node, is_log_closed=self._is_log_closed()
+        )
+        try:
+            return room_parts > 0 and all(
+                not (missing := reserve.count_missing_parts(room_parts))
+                or reserve.release(missing, keep)
+                for reserve in self._reserves
+            )
+        except OSError:  # The disk filled up before it had a reserve.
+            return False
+
+    async def run(self) -> None:
+        """Refill the reserves while there is space, and release them while there is none."""
+        by_device = {path.stat().st_dev: path for path in reversed(self._directories)}
+        self._reserves = [
+            DiskReserve(path / f"reserve-{self._node}") for path in by_device.values()
+        ]
+        loop, refill_at = asyncio.get_running_loop(), 0.0
+        while True:
+            state = self._source.state
+            if not any(reserve.count_missing_parts(RAFT_LOG_PARTS) for reserve in self._reserves):
+                for reserve in self._reserves if loop.time() >= refill_at else ():
+                    refill_at = loop.time() + REFILL_INTERVAL_S
+                    with contextlib.suppress(OSError):  # Something else has taken the space.
+                        await asyncio.to_thread(reserve.refill)
+                await sleep_until_next_tick(CHECK_INTERVAL_S)
+            elif self.make_room():
+                await asyncio.sleep(FULL_CHECK_INTERVAL_S)
+            else:
+                await completes_within(CHECK_INTERVAL_S, self._source.wait_for_change(state))
+
+
+def _decide_release(state: State, node: str, *, is_log_closed: bool) -> tuple[int, int]:
+    """Return the room that the node needs now, and how many parts must be left for a deploy."""
+    if is_log_closed:
+        return RAFT_LOG_PARTS, PARTS // 4
+    if state.active_deploy:
+        return START_PARTS, 0
+    is_changing = any(record.status != "healthy" for record in state.active_allocs_on_node(node))
+    return START_PARTS if is_changing else 0, PARTS // 2
