@@ -64,6 +64,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "new-projects": [_module("tests.proof.new_projects")],
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module("tests.proof.disk --builds 300")],
+        "ageing": [_module("tests.proof.ageing")],
         "boxes": [_module("tests.vm.soak")],
         "vm": [_module("tests.vm.machine")],
         "ansible": [
