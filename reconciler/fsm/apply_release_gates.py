@@ -26,6 +26,7 @@ from reconciler.fsm.state_records import (
     ReleaseGates,
     Source,
     StageTraffic,
+    Token,
 )
 from reconciler.fsm.successfully_deployed_commits import (
     find_successfully_deployed_commits,
@@ -34,6 +35,8 @@ from reconciler.fsm.successfully_deployed_commits import (
 
 APPROVERS_FORMAT = 8
 """The first data format with `ReleaseGates.approvers`."""
+WITHDRAWAL_FORMAT = 10
+"""The first data format with `CommitApproval.token` and `RevokeToken.ends_approvals`."""
 MAX_APPROVALS = 20
 """The number of approvals that a source keeps. Only the newest commits can still be deployed."""
 MAX_TRAFFIC_RECORDS = 20
@@ -107,7 +110,7 @@ def approve_commit(state: State, command: c.ApproveCommit) -> State:
         )
     if find_approval(source, command.commit) is not None:
         return state
-    approval = CommitApproval(command.commit, command.by, state.time_ms)
+    approval = CommitApproval(command.commit, command.by, state.time_ms, command.token)
     approvals = (*source.gate_progress.approvals, approval)[-MAX_APPROVALS:]
     note = ClusterEventData(
         kind="commit_approved", subject=source.name, message=command.commit, by=command.by
@@ -130,6 +133,23 @@ def withdraw_approval(state: State, command: c.WithdrawApproval) -> State:
     return emit_event(
         _put_progress(state, source, replace(progress, approvals=approvals)), "", note
     )
+
+
+def list_unused_approvals(state: State, source: Source) -> list[CommitApproval]:
+    """Return the approvals of the commits that a source neither runs nor is deploying."""
+    running = (deploy.origin for deploy in state.running_deploys())
+    used = {source.applied, *(origin.commit for origin in running if origin.source == source.name)}
+    return [item for item in source.gate_progress.approvals if item.commit not in used]
+
+
+def list_unused_approvals_of_token(state: State, token: Token) -> list[tuple[str, str]]:
+    """Return the source and commit of each. An approval that names no token is matched by name."""
+    return [
+        (name, item.commit)
+        for name, source in sorted(state.sources.items())
+        for item in list_unused_approvals(state, source)
+        if (item.token == token.id if item.token else item.by == (token.name or token.id))
+    ]
 
 
 def bypass_release_gates(state: State, command: c.BypassReleaseGates) -> State:

@@ -14,6 +14,7 @@ from reconciler.fsm.apply_helpers import (
     copy_mapping_without_keys,
     emit_event,
 )
+from reconciler.fsm.apply_release_gates import list_unused_approvals_of_token, withdraw_approval
 from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
@@ -150,6 +151,10 @@ def revoke_token(state: State, command: c.RevokeToken) -> State:
             f"cannot revoke {token.id}: it is the last admin token that does not expire",
             "create another first with: mill token create --role admin",
         )
+    for source, commit in (
+        list_unused_approvals_of_token(state, token) if command.ends_approvals else ()
+    ):
+        state = withdraw_approval(state, c.WithdrawApproval(source, commit))
     state = replace(state, tokens=copy_mapping_without_keys(state.tokens, token.id))
     return emit_event(
         state, "", ClusterEventData(kind="token_revoked", subject=token.id, message=token.role)

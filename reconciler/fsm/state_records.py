@@ -790,11 +790,12 @@ class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
 
 
 class CommitApproval(ImmutableRecord, frozen=True, since=7):
-    """A user's permission to deploy one commit."""
+    """A user's permission to deploy one commit. `token` is the id of that user's token."""
 
     commit: str
     by: str
     at_ms: int
+    token: str = added_in_format(10, "")
 
 
 class GateState(ImmutableRecord, frozen=True, since=7):

@@ -36,7 +36,7 @@ from reconciler.api.sse import add_keepalive_comments
 from reconciler.api.token_formats import derive_root_token
 from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.errors import MillError
-from reconciler.fsm.apply_release_gates import APPROVERS_FORMAT
+from reconciler.fsm.apply_release_gates import APPROVERS_FORMAT, WITHDRAWAL_FORMAT
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SignInProvider
@@ -420,7 +420,11 @@ class WebUiApp:
                 token_info = await self._client_with_token(browser, session.token).call(
                     ShowCallerToken()
                 )
-                await self._admin_client(browser).call(RevokeToken(token_info.id))
+                # An older leader does not know `sign_out`, and keeps the approvals anyway.
+                is_known = self._backend.ledger.state.all_nodes_support_format(WITHDRAWAL_FORMAT)
+                await self._admin_client(browser).call(
+                    RevokeToken(token_info.id, sign_out=is_known)
+                )
         response = _redirect("/login")
         response.delete_cookie(self._cookie_name, secure=True, httponly=True, samesite="strict")
         return response

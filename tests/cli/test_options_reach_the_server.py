@@ -65,6 +65,7 @@ SENT_AS = {
     "deploy-show --follow": "GET=/v1/deploys/*/events",
     "folder set --for": "workloads={}",
     "git add --var": "variables={}",
+    "git approve --off": "DELETE=*/approve",
     "git gate --off": "DELETE=*/gates",
     "git gate --window": "window=*{}*",
     "git previews --max": "most={}",

@@ -63,6 +63,36 @@ def assert_refused(user: User, command: str, message: str = "is protected") -> N
     assert message in result.stderr, f"{command}: {result.text}"
 
 
+def test_withdrawn_approval_and_that_of_a_revoked_token_deploy_nothing(world: StoryWorld) -> None:
+    def assert_waits_in_an_open_window() -> None:
+        world.admin.read("mill git gate prod --no-window")
+        world.settle()
+        assert running_tag(world) == "v1"
+        world.admin.read("mill git gate prod --window '0 0 29 2 *'")
+        world.settle()
+
+    world.admin.read("mill git gate prod --window '0 0 29 2 *' --approvers ada,bob --protected")
+    commit = push(world, "Change web", web="v2")
+    world.settle()
+    for user in (world.bob, world.admin):
+        world.ada.read("mill git approve prod")
+        assert_refused(user, "mill git approve prod --off --commit 0000000", "is not approved")
+        user.read("mill git approve prod --off")
+    assert_refused(world.ada, "mill git approve prod --off", "no commit of prod")
+    assert_waits_in_an_open_window()
+    world.bob.read("mill git approve prod")
+    assert f"approval of {commit.sha[:7]} for prod has ended" in world.admin.read(
+        "mill token revoke bob"
+    )
+    assert_waits_in_an_open_window()
+    world.ada.read("mill git approve prod")
+    other = json.loads(world.admin.read("mill --json token create --name ada"))["id"]
+    assert "approval" not in world.admin.read(f"mill token revoke {other}")
+    world.admin.read("mill git gate prod --no-window")
+    world.settle()
+    assert running_tag(world) == "v2"
+
+
 def test_only_approvers_approve_also_under_a_new_leader(world: StoryWorld) -> None:
     world.admin.read("mill git gate prod --window '0 0 29 2 *'")
     push(world, "Change web", web="v2")

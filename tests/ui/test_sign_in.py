@@ -12,6 +12,7 @@ import pytest
 from josepy.jwk import JWKOct
 
 from reconciler.api.server.browser_session import SESSION_TTL_MS
+from reconciler.fsm import commands as c
 from reconciler.fsm.commands import PutSource
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.versioned_structs import FORMAT
@@ -90,7 +91,7 @@ async def test_claim_from_userinfo_is_accepted_only_for_the_same_subject(
     assert (await complete_oidc_flow(cluster, oidc)).status_code == 403
 
 
-async def test_sign_in_creates_a_token_that_logout_revokes(
+async def test_sign_in_creates_a_token_that_logout_revokes_without_its_approvals(
     cluster: ApiTestCluster, oidc: FakeOidcProvider
 ) -> None:
     oidc.claims["groups"] = ["staff"]
@@ -98,8 +99,15 @@ async def test_sign_in_creates_a_token_that_logout_revokes(
     (token,) = [item for item in cluster.nodes[0].state.tokens.values() if item.issuer]
     assert (token.name, token.role, token.issuer) == ("ann@example.com", "read", oidc.url)
     assert token.expires_ms == cluster.clock.wall_ms() + SESSION_TTL_MS
+    for command in (
+        c.PutSource(Source(name="prod", url="/srv/prod")),
+        c.SetReleaseGates("prod", ReleaseGates(approval=True)),
+        c.ApproveCommit("prod", "a" * 40, token.name, token.id),
+    ):
+        await cluster.nodes[0].ledger.propose_command(command)
     assert (await browser.post("/logout", headers=same_origin_headers(browser))).status_code == 303
     assert token.id not in cluster.nodes[0].state.tokens
+    assert cluster.nodes[0].state.sources["prod"].gate_progress.approvals
     assert (await browser.get("/")).status_code != 200 or "Log in" in (await browser.get("/")).text
 
 

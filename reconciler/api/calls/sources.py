@@ -156,6 +156,16 @@ class ApproveCommit(Call[GitSourceResponse], frozen=True):
     ] = ""
 
 
+class WithdrawApproval(Call[GitSourceResponse], frozen=True):
+    """Withdraw the approval of a commit that is not deployed yet."""
+
+    route = Route("DELETE", "/v1/sources/{name}/approve", role="deploy")
+    name: str
+    commit: Annotated[
+        str, Query("Commit whose approval to withdraw; by default, all of them", is_audited=True)
+    ] = ""
+
+
 class SetPreviews(Call[GitSourceResponse], frozen=True):
     """Enable or configure branch previews."""
 

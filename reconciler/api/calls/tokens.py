@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls import Call, Route
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, Route
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.tokens import (
     CallerTokenResponse,
@@ -51,3 +53,4 @@ class RevokeToken(Call[DeletedResourceResponse], frozen=True):
 
     route = Route("DELETE", "/v1/tokens/{id}", role="admin")
     id: str
+    sign_out: Annotated[bool, Query("Its user signs out, so keep its unused approvals")] = False

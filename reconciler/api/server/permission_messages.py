@@ -28,6 +28,7 @@ _ACTION_PHRASES = {
     "DELETE /v1/sources/{name}": "remove a source",
     "POST /v1/sources/{name}/try": "preview a commit",
     "POST /v1/sources/{name}/webhook": "create a webhook secret",
+    "DELETE /v1/sources/{name}/approve": "withdraw an approval",
     "POST /v1/sources/{name}/sync": "sync a source",
     "POST /v1/sources/{name}/suspend": "suspend a source",
     "POST /v1/sources/{name}/resume": "resume a source",

@@ -50,6 +50,7 @@ class DeletedResourceResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response to a delete request, with the name of the object that was removed."""
 
     name: str
+    warnings: tuple[str, ...] | UnsetType = UNSET
 
 
 # Earlier names, which scripts may import.

@@ -14,6 +14,7 @@ from reconciler.api.calls.sources import (
     RemoveGates,
     SetGates,
     ShowSource,
+    WithdrawApproval,
 )
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
@@ -237,10 +238,11 @@ def format_gates(source: SourceRow) -> list[str]:
     metavar="ID",
     help="Commit that you reviewed; fails if another one is next (default: the waiting commit)",
 )
+@click.option("--off", is_flag=True, help="Withdraw the approval, if its deploy has not started")
 @confirmation_options
 @pass_settings
 def approve_commit(
-    settings: CliSettings, name: str, commit: str | None, dry_run: bool, yes: bool
+    settings: CliSettings, name: str, commit: str | None, off: bool, dry_run: bool, yes: bool
 ) -> None:
     """Approve a commit that waits for approval.
 
@@ -253,12 +255,22 @@ def approve_commit(
     Examples:
       mill git approve prod
       mill git approve prod --commit 9f3c1d2
+      mill git approve prod --off
 
     See also:
       docs/reference/gates.md#approval
     """
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
+    if off:
+        if dry_run:
+            raise click.UsageError("--off cannot be combined with --dry-run")
+        send_call_and_print_result(
+            settings,
+            WithdrawApproval(name, commit=commit or ""),
+            lambda source: f"{sanitize_line(source.name)}: approval withdrawn",
+        )
+        return
     release = ""
     if dry_run or (commit is None and can_ask(settings) and not yes):
         commit = _find_commit_to_review(settings, name, (commit or "").lower())

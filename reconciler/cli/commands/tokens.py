@@ -227,7 +227,9 @@ def revoke_token(settings: CliSettings, token_id: str, is_id: bool) -> None:
     send_call_and_print_result(
         settings,
         RevokeToken(token_id),
-        lambda response: f"{sanitize_line(response.name)}: revoked",
+        lambda response: sanitize_line(
+            "; ".join((f"{response.name}: revoked", *(response.warnings or ())))
+        ),
     )
 
 

@@ -36,6 +36,7 @@ from reconciler.api.types.tokens import (
     TokenRow,
 )
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
+from reconciler.fsm.apply_release_gates import WITHDRAWAL_FORMAT, list_unused_approvals_of_token
 from reconciler.fsm.apply_tokens import MAX_JOIN_TOKEN_USES
 from reconciler.fsm.commands import CreateToken, RevokeToken
 from reconciler.fsm.project_membership import project_scope_marker
@@ -221,8 +222,21 @@ async def revoke_token(ctx: RequestContext, call: calls.RevokeToken) -> DeletedR
         raise NotFound(
             "cannot revoke the token: no token has that ID", hint="list them with: mill token list"
         )
-    index = await ctx.server_dependencies.ledger.propose_command(RevokeToken(name))
-    return DeletedResourceResponse(index=index, name=name)
+    state = ctx.local_cluster_state
+    approvals = () if call.sign_out else list_unused_approvals_of_token(state, state.tokens[name])
+    # An older node would reject the field, which must not keep a token valid.
+    ends = not call.sign_out and state.all_nodes_support_format(WITHDRAWAL_FORMAT)
+    index = await ctx.server_dependencies.ledger.propose_command(RevokeToken(name, ends))
+    warnings = tuple(
+        f"its approval of {commit[:7]} for {source} "
+        + (
+            "has ended"
+            if ends
+            else f"stays until all nodes are upgraded; to stop it, run: mill git suspend {source}"
+        )
+        for source, commit in approvals
+    )
+    return DeletedResourceResponse(index=index, name=name, warnings=warnings or UNSET)
 
 
 async def _store_token_and_respond(

@@ -15,6 +15,7 @@ from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.tokens import SingleSignOnSettings, WebUiSettingsResponse
 from reconciler.errors import NotFound, Unprocessable
+from reconciler.fsm.apply_release_gates import WITHDRAWAL_FORMAT
 from reconciler.fsm.commands import ConfigureWebUi, RevokeToken
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import UI_ROLES, SignInProvider, UiSettings
@@ -66,7 +67,9 @@ async def _revoke_sessions_of_other_providers(backend: ApiServerDependencies) ->
     for token in state.tokens.values():
         if token.issuer not in ("", issuer):
             with contextlib.suppress(ProposalRejectedError):  # the user has just signed out
-                await backend.ledger.propose_command(RevokeToken(token.id))
+                await backend.ledger.propose_command(
+                    RevokeToken(token.id, state.all_nodes_support_format(WITHDRAWAL_FORMAT))
+                )
 
 
 async def _validate_oidc_settings(

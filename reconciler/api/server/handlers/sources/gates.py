@@ -21,8 +21,17 @@ from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.release_gates import ReportedChecksResponse
 from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict, MillError, Unprocessable
-from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
-from reconciler.fsm.commands import ApproveCommit, BypassReleaseGates, SetReleaseGates
+from reconciler.fsm.apply_release_gates import (
+    WITHDRAWAL_FORMAT,
+    find_gate_verdict_of_waiting_commit,
+    list_unused_approvals,
+)
+from reconciler.fsm.commands import (
+    ApproveCommit,
+    BypassReleaseGates,
+    SetReleaseGates,
+    WithdrawApproval,
+)
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
@@ -111,10 +120,57 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
     )
+    token = (
+        ctx.token_id if ctx.local_cluster_state.all_nodes_support_format(WITHDRAWAL_FORMAT) else ""
+    )
     await ctx.server_dependencies.ledger.propose_command(
-        ApproveCommit(source.name, commit, ctx.caller_name)
+        ApproveCommit(source.name, commit, ctx.caller_name, token)
     )
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+
+
+async def withdraw_approval(ctx: RequestContext, call: calls.WithdrawApproval) -> GitSourceResponse:
+    """Withdraw a source's unused approvals. An admin may do so without being an approver."""
+    state, prefix = ctx.local_cluster_state, call.commit.lower()
+    source = require_source(state, call.name)
+    if ctx.token is None or ctx.token.role != "admin":
+        check_token_may_approve(ctx.token, source)
+    if prefix:
+        _check_commit_prefix(prefix)
+    approved = [item.commit for item in list_unused_approvals(state, source)]
+    commits = [commit for commit in approved if commit.startswith(prefix)]
+    for commit in commits:
+        await ctx.server_dependencies.ledger.propose_command(
+            WithdrawApproval(source.name, commit, ctx.caller_name)
+        )
+    # The deploy may have started just before the withdrawal.
+    state = ctx.local_cluster_state
+    for deploy in state.running_deploys():
+        origin = deploy.origin
+        if (
+            origin.source == source.name
+            and origin.approved_by
+            and (origin.commit in commits or not commits)
+        ):
+            raise Conflict(
+                f"cannot withdraw the approval: {origin.commit[:7]} is being deployed",
+                hint=f"to stop it, run: mill cancel {deploy.id}",
+            )
+    if not commits:
+        raise Conflict(
+            f"cannot withdraw an approval: {prefix[:12] or 'no commit'} of {source.name} "
+            f"{'is not' if prefix else 'is'} approved and waiting",
+            hint=f"see: mill git show {source.name}; to undo a release, run: mill git rollback "
+            f"{source.name}",
+        )
+    return build_git_source_response(ctx, state, source.name)
+
+
+def _check_commit_prefix(prefix: str) -> None:
+    if not _COMMIT_PREFIX_RE.fullmatch(prefix):
+        raise Unprocessable(
+            f"invalid commit id {prefix[:70]!r}", hint="use at least 7 hexadecimal digits"
+        )
 
 
 async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix: str) -> str:
@@ -127,10 +183,7 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
                 hint=f"check the source with: mill git show {source.name}",
             )
         return verdict.commit
-    if not _COMMIT_PREFIX_RE.fullmatch(prefix):
-        raise Unprocessable(
-            f"invalid commit id {prefix[:70]!r}", hint="use at least 7 hexadecimal digits"
-        )
+    _check_commit_prefix(prefix)
     known = [source.head, verdict.branch_head if verdict else ""]
     if source.gates and source.gates.after:
         now_ms = ctx.server_dependencies.clock.wall_ms()
@@ -191,4 +244,5 @@ CALLS = bind(
     calls.RemoveGates.handled_by(remove_gates),
     calls.ListReportedChecks.handled_by(list_reported_checks),
     calls.ApproveCommit.handled_by(approve_commit),
+    calls.WithdrawApproval.handled_by(withdraw_approval),
 )
