@@ -56,6 +56,8 @@ _GO_TRACE_RE = re.compile(r"\.(go|s):\d+$|^(main|runtime|github\.com/[\w./-]+)\.
 _S3_OPTION_RE = re.compile(r"(?m)^[ \t]*([a-z][a-z0-9-]*)=([\w.-]+)[ \t\r]*$")
 """Matches the lines after an S3 key, which hold restic options that some providers need."""
 _SSH_ERROR_PREFIX = "subprocess ssh: "
+_FILE_ERROR_PREFIX = "ignoring error for "
+"""Starts the line for each file that a restore fails on. The last line only counts them."""
 _SHORT_ID_CHARS = 8
 """The length of the snapshot IDs that users see and the cluster state records."""
 _EXIT_INCOMPLETE = 3
@@ -319,10 +321,16 @@ async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None
         await _run_checked(repository, "forget", "--prune", *ids)
 
 
-async def restore_directory(repository: ResticRepository, snapshot: str, into: Path) -> None:
-    """Restore a directory snapshot below `into`, and verify the restored files."""
+async def restore_directory(
+    repository: ResticRepository, snapshot: str, into: Path, *, verify: bool = False
+) -> None:
+    """Restore a directory snapshot below `into`.
+
+    restic checks the hash of all that it downloads. With `verify`, it also reads the files back.
+    """
+    args = ("restore", snapshot, "--target", str(into), *(("--verify",) if verify else ()))
     try:
-        await _run_read_only(repository, "restore", snapshot, "--target", str(into), "--verify")
+        await _run_read_only(repository, *args)
     except StoreFullError as error:
         raise BackupStoreError(
             f"cannot restore: no space left on this node's disk at {into.parent}",
@@ -618,6 +626,11 @@ def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> Ba
         return StoreFullError(
             f"no space left in the backup store {location}",
             hint="free space there, or keep fewer backups",
+        )
+    if failed_files := [line for line in stderr_lines if line.startswith(_FILE_ERROR_PREFIX)]:
+        return BackupStoreError(
+            f"cannot restore from {location}: {failed_files[0].removeprefix(_FILE_ERROR_PREFIX)}",
+            hint="if the backup is damaged, choose an earlier one with --at",
         )
     if any(message in text for message in _NO_REPOSITORY_MESSAGES):
         return RepositoryNotFoundError(

@@ -344,6 +344,19 @@ async def test_damaged_newest_backup_is_not_silently_replaced_by_an_older_one(
     assert (await node.restore("four", older.snapshot, file="rows")).error == ""
 
 
+async def test_backup_with_damaged_data_is_not_restored(node: BackupTestNode) -> None:
+    populate_volume(node.volumes / "db.1")
+    (node.volumes / "db.1/large").write_bytes(os.urandom(100_000))
+    await node.back_up("one")
+    pack = max((node.store / "volumes/db/data").glob("*/*"), key=lambda path: path.stat().st_size)
+    with pack.open("r+b") as file:
+        file.seek(50_000)
+        file.write(b"damaged")
+    report = await node.restore("two")
+    assert "/db.1/large" in report.error
+    assert not (node.volumes / "db.two").exists()
+
+
 async def test_read_only_store_is_restored_from_without_any_write(node: BackupTestNode) -> None:
     populate_volume(node.volumes / "db.1")
     await node.back_up("one")
