@@ -65,10 +65,20 @@ MAX_GROUP_ID = 2**31 - 1
 MAX_GROUPS = 64
 """Their IDs are stored in a containerd label, which holds at most 4 KiB."""
 
-read_user = make_pattern_parser(
+_read_user_pattern = make_pattern_parser(
     f"{USER_OR_GROUP_RE.pattern}(:{USER_OR_GROUP_RE.pattern})?",
     'a user such as "1000:1000" or "web"',
 )
+
+
+def read_user(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    """Read `USER` or `USER:GROUP`, each a name or an ID."""
+    user = str(_read_user_pattern(cursor, value))
+    if any(part.isdecimal() and int(part) > MAX_GROUP_ID for part in user.split(":")):
+        raise InvalidValueError(
+            value.start, f"must have IDs up to {MAX_GROUP_ID}, not {quote_for_message(user)}"
+        )
+    return user
 
 
 def read_groups(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:

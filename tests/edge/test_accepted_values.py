@@ -15,10 +15,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
 from reconciler.edge.envoy.validation import find_rejected, validate_certificates, validate_routes
-from reconciler.edge.routing_table import PathRoute, build_edge_routing_table
+from reconciler.edge.routing_table import EdgeRoutingTable, PathRoute, build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.language.routes import MAX_HEADERS, MAX_PAGE_BYTES, ROUTE_SCHEMA
 from reconciler.language.spec import HeaderField, Route, ServiceSpec
+from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.basic_auth import MAX_LOGINS, parse_basic_auth_logins
 from reconciler.pki.certificates import CertificateError
 from reconciler.pki.pem import parse_host_certificate
@@ -168,6 +169,21 @@ async def test_envoy_accepts_every_accepted_route() -> None:
     ]
     rejected = await find_rejected(routes, validate_routes)
     assert [(reason, str(route)[:600]) for route, reason in rejected.items()] == []
+
+
+async def test_envoy_serves_https_for_every_accepted_host(harness: EnvoyHarness) -> None:
+    def make_route(rng: random.Random) -> str:
+        host = rng.choice(["", "*."]) + random_text(rng, [*"a0_-..", "ü", "xn--"], 80)
+        return format_route(host, {})
+
+    hosts = {spec.routes[0].host for spec in generate_accepted_services(make_route, 80)}
+    issued = FakePublicCa().issue(HOST)
+    certificate = parse_host_certificate(issued.chain + issued.key, "secret app")
+    sites = tuple(
+        CertificateWithHosts(f"secret-{number}", (host,), certificate)
+        for number, host in enumerate(sorted({*hosts, LONGEST_HOST, "1.2.3.4", "*"}))
+    )
+    assert (await harness.publish(EdgeRoutingTable(sites=sites))).error == ""
 
 
 async def test_envoy_accepts_the_logins_of_every_secret() -> None:

@@ -180,6 +180,21 @@ async def test_failed_scheduled_backup_raises_alarm_until_one_succeeds(
     assert "the backup of volume db was due at" in missed.text
 
 
+async def test_job_that_keeps_raising_fails_and_does_not_block_the_next_one(
+    backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = "reconciler.executor.leader.volumes.backup_scheduler"
+    backup_harness.start_leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{module}.RETRY_DELAY_S", 0.01)
+        patch.setattr(f"{module}.build_backup_job_request", lambda *_: 1 / 0)
+        await backup_harness.operations.start_job("backup", "db")
+        failed = await backup_harness.until(lambda backups: backups.failure)
+    assert "ZeroDivisionError" in failed.failure
+    await backup_harness.operations.start_job("backup", "db")
+    await backup_harness.until(lambda backups: backups.snapshots and not backups.failure)
+
+
 async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: BackupHarness) -> None:
     backup_harness.start_leader()
     await backup_harness.cluster.ledger.propose_command(c.SetNodeStatus("node-1", "down"))

@@ -76,7 +76,7 @@ from reconciler.plan.backups import (
 from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.plan.tasks import latest_due_time_ms
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, find_requested_restores
-from reconciler.util.containment import contain, report_failure
+from reconciler.util.containment import contain, describe_error
 
 log = structlog.get_logger()
 
@@ -92,6 +92,8 @@ HEALTHY_TIMEOUT_S = 300.0
 """How long a service may take to become healthy on restored data before the job reports an error.
 """
 RETRY_DELAY_S = 1.0
+MAX_JOB_CRASHES = 5
+"""A job fails after this many unexpected exceptions."""
 
 CLUSTER_REPOSITORY_NAME = "cluster"
 
@@ -221,6 +223,7 @@ class BackupLoop(msgspec.Struct):
 
         A permanent error finishes the job with its reason.
         """
+        crashes = 0
         while (current := self.ledger.state.backups[volume].job) and current.id == job.id:
             try:
                 await self._run_job(volume, current)
@@ -232,7 +235,13 @@ class BackupLoop(msgspec.Struct):
                 log.warning("job_waits", volume=volume, job=job.id, reason=error.what)
             except Exception as error:
                 log.exception("job_stumbled", volume=volume, job=job.id)
-                report_failure("backup", volume, error)
+                crashes += 1
+                if crashes >= MAX_JOB_CRASHES:  # otherwise it would block the volume's other jobs
+                    reason = f"{describe_error(error)}; see job_stumbled in the leader's log"
+                    with contain("backup", volume):
+                        await self.ledger.propose_command(
+                            c.EndBackupJob(volume=volume, job=job.id, error=reason)
+                        )
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _run_job(self, volume: str, job: BackupJob) -> None:
