@@ -69,3 +69,9 @@ def shared_site(tmp_path_factory: pytest.TempPathFactory, registry: str) -> Iter
 def site(shared_site: SharedSite, request: pytest.FixtureRequest) -> Iterator[Site]:
     """Provide the shared cluster. It has one node, or as many as the module's `NODES`."""
     yield from shared_site.lend(getattr(request.module, "NODES", 1), request)
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Print a failure at once, because the summary may be half an hour away."""
+    if report.failed:
+        print(f"\n{report.longreprtext}", flush=True)

@@ -15,10 +15,6 @@ STATE = 'volume "NAME" { path = "/data"; size = "10M"; backup = false }'
 EAT_MEMORY = "$B awk 'BEGIN { s = \"x\"; while (1) s = s s }'"
 
 
-def run_in(site: Site, service: str, script: str) -> str:
-    return site.mill("exec", service, "--", "/bin/busybox", "sh", "-c", f"B=/bin/busybox; {script}")
-
-
 def deploy_and_break(site: Site, name: str, script: str) -> None:
     """Deploy a healthy service that runs `script` from now on, also after each restart."""
     first_run = f"[ -e /data/broken ] || {{ {WAIT_FOR_SIGNAL}; : > /data/broken; }}"
@@ -83,7 +79,7 @@ def test_first_process_that_runs_out_of_memory_is_restarted(site: Site) -> None:
 @covers("a child process exceeds the memory limit, and the parent lives")
 def test_parent_survives_a_child_that_runs_out_of_memory(site: Site) -> None:
     site.deploy(shell_workload("forker", f"{WAIT_FOR_SIGNAL}; {EAT_MEMORY}; {EAT_MEMORY}; {IDLE}"))
-    run_in(site, "forker", ": > /tmp/go")
+    site.run_in("forker", ": > /tmp/go")
     site.follow_advice(site.wait_for_alarm("oom:forker", "a process of forker"))
     assert len(site.events("oom_killed", "forker")) == 1
     assert [(row["restarts"], row["status"]) for row in site.allocations("forker")] == [
@@ -113,7 +109,7 @@ def test_container_at_its_process_limit_keeps_running(site: Site) -> None:
             "64M", "1500M"
         )
     )
-    run_in(site, "leak", ": > /tmp/go")
+    site.run_in("leak", ": > /tmp/go")
     site.wait_for_alarm("processes:leak", "limit of processes")
     assert len(site.events("process_limit", "leak")) == 1
     assert [row["restarts"] for row in site.allocations("leak")] == [0]
@@ -128,10 +124,10 @@ def test_container_at_its_process_limit_keeps_running(site: Site) -> None:
 def test_stopped_containers_raise_no_alarm(site: Site) -> None:
     polite = shell_workload("polite", "trap 'exit 143' TERM; $B sleep 9999 & wait")
     site.deploy(polite + shell_workload("deaf", "exec $B sleep 9999", 'stop_timeout = "2s"'))
-    site.mill("scale", "polite=0")
+    assert "stopped" in site.mill("scale", "polite=0")
     site.mill("scale", "deaf=0")
     wait_for(lambda: site.allocations("polite") == site.allocations("deaf") == [])
-    assert len(site.events("stopped", "polite")) == len(site.events("stop_killed", "deaf")) == 1
+    assert len(site.events("stop_killed", "deaf")) == 1
     assert site.events("stop_killed", "polite") == site.alarms() == []
 
 
@@ -140,11 +136,11 @@ def test_health_command_that_hangs_is_killed_with_its_children(site: Site) -> No
     check = '["/bin/busybox", "sh", "-c", "[ ! -e /tmp/hang ] || /bin/busybox sleep 7777; exit 0"]'
     health = f'health {{ command = {check}; interval = "1s"; timeout = "2s" }}'
     site.deploy(shell_workload("stuck", IDLE, health))
-    run_in(site, "stuck", ": > /tmp/hang")
+    site.run_in("stuck", ": > /tmp/hang")
     site.wait_for_alarm("service:stuck", "timed out")
     assert site.events("unhealthy", "stuck")
-    assert run_in(site, "stuck", "$B ps").count("sleep 7777") <= 2  # at most the current check
-    run_in(site, "stuck", "$B rm /tmp/hang")
+    assert site.run_in("stuck", "$B ps").count("sleep 7777") <= 2  # at most the current check
+    site.run_in("stuck", "$B rm /tmp/hang")
     site.wait_for_no_alarms()
 
 
@@ -154,6 +150,6 @@ def test_volume_beyond_its_size_warns_and_accepts_writes(site: Site) -> None:
     manifest = shell_workload("store", script, STATE.replace("NAME", "store"))
     site.deploy(manifest)
     site.follow_advice(site.wait_for_alarm("volume:store", "increase its size"))
-    run_in(site, "store", "echo more > /data/more")
+    site.run_in("store", "echo more > /data/more")
     site.deploy(manifest.replace('"10M"', '"100M"'))
     site.wait_for_no_alarms()

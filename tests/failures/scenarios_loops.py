@@ -106,7 +106,7 @@ def build_stack(name: str, receiver: HttpReceiver) -> str:
         + shell_workload(f"{name}-db", IDLE, volume)
         + shell_workload(f"{name}-job", "true", 'schedule = "* * * * *"', kind="task")
         + f'log_export "{name}" {{ url = "{receiver.url}" }}\n'
-        + f'alarm "{name}" {{ webhook = "hook" }}\n'
+        + f'alarm "{name}-team" {{ slack = "hook" }}\n'
     )
 
 
@@ -157,7 +157,10 @@ def test_exception_in_one_item_of_each_loop_fails_only_that_item(
     with HttpReceiver() as receiver:
         site.mill("secret", "set", "hook", receiver.url)
         loops = ("heal", "schedules", "errors", "backups", "alarms", "volume sizes", "log exports")
-        with failing(*loops, "edge", "sources", "repositories", "images"):
+        bad_image = server_image("bad").digest
+        with failing(
+            *loops, "edge", "sources", "repositories", "images", pattern=f"bad|{bad_image}"
+        ):
             site.deploy(build_stack("bad", receiver) + build_stack("good", receiver))
             for name in ("bad", "good"):
                 site.mill("git", "add", name)

@@ -51,10 +51,10 @@ def test_service_waits_for_the_node_of_its_volume_or_for_a_restore(
 ) -> None:
     def read_rows() -> str:
         wait_for(lambda: list_healthy_nodes(site, "db"), site.alarms)
-        return site.mill("exec", "db", "--", "/bin/busybox", "cat", "/data/rows")
+        return site.run_in("db", "$B cat /data/rows")
 
     def write_rows(text: str) -> None:
-        site.mill("exec", "db", "--", "/bin/busybox", "sh", "-c", f"echo {text} > /data/rows")
+        site.run_in("db", f"echo {text} > /data/rows")
 
     def kill_its_node() -> str:
         (node,) = list_healthy_nodes(site, "db")

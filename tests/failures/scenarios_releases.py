@@ -35,10 +35,10 @@ def test_commit_that_cannot_start_leaves_the_running_version(site: Site) -> None
         (web_service("v2", "replicaz = 2"), "replicaz"),
         (web_service().replace('image = "REG/web:v1"', "build { }"), "no-such-file"),
         (uses_secret + 'secret "api.key" { from = "secrets.yaml" }\n', "cannot decrypt"),
-        (uses_secret, "api.key"),
+        (uses_secret, "mill secret set api.key"),
     ):
         site.push(manifest, **files)
-        site.wait_for_source("failing" if manifest != uses_secret else "waiting", cause)
+        site.wait_for_source("failing", cause)
         alarm = site.wait_for_alarm("source:shop", cause)
         assert cause in site.run("git", "show", "shop")[1]
         assert alarm["line"]
@@ -78,7 +78,7 @@ def test_failed_migration_is_rolled_back_and_its_writes_stay(site: Site) -> None
     site.wait_for_alarm("source:shop", "migrate", also=["task:migrate"])
     assert "no such column" in site.follow_advice(site.wait_for_alarm("task:", also=["source:"]))
     assert site.is_serving("v1")
-    assert site.mill("exec", "db", "--", "/bin/busybox", "cat", "/data/rows") == "half\n"
+    assert site.run_in("db", "$B cat /data/rows") == "half\n"
     release(site, stack("v2", "echo whole > /data/rows"), "v2")
 
 

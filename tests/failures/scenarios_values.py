@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.edge.test_accepted_values import (
@@ -15,7 +16,7 @@ from tests.edge.test_accepted_values import (
 )
 from tests.failures.rows import covers
 from tests.failures.scenarios_outside import fetch_certificate
-from tests.failures.site import Site, shell_workload, wait_for, web_service
+from tests.failures.site import HttpReceiver, Site, shell_workload, wait_for, web_service
 from tests.language.manifests import read_texts
 from tests.support.accepted_values import PRINTABLE, quote, random_text
 
@@ -37,11 +38,63 @@ def test_unusable_certificate_is_reported_while_the_previous_one_is_served(site:
     site.mill("dev", "kill", "node-1")
     site.mill("dev", "start", "node-1")
     site.wait_until_serving("v1")
-    site.wait_for_alarm("certificate:app", "repeats", also=["service:web"])
+    site.wait_for_alarm("certificate:app", "repeats", also=["service:web", "edge:"])  # starting
     assert fetch_certificate(site) in good
     site.mill("secret", "set", "app", stdin=(renewed := create_with_openssl(*P256)))
     wait_for(lambda: fetch_certificate(site) in renewed)
     site.wait_for_no_alarms()
+
+
+LIST_PATHS = (
+    *("status", "alarms", "services", "routes", "tasks", "sources", "volumes", "tokens"),
+    *("deploys", "events", "nodes", "secrets", "images", "changes", "audit"),
+)
+
+
+def check_every_list_answers(site: Site) -> None:
+    for path in LIST_PATHS:
+        site.api(path)
+    for command in ("status", "alarms", "token list", "git list", "changes", "tasks", "metrics"):
+        assert "Traceback" not in site.run(*command.split())[1], command
+    assert [alarm for alarm in site.alarms() if alarm["kind"] == "internal"] == []
+
+
+def test_extreme_values_are_refused_or_leave_every_list_answering(site: Site) -> None:
+    never = 'schedule = "0 0 30 2 */2"; timezone = "Factory"'
+    site.push(web_service() + shell_workload("rare", "true", never, kind="task"))
+    site.wait_until_serving("v1")
+    for duration in ("3000000d", "99999999999d", "999999999999d"):
+        for command in (
+            f"token create --role read --expires {duration} --name t{len(duration)}",
+            f"alarms silence service:web --for {duration}",
+            f"git set shop --poll {duration}",
+            f"run rare --timeout {duration}",
+        ):
+            output = site.run(*command.split())[1]
+            assert "internal server error" not in output, command
+            assert "Traceback" not in output, command
+    check_every_list_answers(site)
+
+
+@covers("a small file in the data directory is damaged")
+@pytest.mark.parametrize("content", [b"", b"\xff\0{" * 50, b"[1]"])
+def test_node_starts_with_damaged_files(site: Site, content: bytes) -> None:
+    """Only the log, the keys and the node's settings cannot be replaced."""
+    with HttpReceiver() as receiver:
+        site.deploy(web_service() + f'log_export "all" {{ url = "{receiver.url}" }}\n')
+        data = site.directory / ".mill-dev/node-1"
+        wait_for(lambda: site.get() and any(data.glob("log-export/*")))
+        site.mill("dev", "kill", "node-1")
+        (data / "curves").touch()
+        kept = {"log", "identity", "cluster.key", "node.json", "node.log", "mounts", "volumes"}
+        for path in data.rglob("*"):
+            if path.is_file() and path.relative_to(data).parts[0] not in kept:
+                path.write_bytes(content)
+        site.mill("dev", "start", "node-1")
+        site.wait_until_serving("v1")
+        site.deploy(web_service("v2"))
+        site.mill("logs", "web")
+        check_every_list_answers(site)
 
 
 def make_container_settings(rng: random.Random) -> str:
@@ -52,7 +105,8 @@ def make_container_settings(rng: random.Random) -> str:
         return quote(random_text(rng, [*PRINTABLE, "é", "\n", "\t", "\0"], 2000))
 
     def limit() -> str:
-        name = rng.choice(["core", "cpu", "fsize", "locks", "msgqueue", "rss", "rttime"])
+        # Whether the other limits may be raised depends on the machine.
+        name = rng.choice(["core", "cpu", "fsize", "locks", "rss", "rttime"])
         return f"{name} = {rng.choice([10**8, 2**63 - 1, quote('100000:100000')])}"
 
     settings = [
@@ -85,4 +139,4 @@ def test_runc_starts_every_accepted_container(site: Site) -> None:
     site.deploy("".join(tasks.values()))
     results = {name: site.run("run", name) for name in tasks}
     failed = {name: output[-400:] for name, (code, output) in results.items() if code}
-    assert failed == {}
+    assert not failed, str(failed)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import gzip
+import itertools
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -27,6 +29,7 @@ T = TypeVar("T")
 Row = dict[str, Any]
 HOST = "app.example.com"
 MILL = str(Path(sys.executable).with_name("mill"))
+CLIENTS = itertools.cycle(["198.51.100.1", "198.51.100.2", "198.51.100.3"])
 TIMEOUT_S = 180.0
 POLL_INTERVAL_S = 0.5
 
@@ -120,6 +123,11 @@ class Site:
         assert code == 0, f"mill {shlex.join(words)} exited with {code}:\n{output}"
         return output
 
+    def run_in(self, service: str, script: str) -> str:
+        """Run a script in a container of `shell_workload`, and return its output."""
+        words = ("/bin/busybox", "sh", "-c", f"B=/bin/busybox; {script}")
+        return self.mill("exec", service, "--", *words).partition("\n")[2]  # after the heading
+
     def write_manifest(self, manifest: str) -> str:
         (self.directory / "app.mill").write_text(manifest.replace("REG", self.registry))
         return "app.mill"
@@ -140,7 +148,7 @@ class Site:
         for name, text in {"app.mill": manifest, **files}.items():
             (repository / name).write_text(text.replace("REG", self.registry))
         git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com"]
-        for words in ("init -q -b main", "add -A", "commit -q --allow-empty -m change"):
+        for words in ["init -q -b main"] * is_new + ["add -A", "commit -q --allow-empty -m change"]:
             subprocess.run([*git, *words.split()], cwd=repository, env=self._env, check=True)
         if is_new:
             self.mill("git", "add", "shop", f"file://{repository}", "--poll", "1s")
@@ -170,13 +178,13 @@ class Site:
         return response.raise_for_status().json()
 
     def get(self, path: str = "/", host: str = HOST) -> httpx.Response:
-        """Send a request to the ingress."""
+        """Send a request to the ingress, through a proxy that has several clients."""
         url = f"http://127.0.0.1:{self.port(self.via, 4)}{path}"
-        return self._http.get(url, headers={"host": host})
+        return self._http.get(url, headers={"host": host, "x-forwarded-for": next(CLIENTS)})
 
     def is_serving(self, version: str, host: str = HOST) -> bool:
         response = self.get(host=host)
-        return response.status_code == 200 and version in response.text
+        return response.status_code == 200 and version in re.findall(r"\w+", response.text)
 
     def wait_until_serving(self, version: str, host: str = HOST) -> None:
         wait_for(lambda: self.is_serving(version, host), self.alarms)
@@ -249,7 +257,7 @@ class Site:
     def print_logs(self) -> None:
         for node in self.nodes:
             lines = (self.directory / ".mill-dev" / node / "node.log").read_text().splitlines()
-            print(f"-- {node}", *(line[:600] for line in lines[-25:]), sep="\n")
+            print(f"-- {node}", *(line[:400] for line in lines[-15:]), sep="\n")
 
 
 class HttpReceiver(ThreadingHTTPServer):

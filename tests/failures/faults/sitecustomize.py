@@ -8,6 +8,7 @@ Files in the directory MILL_TEST_FAULTS control it:
 - `routes` makes the reader accept header values that Envoy rejects, as a bug in it would.
 """
 
+import linecache
 import os
 import re
 import sys
@@ -23,7 +24,9 @@ def read_fault(name):
         return ""
 
 
-def raise_at_next_line(_frame, _event, _argument):
+def raise_at_next_line(frame, _event, _argument):
+    if linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip() == "try:":
+        return raise_at_next_line  # this line has no instruction that `with` would cover
     raise ZeroDivisionError("injected")
 
 
