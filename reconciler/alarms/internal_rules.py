@@ -22,9 +22,7 @@ def evaluate_internal_alarms(failures: Iterable[tuple[str, FailureReport]]) -> I
         nodes = format_name_list(sorted({node for node, _ in group if node}))
         place, first = f" on {nodes}" if nodes else "", group[0][1]
         activities = format_name_list(sorted({failure.activity for _, failure in group}))
-        headline = (
-            f"mill cannot process {kind} {subject}" if kind else f"mill's {subject} keeps failing"
-        )
+        headline = f"cannot process {kind} {subject}" if kind else f"the {subject} keeps failing"
         summary = f"{headline}{f' in {activities}' if kind else ''}{place}: {first.reason}"
         yield Alarm(
             kind=AlarmKind.INTERNAL,
@@ -36,6 +34,6 @@ def evaluate_internal_alarms(failures: Iterable[tuple[str, FailureReport]]) -> I
             since_ms=min(failure.since_ms for _, failure in group),
             headline=headline,
             hint=f"{f'undo the last change to this {kind}, if there was one; ' if kind else ''}"
-            f"mill keeps retrying. The log of {nodes or 'the leader'} has the details for a bug "
-            "report: journalctl -u mill",
+            f"it is retried automatically. The log of {nodes or 'the leader'} has the "
+            "details for a bug report: journalctl -u mill",
         )

@@ -165,8 +165,7 @@ class AlarmKind(StrEnum):
         "a `log_export` block cannot deliver logs, or has lost lines", "/nodes"
     )
     INTERNAL = "internal", AlarmTraits(
-        "mill keeps failing to process one item, such as a volume, or one of its loops keeps "
-        "failing",
+        "one item, such as a volume, cannot be processed, or an internal loop keeps failing",
         "/nodes",
         names_change=True,
         in_doctor=True,

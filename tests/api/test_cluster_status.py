@@ -352,7 +352,7 @@ async def test_row_that_cannot_be_built_is_left_out_and_named_by_an_alarm(
         assert [(await api.get(path)).status_code for path in paths] == [200] * 3
         status = (await api.get("/v1/status")).json()
     assert (status["services"], len(status["nodes"])) == ([], len(cluster.nodes))
-    assert any("mill cannot process service web" in text for text in status["warnings"])
+    assert any("cannot process service web" in text for text in status["warnings"])
     for path in paths:
         await api.get(path)
     assert "internal" not in (await api.get("/v1/alarms")).text
