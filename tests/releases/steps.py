@@ -187,6 +187,8 @@ def hotfix(world: StoryWorld, role: str, fault: str = "") -> None:
         replace(world.forge.head.files, is_built=False, blog=0, **tags).render().items()
     ):
         Path("work", name).write_bytes(data)
+    if world.forge.head.files.is_built and role != "web":
+        Path("work/web.mill").unlink()  # a hotfix has no build, and would replace the built image
     world.transcript.append(f"# work/{role}.mill has the image {tag}")
     result = world.run(world.bob, f"mill deploy work --var mode={running['web'].mode}")
     source.actions |= {(name, "hotfix", "bob") for name in world.list_services("prod")}
