@@ -137,7 +137,7 @@ def _read_headers(cursor: ManifestReadCursor, block: Block) -> tuple[LogExportHe
             check_header_name(item, name, headers)
             if name in _RESERVED_HEADERS:
                 raise DiagnosticError(
-                    item.start, f"cannot set header `{name}`: mill sets it", "remove it"
+                    item.start, f"cannot set header `{name}`: the export sets it", "remove it"
                 )
             cursor.record_field_position(f"headers.{name}", item.start)
             value = read_attribute_value(

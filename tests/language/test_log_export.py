@@ -33,7 +33,7 @@ def test_url_is_normalized(url: str, expected: str, receiver: str) -> None:
         ('url = "https://me:hunter2@a/"', "must not contain a user name or password"),
         ('url = "https://loki.mill/"', "must start with http://SERVICE.mill"),
         ('url = "http://a/"; services = ["A b"]', "invalid name"),
-        ('url = "http://a/"; headers { Content-Type = "a" }', "mill sets it"),
+        ('url = "http://a/"; headers { Content-Type = "a" }', "the export sets it"),
         ('url = "http://a/"; headers { Connection = "a" }', "framing"),
         ('url = "http://a/"; headers { A = "a"; a = "b" }', "duplicate header"),
         ('url = "http://a/"; headers { A = "hunter2\\r\\nB: c" }', "printable ASCII"),

@@ -200,7 +200,7 @@ async def test_stalled_receiver_blocks_no_container_and_rotated_lines_are_counte
     tmp_path: Path, registry: str, receiver_program: Path
 ) -> None:
     """The receiver also has a size limit below that of a full batch."""
-    receiver, count = OtlpReceiver(receiver_program, max_body_bytes=300_000), 700_000
+    receiver, count = OtlpReceiver(receiver_program, max_body_bytes=200_000), 700_000
     loud = (
         f'service "loud" {{ image = "REG/web:v1"; port = 8080; env {{ LOG_LINES = "{count}" }} }}'
     )
