@@ -19,7 +19,7 @@ from reconciler.plan.releases.history import (
     deploy_number,
     find_release_history,
 )
-from reconciler.plan.same_version import is_same_version, without_build_inputs
+from reconciler.plan.same_version import is_same_version
 
 MAX_LISTED_COMMITS = 5
 
@@ -243,8 +243,3 @@ def is_same_service_version(state: State, revision: Revision, other: Revision) -
         state.spec_of_revision(other),
         other.digest,
     )
-
-
-def normalize_for_comparison(spec: ServiceSpec) -> ServiceSpec:
-    """Drop only the replicas and the inputs of a build, for checks that cover all settings."""
-    return without_build_inputs(replace(spec, replicas=1))

@@ -29,9 +29,10 @@ from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold
-from reconciler.plan.releases.rollback_targets import list_good_revisions, normalize_for_comparison
+from reconciler.plan.releases.rollback_targets import list_good_revisions
 from reconciler.plan.releases.rolled_back import find_rolled_back_secrets
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.same_version import is_same_version, without_build_inputs
 
 GATES_FORMAT = 7
 """The first data format with `DeployTrigger.gates_bypassed_by`."""
@@ -170,12 +171,18 @@ def _iter_used_pins(state: State, diff: ServiceDiff) -> Iterator[PinnedSecretVer
 
 def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:
     """Describe the target of a service's rollback if it needs an admin, or return ""."""
-    assert change.spec is not None
-    version = change.digest, normalize_for_comparison(change.spec)
+    spec = change.spec
+    assert spec is not None
+
+    def is_version(revision: Revision) -> bool:
+        return is_same_version(
+            spec, change.digest, state.spec_of_revision(revision), revision.digest
+        )
 
     def is_target(revision: Revision) -> bool:
-        other = normalize_for_comparison(state.spec_of_revision(revision))
-        return (revision.digest, other) == version
+        # Settings that make no new version, such as a backup's location, need the gates too.
+        other = replace(state.spec_of_revision(revision), replicas=spec.replicas)
+        return is_version(revision) and without_build_inputs(other) == without_build_inputs(spec)
 
     def was_authorized(revision: Revision) -> bool:
         if release := find_release_of_revision(state, service, revision):
@@ -189,7 +196,7 @@ def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) 
     new_pins = set(change.secrets) - set(live.secrets if live else ())
     if new_pins & find_rolled_back_secrets(state, service.owner).keys():
         return "a secret's value that was rolled back"
-    if not any(map(is_target, list_good_revisions(state, service))):
+    if not any(map(is_version, list_good_revisions(state, service))):
         return "a version that was rolled back"
     if not any(map(was_authorized, filter(is_target, service.revisions))):
         return "a version that is not from a good release"
