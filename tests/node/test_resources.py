@@ -18,6 +18,7 @@ from reconciler.node.resources.file_systems import (
     read_file_systems,
 )
 from reconciler.node.resources.kernel_limits import read_kernel_limits
+from reconciler.util.files import sync_directory
 
 MIB = 1 << 20
 
@@ -65,21 +66,36 @@ async def test_users_are_ranked_by_files_if_inodes_run_out(disk: Path) -> None:
     assert (await measure(disk))[0] == ResourceUser("container", "web-1", 1901)
 
 
-def test_reserve_gives_a_little_room_each_time_and_refills(disk: Path) -> None:
-    reserve = DiskReserve(disk / "reserve")
-    reserve.refill()
-    with open(disk / "hog", "wb", buffering=0) as hog:
-        for _ in range(3):
-            with contextlib.suppress(OSError):
-                while True:
-                    hog.write(bytes(MIB))
-            assert reserve.release(reserve.count_missing_parts(START_PARTS))
-            assert not reserve.count_missing_parts(START_PARTS)
-    assert len(os.listdir(disk / "reserve")) == PARTS - 3 * START_PARTS
-    assert not reserve.release(1, keep=PARTS - 3 * START_PARTS)
-    (disk / "hog").unlink()
-    reserve.refill()
-    assert len(os.listdir(disk / "reserve")) == PARTS
+@pytest.mark.parametrize("root_percent", [0, 5])
+def test_reserve_gives_a_little_room_each_time_and_refills(
+    tmp_path: Path, root_percent: int
+) -> None:
+    if os.geteuid():
+        pytest.skip("needs root")
+    image, disk = tmp_path / "image", tmp_path / "disk"
+    disk.mkdir()
+    subprocess.run(["mkfs.ext4", "-q", "-b4096", f"-m{root_percent}", image, "128M"], check=True)
+    subprocess.run(["mount", "-o", "loop", image, disk], check=True)
+    try:
+        reserve = DiskReserve(disk / "reserve")
+        reserve.refill()
+        with open(disk / "hog", "wb", buffering=0) as hog:
+            for number in range(3):
+                for size in (MIB, 4096):
+                    with contextlib.suppress(OSError):
+                        while True:
+                            os.posix_fallocate(hog.fileno(), os.fstat(hog.fileno()).st_size, size)
+                assert not reserve.make_room(START_PARTS, keep=PARTS)
+                assert reserve.make_room(START_PARTS)
+                (disk / f"start-{number}").write_bytes(bytes(8192))
+        assert PARTS - 6 * START_PARTS <= len(os.listdir(disk / "reserve")) < PARTS
+        (disk / "hog").unlink()
+        sync_directory(disk)
+        reserve.refill()
+        assert len(os.listdir(disk / "reserve")) == PARTS
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+        image.unlink()
 
 
 def test_kernel_limits_are_read_in_the_formats_of_proc(tmp_path: Path) -> None:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
+import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -17,7 +19,6 @@ from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import StateSource
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within
-from reconciler.util.files import sync_directory
 
 PARTS, MAX_PART_BYTES, RESERVE_DIVISOR = 256, 512 << 10, 32
 """The reserve is a 32nd of the disk, at most 128 MiB. Each part is a file, and holds an inode."""
@@ -27,7 +28,7 @@ RAFT_LOG_PARTS = 64
 """The room for reopening the Raft log, which copies its journal."""
 SMALL_DISK_BYTES = 32 << 30
 """A larger disk gets its reserve only once it is low on space."""
-CHECK_INTERVAL_S, FULL_CHECK_INTERVAL_S, REFILL_INTERVAL_S = 4.0, 0.02, 15.0
+CHECK_INTERVAL_S, FULL_CHECK_INTERVAL_S, REFILL_INTERVAL_S = 4.0, 0.1, 15.0
 
 
 class DiskReserve:
@@ -54,23 +55,40 @@ class DiskReserve:
             finally:
                 os.close(descriptor)
 
-    def count_missing_parts(self, room_parts: int) -> int:
-        """Return how many parts must be released for this much room."""
+    def is_tight(self, room_parts: int) -> bool:
+        """Return True if the file system reports less room than this."""
         status = os.statvfs(self._directory.parent)
-        # The node runs as root, so it can use the blocks that the file system reserves.
-        free_parts = status.f_bfree * status.f_frsize // _part_bytes(status)
-        return max(
-            0, room_parts - free_parts, START_INODES - status.f_ffree if status.f_files else 0
+        return status.f_bavail * status.f_frsize < room_parts * _part_bytes(status) or (
+            status.f_files > 0 and status.f_ffree < START_INODES
         )
 
-    def release(self, count: int, keep: int = 0) -> bool:
-        """Delete up to `count` parts, but leave `keep`. Return False if none could be deleted."""
-        names = os.listdir(self._directory)[keep:][:count]
-        for name in names:
-            (self._directory / name).unlink()
-        if names:
-            sync_directory(self._directory)  # ext4 frees the blocks with its next journal commit.
-        return bool(names)
+    def make_room(self, room_parts: int, keep: int = 0) -> bool:
+        """Delete parts until there is this much room, but leave `keep`. Return True if there is."""
+        while not self._has_room(room_parts):
+            names = os.listdir(self._directory)[keep:][:START_PARTS]
+            if not names:
+                return False
+            for name in names:
+                (self._directory / name).unlink(missing_ok=True)
+        return True
+
+    def _has_room(self, room_parts: int) -> bool:
+        """Try to allocate the room, because no reported number says how much root may use: ext4
+        hides the blocks that it reserves for root, and counts those that it keeps for itself.
+        """
+        if not self.is_tight(room_parts):
+            return True
+        status = os.statvfs(self._directory.parent)
+        if status.f_files and status.f_ffree < START_INODES:
+            return False
+        try:
+            with tempfile.TemporaryFile(dir=self._directory.parent) as file:
+                os.posix_fallocate(file.fileno(), 0, room_parts * _part_bytes(status))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            return False
+        return True
 
 
 def _part_bytes(status: os.statvfs_result) -> int:
@@ -99,9 +117,7 @@ class NodeDiskReserves:
         )
         try:
             return room_parts > 0 and all(
-                not (missing := reserve.count_missing_parts(room_parts))
-                or reserve.release(missing, keep)
-                for reserve in self._reserves
+                reserve.make_room(room_parts, keep) for reserve in self._reserves
             )
         except OSError:  # The disk filled up before it had a reserve.
             return False
@@ -115,13 +131,13 @@ class NodeDiskReserves:
         loop, refill_at = asyncio.get_running_loop(), 0.0
         while True:
             state = self._source.state
-            if not any(reserve.count_missing_parts(RAFT_LOG_PARTS) for reserve in self._reserves):
+            if not any(reserve.is_tight(RAFT_LOG_PARTS) for reserve in self._reserves):
                 for reserve in self._reserves if loop.time() >= refill_at else ():
                     refill_at = loop.time() + REFILL_INTERVAL_S
                     with contextlib.suppress(OSError):  # Something else has taken the space.
                         await asyncio.to_thread(reserve.refill)
                 await sleep_until_next_tick(CHECK_INTERVAL_S)
-            elif self.make_room():
+            elif await asyncio.to_thread(self.make_room):
                 await asyncio.sleep(FULL_CHECK_INTERVAL_S)
             else:
                 await completes_within(CHECK_INTERVAL_S, self._source.wait_for_change(state))
