@@ -34,10 +34,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from msgspec.structs import asdict, replace
 
 from reconciler.errors import MillError
+from reconciler.executor.agent.cluster_backups import MAX_CLUSTER_BACKUPS
 from reconciler.executor.requests import ConfigureAcmeRequest
-from reconciler.fsm.apply_cluster import MIN_RETAINED_DEPLOYS
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file, replay_log_files
 from reconciler.pki.certificates import certificate_expiry_time, create_ca, issue_tls_identity
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
@@ -47,8 +48,9 @@ from tests.support.shifted_clock import ShiftedClock
 
 ZONE, HOST = ZoneInfo("Europe/Berlin"), "app.example.com"
 TIMEOUT_S, POLL_INTERVAL_S = 240.0, 2.0
-MONTHS_UNTIL_STEADY = MIN_RETAINED_DEPLOYS // 2 + 2
-"""By then, the retained deploys, revisions, images and backups have all reached their limits."""
+CLUSTER_BACKUPS_PER_MONTH = 4
+MONTHS_UNTIL_STEADY = MAX_CLUSTER_BACKUPS // CLUSTER_BACKUPS_PER_MONTH + 1
+"""The cluster backups, and the images that they need, are the last to reach their limit."""
 CERTIFICATE_LIFETIME = timedelta(days=90)
 
 MANIFEST = f"""service "web" {{
@@ -216,6 +218,22 @@ class AgeingCluster:
             ),
         )
 
+    async def pass_day(self) -> None:
+        """Wait for today's cluster backup, and go to the same time of the next day."""
+        await self.wait_for_cluster_backup()
+        self.clock.pass_time_until(self.clock.now() + timedelta(days=1, minutes=1))
+
+    async def wait_for_cluster_backup(self) -> None:
+        today_ms = (self.clock.now() - timedelta(hours=1)).timestamp() * 1000
+
+        def is_backed_up(state: State) -> bool:
+            backups = state.backups.get(CLUSTER_BACKUP_KEY)
+            newest = backups and backups.newest_snapshot
+            is_idle = not any(other.job for other in state.backups.values())
+            return bool(newest and newest.at_ms >= today_ms and is_idle)
+
+        await self.wait_for_state("the cluster backup", is_backed_up)
+
     async def pass_night(self, day: date) -> None:
         """Go to the nightly task's time, and check that it runs once, after a backup."""
         due = datetime(day.year, day.month, day.day, 2, 30, tzinfo=ZONE)
@@ -286,7 +304,7 @@ class AgeingCluster:
         for root in (self.cluster.dev.data_dir, self.work_dir / "store"):
             for directory, subdirectories, names in os.walk(root):
                 subdirectories[:] = set(subdirectories) - {"log", "audit", "reserve-node-1"}
-                for name in (*subdirectories, *names):
+                for name in names:  # restic creates up to 256 directories, over many years.
                     with contextlib.suppress(FileNotFoundError):
                         if not name.endswith(".log"):
                             blocks += os.lstat(Path(directory, name)).st_blocks
@@ -349,14 +367,16 @@ def check_growth(history: list[Sizes]) -> None:
 async def prove(node: AgeingCluster, months: int) -> None:
     started_s, history = time.monotonic(), []
     for day in list_last_sundays(node.clock.now().date(), months):
-        # Two days must pass, because a node deletes nothing on the day after a long outage.
-        await node.reboot(
-            datetime(day.year, day.month, day.day, 12, tzinfo=UTC) - timedelta(days=2)
-        )
+        noon = datetime(day.year, day.month, day.day, 12, tzinfo=UTC)
+        await node.reboot(noon - timedelta(days=CLUSTER_BACKUPS_PER_MONTH))
+        for _ in range(CLUSTER_BACKUPS_PER_MONTH - 2):
+            await node.pass_day()
+        await node.wait_for_cluster_backup()
         await node.write_data(str(day))
         await node.pass_night(day)
         await node.deploy_release()
         await node.check_health()
+        await node.wait_for_cluster_backup()
         history.append(sizes := node.measure())
         print(
             f"{day} after {time.monotonic() - started_s:.0f} s: memory {sizes.memory} KiB, "
