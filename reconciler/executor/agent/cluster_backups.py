@@ -49,7 +49,11 @@ async def back_up_cluster(
     tags += snapshot_tags_for_images(request.images)
     if request.replaces:
         tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
-    summary = await restic.back_up_stream(repository, source(), tags)
+    try:
+        summary = await restic.back_up_stream(repository, source(), tags)
+    except restic.StoreLockedError:  # A power cut during the last pruning has left its lock.
+        await restic.remove_stale_locks(repository)
+        summary = await restic.back_up_stream(repository, source(), tags)
     own = [item for item in await restic.list_snapshots(repository) if lineage_tag in item.tags]
     expired = find_expired_cluster_backups(own, summary.snapshot_id)
     try:

@@ -315,6 +315,11 @@ def _read_order_ms(snapshot: ResticSnapshot) -> int:
     return next((int(number) for number in numbers if number.isdecimal()), snapshot.started_at_ms)
 
 
+async def remove_stale_locks(repository: ResticRepository) -> None:
+    """Remove the locks of processes that have ended, or that have been silent for half an hour."""
+    await _run_restic(repository, ("unlock",), timeout_s=OPEN_TIMEOUT_S)
+
+
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:
     """Delete snapshots and prune the data that only they used."""
     if ids:
@@ -388,8 +393,7 @@ async def _run_checked(
         error = _classify_error(repository, stderr_lines)
         if not (may_retry and isinstance(error, StoreLockedError)):
             raise error
-        # Removes only stale locks.
-        await _run_restic(repository, ("unlock",), timeout_s=OPEN_TIMEOUT_S)
+        await remove_stale_locks(repository)
     raise AssertionError(
         "internal error: the restic backup command ran out of retries without a result"
     )

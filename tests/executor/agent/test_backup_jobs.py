@@ -237,12 +237,12 @@ async def test_unmounted_store_is_reported_and_not_written_to(empty_node: Backup
     assert (await node.back_up("four")).error == ""
 
 
-def leave_stale_lock(node: BackupTestNode) -> None:
-    """Leave an exclusive lock on the repository, like another node that died while pruning."""
-    locks, pipe = node.store / "volumes/db/locks", node.store.with_name("pipe")
+def leave_stale_lock(node: BackupTestNode, name: str = "volumes/db", host: str = "gone") -> None:
+    """Leave an exclusive lock on the repository, like a node that died while pruning."""
+    locks, pipe = node.store / name / "locks", node.store.with_name("pipe")
     os.mkfifo(pipe)
     # A password change takes the same exclusive lock as pruning, and blocks here on its input.
-    script = 'hostname gone; exec restic -r "$0" key passwd --new-password-file "$1"'
+    script = f'hostname {host}; exec restic -r "$0" key passwd --new-password-file "$1"'
     with subprocess.Popen(
         ["unshare", "--uts", "sh", "-c", script, locks.parent, pipe],
         env={
@@ -273,6 +273,8 @@ async def test_stale_lock_of_dead_node_does_not_block_restore(node: BackupTestNo
 async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
     await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))
+    # This machine lost its power while it was pruning.
+    await asyncio.to_thread(leave_stale_lock, node, "cluster", os.uname().nodename)
     backup = await node.run_job(ClusterBackupRequest(term=1, job="one", place=config, line="c"))
     assert backup.error == ""
     data = b""
