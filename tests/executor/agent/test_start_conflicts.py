@@ -1,0 +1,51 @@
+"""A container's start survives a full disk, and a backup that is due at the same moment."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+from reconciler.executor.agent.backups import BackupContainerController
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.rpc.messages import StartRequest
+from tests.executor.agent.test_drift import run_supervisor, start_request
+from tests.executor.world import MemoryRuntime
+from tests.support.wait import wait_until
+
+
+class FullDiskRuntime(MemoryRuntime):
+    failures = 2
+
+    async def start(self, request: StartRequest) -> tuple[str, ...]:
+        if self.failures:
+            self.failures -= 1
+            raise ContainerStartError("mkdir: no space left on device", node_fault=True)
+        return await super().start(request)
+
+
+@pytest.mark.parametrize(("has_reserve", "phase"), [(True, "running"), (False, "error")])
+async def test_start_on_a_full_disk_is_retried_while_there_is_a_reserve(
+    tmp_path: Path, has_reserve: bool, phase: str
+) -> None:
+    supervisor = AllocSupervisor(
+        FullDiskRuntime(), tmp_path, lambda _: None, lambda: 0.0, make_room=lambda: has_reserve
+    )
+    async with asyncio.TaskGroup() as group:
+        await supervisor.adopt_existing_containers(group)
+        supervisor.start(start_request("web-1"))
+        await wait_until(lambda: supervisor.list_alloc_reports()[0].phase != "starting")
+        (report,) = supervisor.list_alloc_reports()
+        for task in supervisor.asyncio_tasks():
+            task.cancel()
+    assert report.phase == phase
+
+
+async def test_backup_pauses_a_starting_container_only_once_it_runs(tmp_path: Path) -> None:
+    runtime = MemoryRuntime()
+    async with run_supervisor(runtime, tmp_path, [], []) as (supervisor, _):
+        supervisor.start(start_request("db-1"))
+        async with BackupContainerController(supervisor, None, "/no-such-cgroup").pause(("db-1",)):
+            assert "db-1" in runtime.running
