@@ -1,5 +1,5 @@
 # make install   install .venv/bin/mill and its dependencies
-# make demo      run an end-to-end demo with real containers, in under two minutes
+# make demo      run an end-to-end demo with real containers, in a few minutes
 # make package   build a Debian package in dist/; for another architecture: make package ARCH=arm64
 # make package FOR_PYTHON=3.12  build it for another Python version, such as that of Ubuntu 24.04
 # make release URL=https://… KEY=FINGERPRINT  write packages, a signed apt repository, the wheel and the manual to dist/release/

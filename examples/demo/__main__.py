@@ -1,4 +1,4 @@
-"""`make demo`: images, registry, cluster, deploy, traffic, a broken deploy, a pushed commit."""
+"""`make demo`: images, registry, cluster, deploy, traffic, a broken deploy, a push, a rebuild."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from examples.demo.bad_release import show_bad_release
 from examples.demo.output import DemoError, print_line
 from examples.demo.source import publish_base_image, show_deploy_from_source
 from examples.demo.stack import publish_stack_images, show_shop_stack
+from examples.demo.total_loss import prepare_for_total_loss, show_rebuild
 from tests.end_to_end.load import LoadGenerator, generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
@@ -304,6 +305,11 @@ async def main() -> int:
                 print_line(f"  {demo.registry}/web, {demo.registry}/api\n\n# start three nodes")
                 async with demo.run_cluster():
                     await demo.run_all_steps()
+                    print_line("\n# lose every node; only the backup store and its password remain")
+                    token = await prepare_for_total_loss(demo)
+                print_line("\n# start three empty nodes, and bring everything back")
+                async with demo.run_cluster():
+                    await show_rebuild(demo, token)
     except DemoError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
