@@ -13,6 +13,7 @@ _FORBIDDEN_ACTIONS: dict[tuple[str, str], str] = {
         (backups.RestoreClusterFromFile, "restore a file"),
         (backups.RestoreClusterFromStore, "restore without --from and --drill"),
         (backups.SetBackupStore, "set the backup store"),
+        (backups.UnsetBackupStore, "unset the backup store"),
         (backups.BackUpVolume, "back up a volume"),
         (alarms.SendTestNotification, "send a notification"),
         (certificates.ConfigureAcme, "contact an ACME server"),

@@ -156,7 +156,7 @@ async def _retry_failed_volumes(ctx: RequestContext, state: State) -> None:
     failed = tuple(item.volume for item in list_volume_outcomes(state) if item.status == "failed")
     if failed:
         await ctx.server_dependencies.ledger.propose_command(
-            RequestVolumeRestores(failed, by=ctx.caller_name)
+            RequestVolumeRestores(names=failed, by=ctx.caller_name)
         )
 
 

@@ -62,7 +62,7 @@ def _list_manual_steps(state: State) -> Iterator[str]:
     if not list_restored_tokens(state):
         yield "create tokens for users and CI: mill token create --name NAME"
     for name, source in sorted(state.sources.items()):
-        if source.status == "suspended":
+        if source.is_suspended:
             yield f"source {name} is suspended; to deploy from it again: mill git resume {name}"
     if state.absent_nodes:
         yield (
