@@ -150,14 +150,16 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
             result = await run_documented_recovery(new_cluster, tmp_path, str(location), password)
             assert result.returncode == code, result.stderr
         assert not (await client.store()).location, "a failure changes nothing"
-        (store / "volumes/files").rename(store / "away")
+        config = store / "volumes/files/config"
+        config.rename(tmp_path / "config")
+        config.write_bytes(bytes(200))
         result = await run_documented_recovery(
             new_cluster, tmp_path, str(store), store_info.password
         )
         assert result.returncode == 1, result.stdout + result.stderr
         assert "volume files: failed" in result.stdout
         assert "services: 2 of 3 healthy" in result.stdout, "the others do not wait for it"
-        (store / "away").rename(store / "volumes/files")
+        (tmp_path / "config").rename(config)
         for _ in range(2):  # the first run retries the volume, and the second only reports
             result = await run_documented_recovery(
                 new_cluster, tmp_path, str(store), store_info.password

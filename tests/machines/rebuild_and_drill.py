@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
+import shutil
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,6 +23,7 @@ from typing import Any
 import pytest
 
 from reconciler.net.netns import create_socket_in_namespace
+from tests.docs.pages import read_page
 from tests.end_to_end.test_volume_backups import publish_shell
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
@@ -55,6 +59,11 @@ service "player" {
   command = ["sh", "-c", "trap exit TERM; echo started > /media/$HOSTNAME; sleep 9999 & wait"]
   folder "media" { path = "/media" }
   volume "index" { path = "/index"; size = "10M" }
+}
+
+service "caller" {
+  image   = "REG/shell:v1"
+  command = ["sh", "-c", "trap exit TERM; while :; do wget -qO- OUTSIDE/call; sleep 1; done"]
 }
 
 task "report" {
@@ -157,34 +166,87 @@ def test_drill_touches_nothing_and_rebuild_survives_interruptions(tmp_path: Path
         login = set_up_production(machines, store, media)
         machines.mill(NEW[2], *login.split()[1:])
         assert curl_from_container(machines, PRODUCTION, f"{OUTSIDE}/from-container") == "200"
-        expected = {"/beat", "/app.git/info/refs", "/from-container"}
+        expected = {"/beat", "/app.git/info/refs", "/from-container", "/call"}
         machines.wait_until(lambda: expected <= set(requests))
         original = machines.get_json(PRODUCTION, "status")["cluster"]
         machines.power_off(PRODUCTION)
         options = (str(store), "--password-file", str(machines.directory / "password.txt"))
-        check_drill(machines, options, requests, store, media)
+        before = hash_files(store), hash_files(media)
+        requests.clear()
+        check_unreadable_stores(machines, options, store)
+        check_drill(machines, options, store)
+        check_documented_drill_script(machines, store)
+        assert requests == []
+        assert (hash_files(store), hash_files(media)) == before
         check_rebuild(machines, options, requests, original)
 
 
-def check_drill(
-    machines: LabCluster, options: tuple[str, ...], requests: list[str], store: Path, media: Path
-) -> None:
-    before = hash_files(store), hash_files(media)
-    requests.clear()
-    init = ("init", "--data", str(machines.data_dir(SPARE)), "--drill", "--restore")
-    wrong = machines.run_mill(SPARE, *init, str(store), "--password-file", "-", stdin="wrong")
-    assert (wrong.returncode, machines.data_dir(SPARE).exists()) == (6, False), wrong.stderr
-    machines.initialized.add(SPARE)
-    machines.mill(SPARE, *init[:3], "--name", "node-1")  # so that the folder's node is present
-    machines.start_agent(SPARE)
-    machines.wait_until(lambda: bool(machines.get_json(SPARE, "status")))
+def check_unreadable_stores(machines: LabCluster, options: tuple[str, ...], store: Path) -> None:
+    damaged, key = machines.directory / "damaged", machines.directory / "key.txt"
+    shutil.copytree(store, damaged)
+    for pack in (damaged / "cluster/data").glob("*/*"):
+        pack.write_bytes(bytes(pack.stat().st_size))
+    key.write_text("ID:KEY")
+    closed = f"s3:http://{OUTSIDE_ADDRESS}:8098/backups"
+    for arguments, code, message in (
+        ((str(store), "--password-file", str(key)), 6, "wrong password"),
+        ((*options, "--cluster", "other"), 5, "no backup of cluster other"),
+        ((str(damaged), *options[1:]), 1, "damaged"),
+        ((closed, *options[1:], "--key-file", str(key)), 1, "cannot read the backup store"),
+    ):
+        init = ("init", "--data", str(machines.data_dir(SPARE)), "--restore")
+        result = machines.run_mill(SPARE, *init, *arguments)
+        assert (result.returncode, message in result.stderr) == (code, True), result.stderr
+        assert not machines.data_dir(SPARE).exists()
 
-    result = json.loads(machines.mill(SPARE, *init, *options, "--json", timeout_s=400))["restore"]
+
+def run_init_with_systemd(machines: LabCluster, number: int, *arguments: str) -> str:
+    """Run `mill init` in a mount namespace with a stand-in for systemd, and return its output."""
+    programs, log = machines.directory / "bin", machines.directory / "init.log"
+    programs.mkdir()
+    enabled = programs / "enabled"
+    (programs / "systemctl").write_text(
+        f"#!/bin/sh\ncase $1 in enable) touch {enabled};; is-*) test -e {enabled};; esac\n"
+    )
+    (programs / "systemctl").chmod(0o755)
+    machines.data_dir(number).mkdir(mode=0o700)
+    script = (
+        "for d in /run/systemd /etc/systemd /var/lib; do mount -t tmpfs none $d; done; "
+        f"mkdir /run/systemd/system /etc/systemd/system; ln -s {machines.data_dir(number)} "
+        f'/var/lib/mill; PATH={programs}:$PATH exec "$@" 2>{log}.err'
+    )
+    command = [*machines.env_prefix(number), *machines.argv("init", *arguments)]
+    machines.initialized.add(number)
+    init = machines.lab.spawn(number, ["unshare", "-m", "sh", "-ec", script, "sh", *command], log)
+    machines.wait_until(lambda: enabled.exists() or init.poll() is not None)
+    machines.start_agent(number)
+    assert init.wait(400) == 0, log.read_text() + Path(f"{log}.err").read_text()
+    return log.read_text()
+
+
+def check_documented_drill_script(machines: LabCluster, store: Path) -> None:
+    page = read_page("docs/troubleshooting/disaster-recovery.md")
+    script = re.findall(r"```bash\n(.*?)```", page, re.DOTALL)[0]
+    script = script.replace("s3:https://s3.example.com/backups", str(store))
+    script = script.replace("/etc/mill", str(machines.directory))
+    path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
+    result = machines.lab.run(NEW[0], ["env", path, "bash", "-c", script], timeout_s=400)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "services: 3 of 4 healthy" in result.stdout
+
+
+def check_drill(machines: LabCluster, options: tuple[str, ...], store: Path) -> None:
+    name = ("--name", "node-1")  # so that the folder's node is present
+    output = run_init_with_systemd(
+        machines, SPARE, *name, "--json", "--drill", "--restore", *options
+    )
+    result = json.loads(output)["restore"]
     assert {(item["kind"], item["name"]): item["status"] for item in result["items"]} == {
         ("volume", "db"): "ok",
         ("check", "db"): "ok",
         ("volume", "index"): "not tested",
         ("check", "index"): "ok",
+        ("service", "caller"): "ok",
         ("service", "db"): "ok",
         ("service", "web"): "ok",
         ("service", "player"): "not tested",
@@ -220,8 +282,6 @@ def check_drill(
     machines.mill(SPARE, "volume", "verify", "db")
     assert curl_from_container(machines, SPARE, f"{OUTSIDE}/after-reboot") == "000"
     assert "report-" not in machines.mill(SPARE, "--json", "tasks"), "no schedule ran"
-    assert requests == []
-    assert (hash_files(store), hash_files(media)) == before
     machines.power_off(SPARE)
 
 
@@ -232,7 +292,8 @@ def check_rebuild(
     machines.init(first)
     restore = ("restore", "--from", *options, "--wait-nodes", "3")
     log = machines.directory / "restore.log"
-    argv = [*machines.env_prefix(first), *machines.argv(*restore)]
+    init = ("init", "--data", str(machines.data_dir(first)), "--restore", *restore[2:])
+    argv = [*machines.env_prefix(first), *machines.argv(*init)]
     interrupted = machines.lab.spawn(first, argv, log)
     machines.wait_until(lambda: "waiting for nodes" in log.read_text())
     assert machines.get_json(first, "services")["services"] == []
@@ -254,7 +315,7 @@ def check_rebuild(
     media = str(machines.directory.parent / "media")
     machines.mill(second, "folder", "set", "media", media, "--nodes", "node-4", "--for", "player")
     report = machines.mill(second, *restore, timeout_s=400)
-    assert "services: 3 of 3 healthy" in report
+    assert "services: 4 of 4 healthy" in report
 
     login = report.splitlines()[-1].split()[1:]
     assert machines.run_mill(laptop, *login).returncode == 6, "not confirmed"
