@@ -16,7 +16,13 @@ import pytest
 
 from reconciler.executor.storage import git_repository_store as hook
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import PreviewSettings, Source
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    PreviewSettings,
+    ReleaseGates,
+    Source,
+    SourceDeployHold,
+)
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from tests.api.cluster import TOKENS
@@ -81,6 +87,30 @@ async def test_push_fails_if_its_deploy_rolls_back(cluster: PushCluster, app: Us
     await app.commit(web="ok")
     code, output = await app.git("push", cluster.url("app"), "main")
     assert code == 0, output
+
+
+async def test_push_to_a_held_source_fails_unless_it_waits_at_gates(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    await cluster.add_hosted_source("app")
+    ledger = cluster.nodes[0].ledger
+    deploy = await ledger.propose_command(
+        c.StartDeploy(
+            changes=(),
+            origin=DeployTrigger(kind="rollback"),
+            budget_ms=60_000,
+            hold=SourceDeployHold(source="app"),
+        )
+    )
+    for command in (c.CommitDeploy, c.FinishDeploy):
+        await ledger.propose_command(command(f"d-{deploy}"))
+    await app.commit(web="ok")
+    code, output = await app.git("push", cluster.url("app"), "main")
+    assert (code, "to deploy it, run: mill git resume app" in output) == (1, True), output
+    await ledger.propose_command(c.SetReleaseGates("app", ReleaseGates(approval=True), was=None))
+    await app.commit(api="ok")
+    code, output = await app.git("push", cluster.url("app"), "main")
+    assert (code, "it needs approval" in output) == (0, True), output
 
 
 async def test_interrupted_or_nowait_push_is_still_deployed(

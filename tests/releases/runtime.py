@@ -21,6 +21,7 @@ from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
     ClusterBackupRequest,
+    ImageBackupRequest,
     PlainTextValue,
     PullRequest,
     StartRequest,
@@ -122,5 +123,8 @@ class OracleRuntime(SimulatedContainerRuntime):
         elif isinstance(request, VolumeBackupRequest | ClusterBackupRequest):
             snapshot = BackupSnapshot(id="b" * 8, at_ms=now_ms())
             yield BackupJobReport(done=True, snapshot=snapshot.id, snapshots=(snapshot,))
+        elif isinstance(request, ImageBackupRequest):
+            snapshots = tuple(BackupSnapshot(id=item, at_ms=now_ms()) for item in request.wanted)
+            yield BackupJobReport(done=True, snapshots=snapshots)
         else:
             yield BackupJobReport(done=True)

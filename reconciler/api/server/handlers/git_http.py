@@ -54,6 +54,7 @@ from reconciler.executor.storage.git_repository_store import (
     spawn_receive_pack,
 )
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_sources import is_commit_preview_ref, is_preview
 from reconciler.fsm.events import BuildOutputEvent
 from reconciler.fsm.state import State
@@ -77,7 +78,10 @@ from reconciler.git.reader.reader_messages import (
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
 from reconciler.git.sources.preview_decisions import filter_preview_refs
-from reconciler.git.sources.release_gate_decisions import describe_wait_of_pushed_commit
+from reconciler.git.sources.release_gate_decisions import (
+    describe_closed_gates,
+    describe_wait_of_pushed_commit,
+)
 from reconciler.git.sources.source_controller import ReadCommitCallback
 from reconciler.git.tag_selection import (
     describe_followed_refs,
@@ -690,6 +694,10 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     if source.tags
                     else "the branch was updated, so push a fix"
                 )
+                if self.backend.ledger.state.sources.get(source.name, source).hold is not None:
+                    advice = (
+                        f"the push was stored; to deploy it, run: mill git resume {source.name}"
+                    )
                 return sanitize_line(f"{reason}; {advice}")[:MAX_REASON_CHARS]
         return ""
 
@@ -744,7 +752,11 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 if source.status == "held" and source.hold is not None:
                     reason = describe_hold_with_advice(state, source)
                     self.hook.send_message(f"  {name} is {sanitize_line(reason)}")
-                    return f"{name} is held after a rollback"
+                    # It may be a revert, which ends the hold once it has passed the gates.
+                    if verdict := find_gate_verdict_of_waiting_commit(source):
+                        gates = sanitize_line(describe_closed_gates(verdict))
+                        self.hook.send_message(f"  {name} is gated: {gates}")
+                    return "" if verdict else f"{name} is held after a rollback"
                 if source.status in ("failing", "held"):
                     return source.reason.splitlines()[0]
                 if source.status == "synced":
