@@ -198,7 +198,11 @@ class PausedSources:
         text = OTHER_MANIFEST.replace("REG", self.machines.registry).replace("other", name)
         (directory / "app.mill").write_text(text.replace('ROUND = "0"', f'ROUND = "{round_}"'))
         git = ["git", "-C", str(directory), "-c", "user.name=Ada", "-c", "user.email=a@example.com"]
-        for words in ("init -q -b main", "add .", f"commit -q -m round-{round_}"):
+        for words in (
+            "-c init.defaultBranch=main init -q",
+            "add .",
+            f"commit -q -m round-{round_}",
+        ):
             subprocess.run([*git, *words.split()], check=True)
         return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
 
