@@ -229,9 +229,10 @@ def _explain_obstacle(
     for spec in services:
         reason, hint = constraint_blocked_reason(state, spec)
         if reason:
-            return PlacementObstacle(
-                f"{spec.name} cannot start: {reason}", hint, _suggest_command(state, spec)
-            )
+            command = _suggest_command(state, spec)
+            if command.startswith("mill label"):
+                hint = "label a node, or join one under a name that had the label"
+            return PlacementObstacle(f"{spec.name} cannot start: {reason}", hint, command)
     names = ", ".join(spec.name for spec in group.services) or "it"
     if not any(state.nodes[name].is_schedulable for name in candidates):
         node = (
