@@ -35,6 +35,7 @@ BENCHMARKS = (
     "error_reverts",
     "false_reverts",
     "backups",
+    "recovery",
     "moves",
     "pushes",
     "builds",

@@ -1,0 +1,155 @@
+"""Time the rebuild of a lost cluster with a 500 MB volume: `python -m bench.recovery`.
+
+The time is that of `mill restore --from` on a new, empty node. The baseline is `restic restore` of
+the same backup, plus the first `mill deploy` of the same services on another new node. The store is
+a directory.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, for_readme, publish
+from reconciler.api.types.volumes import SetBackupStoreRequest
+from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
+from tests.images.build import publish_demo_images
+from tests.images.registry import local_registry
+
+TARGET_RATIO = 1.5
+FILES, FILE_BYTES = 500, 1_000_000
+PASSWORD = "the password of the store"
+MANIFEST = """
+service "files" {
+  image = "REG/api:v1"; port = 3000; memory = "64M"
+  health { path = "/health" }
+  volume "files" { path = "/data"; size = "1G" }
+}
+service "web" {
+  image = "REG/web:v1"; port = 3000; memory = "64M"; replicas = 2
+  health { path = "/health" }
+  route "web.example.com" { }
+}
+"""
+
+
+def time_command(argv: list[str | Path], **variables: str) -> float:
+    """Run a command, which must succeed, and return its duration in seconds."""
+    started_at = time.monotonic()
+    result = subprocess.run(
+        argv, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return time.monotonic() - started_at
+
+
+async def time_mill(cluster: EndToEndCluster, *args: str | Path) -> float:
+    return await asyncio.to_thread(
+        time_command,
+        [Path(sys.executable).with_name("mill"), *args],
+        MILL_ADDRESS=cluster.dev.api_url("node-1"),
+        MILL_TOKEN=cluster.bootstrap.token,
+    )
+
+
+def find_volume_directory(cluster: EndToEndCluster) -> Path:
+    (directory,) = (cluster.dev.data_dir / "node-1/volumes").glob("files.*")
+    return directory
+
+
+def hash_files(directory: Path) -> str:
+    digest = hashlib.sha256()
+    for number in range(FILES):
+        digest.update((directory / str(number)).read_bytes())
+    return digest.hexdigest()
+
+
+async def create_backups(directory: Path, registry: str) -> str:
+    """Fill the store from a cluster that is then lost, and return the hash of its volume."""
+    async with run_cluster(directory / "lost", registry, 1) as cluster, cluster.client() as client:
+        await time_mill(cluster, "deploy", "-f", directory / "app.mill")
+        volume = find_volume_directory(cluster)
+        for number in range(FILES):
+            (volume / str(number)).write_bytes(os.urandom(FILE_BYTES))
+        (directory / "store").mkdir()
+        await client.set_store(
+            SetBackupStoreRequest(location=str(directory / "store"), password=PASSWORD)
+        )
+        await time_mill(cluster, "volume", "backup", "files")
+
+        async def is_backed_up() -> bool:
+            return (await client.store()).cluster_backup is not None
+
+        await eventually(is_backed_up)
+        return hash_files(volume)
+
+
+async def time_baseline(directory: Path, registry: str) -> tuple[float, float]:
+    """Return the seconds of `restic restore`, and of a first deploy."""
+    repository, target = directory / "store/volumes/files", directory / "by-hand"
+    restic_s = time_command(
+        ["restic", "-r", repository, "restore", "latest", "--tag", "mill", "--target", target],
+        RESTIC_PASSWORD=PASSWORD,
+        RESTIC_CACHE_DIR=str(target / "cache"),
+    )
+    shutil.rmtree(target)
+    async with run_cluster(directory / "fresh", registry, 1) as cluster:
+        return restic_s, await time_mill(cluster, "deploy", "-f", directory / "app.mill")
+
+
+async def time_rebuild(directory: Path, registry: str, volume_hash: str) -> float:
+    """Return the seconds of a rebuild. The store is left as the lost cluster wrote it."""
+    snapshots = directory / "store/cluster/snapshots"
+    original = set(snapshots.iterdir())
+    async with run_cluster(directory / "rebuilt", registry, 1) as cluster:
+        password = ("--password-file", directory / "password.txt")
+        elapsed_s = await time_mill(cluster, "restore", "--from", directory / "store", *password)
+        assert hash_files(find_volume_directory(cluster)) == volume_hash
+    for path in set(snapshots.iterdir()) - original:
+        path.unlink()
+    return elapsed_s
+
+
+async def main(rounds: int) -> int:
+    """Return 1 if the rebuild misses its target."""
+    rebuild_s, baseline_s = [], []
+    with tempfile.TemporaryDirectory() as name, local_registry(Path(name, "registry")) as url:
+        directory, registry = Path(name), url.removeprefix("http://")
+        publish_demo_images(url)
+        (directory / "app.mill").write_text(MANIFEST.replace("REG", registry))
+        (directory / "password.txt").write_text(PASSWORD)
+        volume_hash = await create_backups(directory, registry)
+        for _ in range(rounds):
+            restic_s, deploy_s = await time_baseline(directory, registry)
+            baseline_s.append(restic_s + deploy_s)
+            rebuild_s.append(await time_rebuild(directory, registry, volume_hash))
+            print(
+                f"rebuild {rebuild_s[-1]:.1f} s; restic {restic_s:.1f} s, deploy {deploy_s:.1f} s",
+                flush=True,
+            )
+    figure = compare_durations(
+        "rebuilding a lost cluster with a 500 MB volume",
+        rebuild_s,
+        "`restic restore`, and a first deploy",
+        baseline_s,
+        f"{TARGET_RATIO:g}",
+    )
+    print(f"{figure.measured}; {figure.baseline}; {figure.ratio} times, aim {figure.target}")
+    publish(for_readme(figure))
+    return int(figure.misses_target)
+
+
+if __name__ == "__main__":
+    treat_termination_as_interrupt()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("rounds", type=int, nargs="?", default=3)
+    sys.exit(asyncio.run(main(parser.parse_args().rounds)))
