@@ -25,7 +25,7 @@ from tests.images.registry import local_registry
 from tests.support.conda_programs import require_conda_program
 
 DEBIAN_BIN_DIR = Path("/usr/lib/postgresql/15/bin")
-PROGRAMS = ("postgres", "initdb", "psql", "pg_dump", "pg_dumpall", "vacuumdb")
+PROGRAMS = ("postgres", "initdb", "psql", "pg_dump", "pg_dumpall", "pg_restore", "vacuumdb")
 ENTRYPOINT = """set -e
 if [ "$(id -u)" = 0 ]; then
   mkdir -p "$PGDATA"; chown -R postgres /var/lib/postgresql; chmod 700 "$PGDATA"

@@ -86,6 +86,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "fault-points": [_pytest("MILL_EVERY_POINT=1", "tests/sim", *sampled)],
         "failures": [_pytest("", *_find_tests("scenarios_*.py"))],
         "floods": [_pytest("MILL_FLOOD=10000", "tests/pki/test_floods.py")],
+        "recovery": [_pytest("", "tests/proof/recovery.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
         "auth-services": [_pytest("", "tests/proof/auth_services.py")],

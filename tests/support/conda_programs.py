@@ -16,6 +16,7 @@ CONDA_PACKAGES = {
     "gitea": "gitea=1.25.5",
     "oauth2-proxy": "oauth2-proxy=7.15.1",
     "postgres": "postgresql=18",
+    "rclone": "rclone=1",
 }
 INSTALL_TIMEOUT_S = 300
 
