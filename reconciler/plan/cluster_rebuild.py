@@ -96,7 +96,7 @@ def _assess_images(state: State) -> Iterator[RebuildItem]:
             if digest in state.images:
                 yield RebuildItem("image", name, "ok", "restored")
         elif error:
-            yield RebuildItem("image", name, "failed", f"{error}; mill retries every minute")
+            yield RebuildItem("image", name, "failed", f"{error}; it is retried every minute")
         else:
             yield RebuildItem("image", name, "pending", "restoring")
 

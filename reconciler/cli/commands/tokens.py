@@ -340,13 +340,17 @@ def log_in(settings: CliSettings, line: tuple[str, ...], yes: bool) -> None:
     """
     from reconciler.api.token_formats import parse_login_code
 
-    credentials = parse_login_code(" ".join(line) or _read_login_line())
-    if credentials.token:
-        if settings.context:
+    uses_context = False
+    try:
+        credentials = parse_login_code(" ".join(line) or _read_login_line())
+        uses_context = not credentials.token
+    finally:  # an invalid line gets the warning too
+        if settings.context and not uses_context:
             warn(
                 "--context has no effect on a login: the context is named after the cluster",
                 settings,
             )
+    if credentials.token:
         name, token = _choose_context_name(credentials), credentials.token
     else:
         name, token = _confirm_move_to_rebuilt_cluster(settings, credentials, yes)
