@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.cluster_file import AppliedClusterFile
-from reconciler.fsm.codec import VERSION
 from reconciler.fsm.declared_secrets import is_generated_for_preview
 from reconciler.fsm.deploy_receipts import merge_restored_receipts
 from reconciler.fsm.images import PushedImage
@@ -567,16 +566,23 @@ def fingerprint_settings(state: State) -> str:
     return backup_digest(encode_backup_contents(settings))
 
 
+_FIRST_ENCODING, _ENCODING = 1, 2
+"""The first byte of a backup. Versions before 0.10.0 accept only 1, and so refuse a newer backup.
+They would ignore its new fields, and continue the lineages of the original cluster's volumes.
+"""
+
+
 def encode_backup_contents(backup: BackupContents) -> bytes:
     """Encode backup contents as a version byte followed by msgpack."""
-    return bytes([VERSION]) + msgspec.msgpack.encode(backup)
+    encoding = _ENCODING if backup.format >= 10 else _FIRST_ENCODING
+    return bytes([encoding]) + msgspec.msgpack.encode(backup)
 
 
 def decode_backup_contents(data: bytes) -> BackupContents:
     """Decode backup contents. Raises an error if a newer version wrote them, or if they are
     inconsistent.
     """
-    if not data or data[0] != VERSION:
+    if not data or data[0] not in (_FIRST_ENCODING, _ENCODING):
         raise UndecodableDataError(
             "the backup format is not supported by this version", hint=_NEWER_BACKUP_HINT
         )

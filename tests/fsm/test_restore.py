@@ -186,3 +186,8 @@ def test_inconsistent_backup_is_rejected() -> None:
 def test_backup_contents_round_trip() -> None:
     backup = extract_backup_contents(make_populated_state())
     assert decode_backup_contents(encode_backup_contents(backup)) == backup
+
+
+def test_new_backup_is_refused_by_versions_that_would_ignore_its_settings() -> None:
+    """They accept only the first byte 1."""
+    assert encode_backup_contents(extract_backup_contents(make_populated_state()))[0] != 1
