@@ -62,6 +62,7 @@ class IncrementalEdgeConfig:
         """The services without a live revision. Their routing depends on the running deploys."""
         self._splitting_services: set[str] = set()
         """The services with a `split`. Their routes depend on other services."""
+        self._failed_services: set[str] = set()
         self._extended_retries = self._held = frozenset[str]()
         self._routings: dict[str, ServiceRouting] = {}
         self._clusters: dict[str, UpstreamCluster] = {}
@@ -92,7 +93,7 @@ class IncrementalEdgeConfig:
 
     def _find_outdated_services(self, before: State, state: State) -> set[str]:
         """Return the services whose routing may differ for another reason than their replicas."""
-        names = find_changed_services(before, state)
+        names = find_changed_services(before, state) | self._failed_services
         if _running_changes(before) != _running_changes(state):
             names |= self._new_services
         if names:
@@ -115,9 +116,10 @@ class IncrementalEdgeConfig:
             _set_membership(self._splitting_services, name, is_splitting)
             old = self._routings.get(name)
             new = None  # rather no routes than outdated access rules
-            with contain("service", name, is_retried=False):
+            with contain("service", name, is_retried=False) as attempt:
                 if service is not None:
                     new = build_service_routing(state, service, self._extended_retries)
+            _set_membership(self._failed_services, name, attempt.has_failed)
             _set_or_remove(self._routings, name, new)
             has_new_addresses |= (old and old.address) != (new and new.address)
             has_new_routes |= (old.routes if old else ()) != (new.routes if new else ())

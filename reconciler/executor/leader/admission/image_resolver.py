@@ -62,6 +62,8 @@ class UnresolvedImage(msgspec.Struct, frozen=True):
     image: str
     reason: str
     hint: str
+    is_final: bool
+    """The registry has rejected the request, so a retry is useless."""
 
 
 class ResolvedImages(msgspec.Struct, frozen=True):
@@ -120,7 +122,9 @@ async def resolve_images(
             digests[service] = lost_digests[service]
             warnings.append(f"{service} cannot start: {result.reason}; {result.hint}")
         else:
-            unresolved.append(UnresolvedImage(service, query.image, result.reason, result.hint))
+            unresolved.append(
+                UnresolvedImage(service, query.image, result.reason, result.hint, result.final)
+            )
     return ResolvedImages(digests, tuple(unresolved), tuple(dict.fromkeys(warnings)))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
+from reconciler.errors import Unavailable
 from reconciler.executor.leader.admission.declared_secrets import changed_route_secret_problems
 from reconciler.executor.leader.admission.environments import (
     environment_of_request,
@@ -154,6 +155,11 @@ async def _choose_images(
             digests.setdefault(failure.service, "")
             warnings.append(f"cannot resolve image {failure.image}: {failure.reason}")
         return digests, warnings
+    unresolved = resolved.unresolved
+    if origin.kind == "git" and unresolved and not any(image.is_final for image in unresolved):
+        # Nothing is wrong with the commit, so its source waits instead of failing.
+        first = unresolved[0]
+        raise Unavailable(f"cannot resolve image {first.image}: {first.reason}", hint=first.hint)
     raise_if_problems(unresolved_image_problems(manifest.reading, resolved.unresolved))
     if origin.kind == "manual":
         warnings += await moved_tag_warnings(specs, state, lookup, unseal)
