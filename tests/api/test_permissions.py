@@ -178,6 +178,7 @@ UNAUDITED_ENDPOINTS = {
     "POST /v1/session",
     "GET /v1/tokens",
     "GET /v1/audit",
+    "GET /v1/rebuild",
 }
 """Endpoints that change nothing and reveal no secret, although they are not GETs open to every
 role.

@@ -49,6 +49,7 @@ async def test_added_source_is_returned_with_its_settings(
         "no_rewrites": False,
         "require_signed": "",
         "privileged": False,
+        "conditions": [{"status": "waiting", "reason": "", "since": "2023-11-14T22:13:20.000Z"}],
     }
     index = cluster.nodes[0].state.index
     created = response.json()
