@@ -11,10 +11,8 @@ import click
 from msgspec import UNSET
 
 from reconciler.api.calls.deploys import RollbackSource
-from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
-from reconciler.api.types.plans import SourceRollbackPlanResponse
 from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
@@ -31,6 +29,7 @@ from reconciler.errors import Conflict, NotFound, Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
+    from reconciler.api.types.plans import SourceRollbackPlanResponse
     from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 POLL_INTERVAL_S = 0.5
@@ -88,6 +87,7 @@ def rollback_source(
       mill git rollback shop --dry-run
       mill git rollback shop --to 9ec33af --reason 'checkout returns 500'
     """
+    from reconciler.api.calls.plans import PlanSourceRollback
     from reconciler.cli.commands.deploy import follow_deploy_stream
 
     body = RollbackSourceRequest(to=to, reason=reason)

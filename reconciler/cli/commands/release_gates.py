@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.sources import (
     ApproveCommit,
     ListReportedChecks,
@@ -260,6 +259,8 @@ def approve_commit(
     See also:
       docs/reference/gates.md#approval
     """
+    from reconciler.api.calls.plans import PlanSourceCommit
+
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
     if off:

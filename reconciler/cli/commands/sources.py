@@ -8,7 +8,6 @@ import click
 from msgspec import UNSET
 
 from reconciler.api.calls import Call
-from reconciler.api.calls.plans import PlanSourceCommit, PlanSourceResume
 from reconciler.api.calls.sources import (
     AddSource,
     ListSources,
@@ -20,7 +19,6 @@ from reconciler.api.calls.sources import (
     SuspendSource,
     SyncSource,
 )
-from reconciler.api.types.plans import SourceResumePlanResponse
 from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.git_remote import (
@@ -74,6 +72,7 @@ from reconciler.cli.source_formatting import (
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
+    from reconciler.api.types.plans import SourceResumePlanResponse
     from reconciler.api.types.sources import GitSourceResponse
 
 
@@ -516,6 +515,8 @@ def resume_git_source(settings: CliSettings, name: str, dry_run: bool, yes: bool
     Examples:
       mill git resume shop
     """
+    from reconciler.api.calls.plans import PlanSourceResume
+
     if dry_run:
         plan, raw = send_call(settings, PlanSourceResume(name))
         print_result(settings, raw, lambda: _format_resume_plan(settings, name, plan))
@@ -538,6 +539,8 @@ def _ends_hold(source: GitSourceResponse) -> bool:
 def _format_resume_plan(
     settings: CliSettings, name: str, plan: SourceResumePlanResponse
 ) -> list[str]:
+    from reconciler.api.calls.plans import PlanSourceCommit
+
     if plan.ends == "nothing":
         return [sanitize_line(f"  {name} is neither suspended nor held")]
     lines = [sanitize_line(f"  {name}: resuming ends its {plan.ends}")]
