@@ -188,10 +188,14 @@ class LabCluster:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait(30)
-        for mount in sorted(_mounts_below(f"{data}/", f"/run/mill-{tag}/"), reverse=True):
+        state = Path(data, "containerd/state").resolve()
+        directories = f"{data}/", f"{state}/", f"/run/mill-{tag}/"
+        for mount in sorted(_mounts_below(*directories), reverse=True):
             # A containerd that briefly outlived its shim may be unmounting it too.
             subprocess.run(["umount", "--lazy", mount], check=False)
-        assert not _mounts_below(f"{data}/", f"/run/mill-{tag}/")
+        assert not _mounts_below(*directories)
+        if not state.is_relative_to(data):  # It is in memory.
+            shutil.rmtree(state)
         for path in Path("/run/netns").glob(f"mill-{tag}-*"):
             subprocess.run(["ip", "netns", "delete", path.name], check=True)
         shutil.rmtree(f"/run/mill-{tag}")

@@ -66,3 +66,4 @@ def test_daemon_that_exits_immediately_fails_without_waiting_for_the_timeout(
         Unavailable, match="containerd exited immediately after starting: no room for me"
     ):
         daemon.start_daemon(tmp_path / "daemon")
+    daemon.purge_daemon(tmp_path / "daemon")
