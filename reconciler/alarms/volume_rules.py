@@ -93,6 +93,7 @@ def evaluate_volume_alarms(
                 )
             if record.fault and _is_move_still_needed(state, name, now_ms):
                 warnings.append(f"volume {name} could not be moved: {record.fault}")
+            level = "exceeds its size" if used > size else "is nearly full"
             if warnings:
                 yield Alarm(
                     kind=AlarmKind.VOLUME,
@@ -101,7 +102,7 @@ def evaluate_volume_alarms(
                     what=warnings[0],
                     told=tuple(warnings),
                     line=f"mill volume show {name}",
-                    headline=f"volume {name} is nearly full" if is_nearly_full else "",
+                    headline=f"volume {name} {level}" if is_nearly_full else "",
                 )
 
 
