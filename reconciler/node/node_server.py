@@ -152,7 +152,6 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.ui.app import WebUiApp
 from reconciler.util.clock import RealClock
-from reconciler.util.clock_jumps import watch_system_clock
 from reconciler.util.containment import FailureTracker, SupervisedLoop, contain, describe_error
 
 log = structlog.get_logger()
@@ -548,7 +547,6 @@ class NodeServer:
         self.replica = RaftReplica(self._raft_settings(), self.state_machine)
         self.ledger = Ledger(self.replica, self.state_machine, self.cluster_clock)
         self.applied_position = AppliedPosition(self.data / "applied", self.ledger)
-        watch_system_clock(self.applied_position.time_ms)
         self.restart_records = RestartRecordSyncer(self.applied_position, self.data / "allocs")
         self.local_view = LocalStateView(self.ledger, self.applied_position)
         self.local_restarts: LocalRestartController | None = None

@@ -23,6 +23,7 @@ from reconciler.node.config import NodeConfig, load_node_config
 from reconciler.node.membership_tracking import check_raft_log_exists
 from reconciler.node.node_server import NodeServer, ShutdownHooks
 from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.clock_jumps import watch_system_clock
 
 log = structlog.get_logger()
 
@@ -44,7 +45,9 @@ async def serve(config: NodeConfig, shutdown: ShutdownHooks | None = None) -> No
         loop.add_signal_handler(signum, stop.set)
     watchdog = asyncio.create_task(_run_watchdog())
     try:
-        await NodeServer(config, shutdown).run(stop)
+        server = NodeServer(config, shutdown)
+        watch_system_clock(server.applied_position.time_ms)
+        await server.run(stop)
     finally:
         watchdog.cancel()
 

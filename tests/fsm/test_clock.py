@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -16,6 +17,8 @@ from reconciler.fsm.apply_clock import DEADLINE_FIELDS, FIXED_FIELDS, find_futur
 from reconciler.fsm.codec import LogEntry, decode_state_snapshot, encode_state_snapshot
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
+from reconciler.pki.certificates import NodeIdentity, create_ca, issue_tls_identity, write_identity
+from reconciler.util import clock_jumps
 from reconciler.util.clock import FakeClock
 from reconciler.util.clock_jumps import ClockJumpTracker
 from tests.alarms.test_rules import active_alarms
@@ -149,3 +152,17 @@ def test_retention_follows_a_forward_jump_only_once_it_has_lasted_for_a_day() ->
     assert measure(102 * DAY_MS, 30 * DAY_MS) == 30 * DAY_MS
     assert measure(103 * DAY_MS - 1, 30 * DAY_MS) == 30 * DAY_MS
     assert measure(103 * DAY_MS, 30 * DAY_MS) == 0
+
+
+def test_node_certificate_issued_after_a_jump_stays_valid_once_that_is_corrected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    true_time = datetime.now(UTC) - timedelta(days=1000)
+    monkeypatch.setattr(clock_jumps, "_system_tracker", None)  # restores it afterwards
+    authority = create_ca()
+    write_identity(tmp_path / "plain", issue_tls_identity(authority, "node-1"))
+    clock_jumps.watch_system_clock(round(true_time.timestamp() * 1000))
+    write_identity(tmp_path / "jumped", issue_tls_identity(authority, "node-1"))
+    assert NodeIdentity("node-1", tmp_path / "plain", lambda: true_time).is_not_yet_valid()
+    assert not NodeIdentity("node-1", tmp_path / "jumped", lambda: true_time).is_not_yet_valid()
+    assert NodeIdentity("node-1", tmp_path / "jumped").seconds_until_renewal() > 200 * 86_400
