@@ -6,6 +6,8 @@ last poll. Several conditions may be true at once, and the status is the most ur
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -14,6 +16,8 @@ from reconciler.fsm.state_records import Source, SourceStatus
 from reconciler.fsm.successfully_deployed_commits import has_workloads
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold_with_advice
+
+_SYNC_ADVICE_RE = re.compile(r"; [^;]*mill git sync [^;]*")
 
 
 class SourceCondition(msgspec.Struct, frozen=True):
@@ -31,9 +35,10 @@ def list_source_conditions(state: State, source: Source) -> list[SourceCondition
     if suspension := source.suspension:
         reason = format_stored_reason_for_display(suspension.reason)
         conditions.append(SourceCondition("suspended", reason, suspension.at_ms, suspension.by))
-    polled = SourceCondition(
-        source.status, format_stored_reason_for_display(source.reason), source.since_ms
-    )
+    reason = format_stored_reason_for_display(source.reason)
+    if source.suspension:  # a suspended source refuses to sync
+        reason = _SYNC_ADVICE_RE.sub("", reason)
+    polled = SourceCondition(source.status, reason, source.since_ms)
     if source.hold is None:
         # A suspended source is not polled, so it is not known to be synced, and waits for nothing.
         if not conditions or source.status not in ("synced", "waiting", "suspended"):
