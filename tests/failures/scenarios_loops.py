@@ -196,6 +196,8 @@ def test_exception_in_one_item_of_each_loop_fails_only_that_item(
 
         with failing("drain", "volumes", pattern="bad|web"):
             command = site.start("drain", "node-1")
+        # After the drain these items are not retried, so their alarms would stay for a while.
+        wait_for(lambda: not list_internal_alarms(site), site.alarms)
         site.mill("undrain", "node-1")
         command.communicate(timeout=300)
         site.wait_for_no_alarms()
