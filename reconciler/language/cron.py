@@ -83,12 +83,15 @@ def normalize_schedule(raw: str, offset: int = 0) -> str:
     return " ".join(fields)
 
 
-def expand_schedule(schedule: str) -> list[frozenset[int]]:
-    """Return the values that each field of a normalized cron expression matches. Sunday is 0."""
+def expand_schedule(schedule: str, last_weekday: int = 6) -> list[frozenset[int]]:
+    """Return the values that each field of a normalized cron expression matches. Sunday is 0.
+
+    A step such as `mon/2` ends on `last_weekday`: Saturday in a schedule, Sunday (7) in a window.
+    """
     fields: list[frozenset[int]] = []
     for field, (_, low, high, names) in zip(schedule.split(), _CRON_FIELDS, strict=True):
         values: set[int] = set()
-        open_end = 6 if names == _WEEKDAYS else high  # `mon/2` ends on Saturday
+        open_end = last_weekday if names == _WEEKDAYS else high
         for term in field.split(","):
             span, _, step = term.partition("/")
             ends = [

@@ -52,7 +52,9 @@ class _Calendar(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _parse_window(window: str) -> tuple[_Calendar, ...]:
-    return tuple(_Calendar(*expand_schedule(schedule)) for schedule in window.split(";"))
+    return tuple(
+        _Calendar(*expand_schedule(schedule, last_weekday=7)) for schedule in window.split(";")
+    )
 
 
 def is_window_open(window: str, timezone: str, now_ms: int) -> bool:

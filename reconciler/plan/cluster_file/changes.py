@@ -82,4 +82,4 @@ def is_removal(change: SettingChange, stated: ClusterSettings) -> bool:
 
 
 def _is_always_open(window: str) -> bool:
-    return expand_schedule(window) == expand_schedule("* * * * *")
+    return expand_schedule(window, last_weekday=7) == expand_schedule("* * * * *")
