@@ -28,6 +28,7 @@ from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, ServiceDiff
 from reconciler.plan.releases.history import (
     Release,
+    WorkloadVersion,
     deploy_number,
     find_release_history,
     get_version,
@@ -124,6 +125,7 @@ def _plan_task_rollback(
             target.tasks.get(name),
             first_changes.get(name),
         )
+        version = version and _with_retained_spec(state, source, name, version)
         if task is not None and (
             name not in owned or (version and version.is_same_as(get_version(state, task)))
         ):
@@ -144,6 +146,15 @@ def _plan_task_rollback(
                 "secrets are no longer kept"
             )
     return desired, remove, warnings
+
+
+def _with_retained_spec(
+    state: State, source: str, task: str, version: WorkloadVersion
+) -> WorkloadVersion:
+    """Return a task's version, or the same one of another release if only that has its spec."""
+    releases = find_release_history(state, source).releases.values()
+    candidates = (version, *(release.tasks.get(task) for release in releases))
+    return next((v for v in candidates if v and v.spec and v.is_same_as(version)), version)
 
 
 def _restored(

@@ -58,3 +58,17 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
     source = world.state.sources["prod"]
     assert (source.status, source.quarantined) == ("held" if is_held else "synced", ())
     assert world.find_running("prod") == running
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        "push change; rollback prod; push revert; push readme; fail-watch prod; rollback prod",
+        "push change; pass-watch staging; push change; approve prod; pass-watch prod; "
+        "push readme; approve prod",
+    ],
+)
+async def test_order_from_a_deeper_search_keeps_the_promises(events: str) -> None:
+    world = await create_world(is_gated="staging" in events)
+    for event in events.split("; "):
+        await world.run_event(event)

@@ -25,10 +25,10 @@ def find_commits_with_interrupted_watch(state: State, source: str) -> dict[str, 
     """Map each commit to those of its services whose watch ended early, if it has any.
 
     Another deploy of such a service, such as a restart, gives it a new watch. The list is empty
-    while only such a new watch has yet to end.
+    if a watch merely has yet to end.
     """
     interrupted: set[str] = set()
-    watched_again: set[str] = set()
+    still_watched: set[str] = set()
     commit, passed, waiting = "", set(), {}
     for deploy in filter(has_taken_effect, list_deploys_of_source(state, source)):
         if deploy.reverted_by or deploy.reverts:
@@ -40,14 +40,14 @@ def find_commits_with_interrupted_watch(state: State, source: str) -> dict[str, 
             if change.action == "update" and any(slot.keep for slot in change.slots):
                 continue
             is_watched = change.action == "update" and change.watch_ms
-            if is_watched and deploy.watch_until_ms and name in interrupted:
-                watched_again.add(name)
+            if is_watched and deploy.watch_until_ms:
+                still_watched.add(name)
             interrupted.discard(name)
             if is_watched and deploy.watch_ended_early:
                 interrupted.add(name)
         if is_commit_deploy(deploy, source):
             commit = deploy.origin.commit
-        if interrupted or watched_again:
+        if interrupted or still_watched:
             waiting[commit] = sorted(interrupted)
         else:
             passed.add(commit)
