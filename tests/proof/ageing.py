@@ -49,8 +49,10 @@ from tests.support.shifted_clock import ShiftedClock
 ZONE, HOST = ZoneInfo("Europe/Berlin"), "app.example.com"
 TIMEOUT_S, POLL_INTERVAL_S = 240.0, 2.0
 CLUSTER_BACKUPS_PER_MONTH = 4
-MONTHS_UNTIL_STEADY = MAX_CLUSTER_BACKUPS // CLUSTER_BACKUPS_PER_MONTH + 1
-"""The cluster backups, and the images that they need, are the last to reach their limit."""
+KEPT_REVISIONS = 5
+MONTHS_UNTIL_STEADY = MAX_CLUSTER_BACKUPS // CLUSTER_BACKUPS_PER_MONTH + KEPT_REVISIONS
+"""The store is the last to reach its limit: it keeps the images of each revision in each cluster
+backup."""
 CERTIFICATE_LIFETIME = timedelta(days=90)
 
 MANIFEST = f"""service "web" {{
@@ -356,7 +358,9 @@ def check_growth(history: list[Sizes]) -> None:
         return
     early, late = steady[: len(steady) // 3], steady[-len(steady) // 3 :]
     for name, slack in (("memory", 1.1), ("state", 1.05), ("disk", 1.05), ("files", 1.05)):
-        before, after = (min(getattr(sizes, name) for sizes in part) for part in (early, late))
+        # Memory peaks during a cluster backup. The others dip between a pruning and a backup.
+        pick = min if name == "memory" else max
+        before, after = (pick(getattr(sizes, name) for sizes in part) for part in (early, late))
         print(f"{name}: {before} at first, {after} at last")
         assert after <= before * slack, f"{name} is still growing"
     for name in history[-1].records:
