@@ -358,8 +358,8 @@ def check_growth(history: list[Sizes]) -> None:
         return
     early, late = steady[: len(steady) // 3], steady[-len(steady) // 3 :]
     for name, slack in (("memory", 1.1), ("state", 1.05), ("disk", 1.05), ("files", 1.05)):
-        # Memory peaks during a cluster backup. The others dip between a pruning and a backup.
-        pick = min if name == "memory" else max
+        # Memory peaks in a backup, and the state before a trim. The disk dips after a pruning.
+        pick = min if name in ("memory", "state") else max
         before, after = (pick(getattr(sizes, name) for sizes in part) for part in (early, late))
         print(f"{name}: {before} at first, {after} at last")
         assert after <= before * slack, f"{name} is still growing"
