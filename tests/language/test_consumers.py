@@ -78,7 +78,8 @@ def test_accepted_schedule_is_due_at_its_times_and_opens_a_window_then() -> None
     for schedule in generate_schedules(300):
         due_ms = next_due_time_ms(schedule, "UTC", to_ms(START))
         assert due_ms == find_next_due_by_counting_days(schedule), schedule
-        if due_ms and "*" in schedule.split()[2::2]:
+        # A step from day 7 wraps around in a schedule, but ends there in a window.
+        if due_ms and "*" in schedule.split()[2::2] and "7/" not in schedule.split()[4]:
             assert is_window_open(schedule, "UTC", due_ms), schedule
 
 
