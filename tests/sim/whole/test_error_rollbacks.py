@@ -79,3 +79,26 @@ def test_version_stays_and_a_new_leader_records_its_requests(clients: int, old_u
         assert 600 < record.watched_requests <= 750 if clients else record.watched_requests == 0
 
     stories.run_story(story)
+
+
+def test_errors_of_a_deleted_service_do_not_roll_back_a_new_one_of_its_name() -> None:
+    def story(recorder: stories.StoryRecorder) -> None:
+        world = recorder.world
+
+        def serve(spec, seconds: float) -> None:
+            recorder.deploy("a version", spec)
+            recorder.wait_for_deploys()
+            until_s = world.now_s + seconds
+            recorder.until(lambda: world.now_s > until_s)
+
+        unwatched = replace(WEB, watch_ms=0, watch_errors=0)
+        for user, seconds in (("1", 0), ("2", 0), (FAILING_USER, 5)):
+            serve(replace(unwatched, user=user), seconds)
+        recorder.deploy("the removal", prune=True)
+        recorder.wait_for_deploys()
+        serve(replace(unwatched, user="1"), 2)
+        serve(replace(WEB, user="2"), 0)
+        deploy = world.cluster_invariants.newest.watched
+        assert not finish_watch(recorder, deploy).reverted_by
+
+    stories.run_story(story)

@@ -129,7 +129,10 @@ class DeployErrorRateMonitor:
                 alloc.id
                 for alloc in allocs
                 # A later deploy that keeps the containers gives them its own revision.
-                if alloc.revision >= change.to_revision and alloc.node in nodes
+                if alloc.revision >= change.to_revision
+                and alloc.node in nodes
+                # A deleted service of the same name had these revision numbers too.
+                and not 0 < alloc.ended_ms < self._switch_ms
             ),
             old_allocs=tuple(
                 alloc.id
