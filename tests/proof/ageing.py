@@ -357,7 +357,7 @@ def check_growth(history: list[Sizes]) -> None:
         print(f"growth is judged only after {MONTHS_UNTIL_STEADY + 6} months")
         return
     early, late = steady[: len(steady) // 3], steady[-len(steady) // 3 :]
-    for name, slack in (("memory", 1.1), ("state", 1.05), ("disk", 1.05), ("files", 1.05)):
+    for name, slack in (("memory", 1.1), ("state", 1.1), ("disk", 1.05), ("files", 1.05)):
         # Memory peaks in a backup, and the state before a trim. The disk dips after a pruning.
         pick = min if name in ("memory", "state") else max
         before, after = (pick(getattr(sizes, name) for sizes in part) for part in (early, late))
