@@ -161,8 +161,8 @@ API_SOCKET_NAME = "api.sock"
 
 CLEANUP_INTERVAL_S = 60.0
 MAX_ENVOY_WORKERS = 16
-MAX_REPORTED_FAILURES = 50
-"""Keeps heartbeats small. More failures than this share one cause anyway."""
+MAX_REPORTED_FAILURES = 100
+"""Keeps heartbeats small, but exceeds the number of loops. More failures share one cause."""
 LOOPBACK = "127.0.0.1"
 
 
