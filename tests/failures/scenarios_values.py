@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 
 import pytest
@@ -39,7 +40,14 @@ def test_unusable_certificate_is_reported_while_the_previous_one_is_served(site:
     site.mill("dev", "start", "node-1")
     site.wait_until_serving("v1")
     site.wait_for_alarm("certificate:app", "repeats", also=["service:web", "edge:"])  # starting
-    assert fetch_certificate(site) in good
+
+    def serves_previous_certificate() -> bool:
+        # After a boot, Envoy must reject the second version again before it gets the first.
+        with contextlib.suppress(ConnectionResetError):
+            return fetch_certificate(site) in good
+        return False
+
+    wait_for(serves_previous_certificate)
     site.mill("secret", "set", "app", stdin=(renewed := create_with_openssl(*P256)))
     wait_for(lambda: fetch_certificate(site) in renewed)
     site.wait_for_no_alarms()
