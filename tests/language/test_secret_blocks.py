@@ -159,7 +159,7 @@ def test_unusable_entry_is_reported_at_its_block(name: str, message: str) -> Non
         (read_fixture("two-key-groups.yaml"), "split among 2 key groups"),
         (read_fixture("secrets.json").replace(b"data:", b"data:!", 1), "line 2 is damaged"),
         (read_fixture("secrets.json").replace(b'",', b'"', 1), "not valid JSON at line 3"),
-        (b'{"a":' * 2_000, "nested more than 40"),
+        (b'{"a":' * 2_000 + b"1" + b"}" * 2_000, "nested more than 40"),
         (b'{"password": "hunter2"}', "then run: sops encrypt --in-place s.yaml"),
         (b"hunter2\n" + read_fixture("secrets.dotenv"), "not valid dotenv at line 1"),
         (b"hunter2\n[sops]\n", "not valid INI at line 1"),

@@ -22,4 +22,5 @@ def unpack_context(
     with tarfile.open(
         fileobj=io.BytesIO(archive), encoding="utf-8", errors="surrogateescape"
     ) as tar:
-        tar.extractall(directory)  # safe: the test created the archive
+        tar.extraction_filter = lambda member, _: member  # safe: the test created the archive
+        tar.extractall(directory)

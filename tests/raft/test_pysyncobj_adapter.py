@@ -63,9 +63,8 @@ def test_every_private_name_that_the_package_uses_is_checked() -> None:
         for name in (*vars(consensus.RaftNode), *vars(pysyncobj_adapter.SyncObjAdapter))
         if name in METHODS
     }
-    assert overriding - {"__init__", "__module__", "__doc__"} == set(
-        pysyncobj_adapter.OVERRIDDEN_METHODS
-    )
+    implicit = {"__init__", "__module__", "__doc__", "__firstlineno__", "__static_attributes__"}
+    assert overriding - implicit == set(pysyncobj_adapter.OVERRIDDEN_METHODS)
 
 
 class PickleTrap:

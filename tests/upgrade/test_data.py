@@ -44,7 +44,8 @@ def release(request: pytest.FixtureRequest) -> Path:
 def node(release: Path, tmp_path: Path) -> Path:
     """Extract the data directory of a node, as a power cut left it."""
     with tarfile.open(release / "node.tar.gz") as tar:
-        tar.extractall(tmp_path)  # a trusted archive
+        tar.extraction_filter = lambda member, _: member  # a trusted archive
+        tar.extractall(tmp_path)
     return tmp_path
 
 
