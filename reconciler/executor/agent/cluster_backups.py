@@ -33,7 +33,9 @@ MAX_CLUSTER_BACKUPS = 48
 HOUR_MS = 3_600_000
 MAX_LISTED_BACKUPS = 5
 REPLACES_TAG_PREFIX = "replaces="
-"""The prefix of the tag `replaces=MS@LINEAGE`: at that time, this cluster took over from that."""
+"""The prefix of the tag `replaces=MS@LINEAGE`. It records that the cluster which wrote the backup
+replaced the cluster LINEAGE at the time MS, in milliseconds since the epoch.
+"""
 
 
 async def back_up_cluster(
