@@ -28,10 +28,12 @@ from tests.support.fake_replica import memory_ledger
 from tests.support.ports import free_port
 from tests.upgrade.record import PASSPHRASE, SECRETS
 from tests.upgrade.test_contracts import find_differences
+from tests.upgrade.test_shapes import RELEASES as RELEASE_FORMATS
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS_DIR = Path(__file__).parent
 RELEASES = sorted(file.parent for file in RECORDINGS_DIR.glob("*/node.tar.gz"))
+COMPLETE_BACKUP_FORMAT = 10
 
 
 @pytest.fixture(params=RELEASES, ids=lambda release: release.name)
@@ -169,10 +171,16 @@ async def test_released_backup_is_restored_completely(
         if name not in released_state.previewed
     }
     assert state.restore is not None
-    assert {"tokens", "alarms", "log exports"} <= set(state.restore.lacks)
-    assert all(s.redeploy_index for s in state.sources.values() if s.applied), "for their alarms"
     await ledger.propose_command(FinishRestore())
-    assert ledger.state.sources == state.sources, "nobody knows whether they were suspended"
+    if RELEASE_FORMATS.get(release.name, 0) >= COMPLETE_BACKUP_FORMAT:
+        assert not state.restore.lacks
+        for name, source in ledger.state.sources.items():
+            was_suspended = released_state.sources[name].status == "suspended"
+            assert (source.status == "suspended") == was_suspended
+    else:
+        assert {"tokens", "alarms", "log exports"} <= set(state.restore.lacks)
+        assert all(s.redeploy_index for s in state.sources.values() if s.applied), "for alarms"
+        assert ledger.state.sources == state.sources, "nobody knows whether they were suspended"
     assert state.previews == released_state.previews
     assert {repository.refs for repository in state.repositories.values()} == {
         repository.refs for repository in released_state.repositories.values()

@@ -23,6 +23,7 @@ RELEASES = {
     "0.7.0": 7,
     "0.8.0": 8,
     "0.9.0": 9,
+    "0.10.0": 10,
 }
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
