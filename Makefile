@@ -10,8 +10,7 @@
 # make test      run the checks and all tests, including those with real containers
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
-# make envoy-module  recompile the Envoy modules; run it after changing a C file in reconciler/edge/envoy
-# make nat-cache     recompile the eBPF programs; run it after changing reconciler/net/nat_cache.c
+# make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
 # make docs      build the manual as a site in build/site
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
@@ -31,7 +30,7 @@ QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 SOAK_PACKAGES = haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help docs zig nat-cache envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
+.PHONY: help docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
@@ -93,19 +92,12 @@ ZIG := .venv/ziglang==0.17.0
 zig: $(STAMP)
 	@[ -d $(ZIG) ] || $(BIN)/pip install -qq --disable-pip-version-check --no-deps --target $(ZIG) $(notdir $(ZIG))
 
-nat-cache: zig
-	@$(ZIG)/ziglang/zig clang -target bpfel -mcpu=v3 -c -O2 -Wall -Wextra -o $(ZIG)/nat_cache.o reconciler/net/nat_cache.c
-	@for program in ingress egress; do \
-	  objcopy -I elf64-little -O binary -j $$program $(ZIG)/nat_cache.o $(ZIG)/nat_cache.bin && \
-	  sha256sum < reconciler/net/nat_cache.c | cat - $(ZIG)/nat_cache.bin > reconciler/net/nat_cache.$$program.bpf || exit 1; \
-	done
-
 envoy-module: zig
-	@cd reconciler/edge/envoy && for module in header_scan http1_fixup; do for machine in x86_64 aarch64; do \
+	@cd reconciler/edge/envoy && for machine in x86_64 aarch64; do \
 	  ../../../$(ZIG)/ziglang/zig cc -target $$machine-linux-none -c -fPIC -O2 -fno-stack-protector -Wall -Wextra \
-	    -Wno-unused-parameter -DSOURCE="\"$$(sha256sum < $$module.c | cut -d ' ' -f 1)\"" -o ../../../$(ZIG)/$$module.o $$module.c && \
-	  ../../../$(ZIG)/ziglang/zig ld.lld -shared -s -o $$module.$$machine.so ../../../$(ZIG)/$$module.o || exit 1; \
-	done; done
+	    -Wno-unused-parameter -DSOURCE="\"$$(sha256sum < http1_fixup.c | cut -d ' ' -f 1)\"" -o ../../../$(ZIG)/http1_fixup.o http1_fixup.c && \
+	  ../../../$(ZIG)/ziglang/zig ld.lld -shared -s -o http1_fixup.$$machine.so ../../../$(ZIG)/http1_fixup.o || exit 1; \
+	done
 
 clean:
 	rm -rf .venv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -16,8 +16,6 @@ from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 
 BYPASS_MARK = 0x4B
 """The conntrack mark of these connections."""
-PROBE_MARK = 0x4B0002
-"""The packet mark that makes `nat_cache.c` pass the reply to a probe to conntrack."""
 SEND_TIMEOUT_S = 5.0
 """Probes to a client that is gone fill the send buffer until ARP gives up, after 3 s."""
 
@@ -56,7 +54,6 @@ def send_keepalive_probes(layout: NodeNetworkLayout, flows: Collection[TcpFlow])
         layout.node_netns_path, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW
     ) as sender:
         sender.settimeout(SEND_TIMEOUT_S)
-        sender.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PROBE_MARK)
         for flow in flows:
             with contextlib.suppress(OSError):  # one unreachable client must not affect the rest
                 sender.sendto(_build_probe(flow), (flow.client[0], 0))

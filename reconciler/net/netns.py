@@ -155,6 +155,14 @@ def create_sockets_in_namespace(
         os.close(origin)
 
 
+def read_sysctl(name: str, setting: str) -> int | None:
+    """Return a numeric sysctl (`net/ipv4/...`) of a namespace, or None if this kernel lacks it."""
+    try:
+        return int(run_in_namespace(namespace_path(name), (Path("/proc/sys") / setting).read_text))
+    except FileNotFoundError:
+        return None
+
+
 def write_sysctl(name: str, setting: str, value: int) -> None:
     """Set the sysctl `setting` (`net/ipv4/...`) in a namespace. Does nothing if this kernel lacks
     the setting.

@@ -20,14 +20,14 @@ _MAX_ELEMENTS_PER_MESSAGE = 500
 
 # From linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
 _BATCH_BEGIN, _BATCH_END = 16, 17
-NFTABLES = 10
-_NEW_ELEMENTS, _DELETE_ELEMENTS = NFTABLES << 8 | 12, NFTABLES << 8 | 14
+_NFTABLES = 10
+_NEW_ELEMENTS, _DELETE_ELEMENTS = _NFTABLES << 8 | 12, _NFTABLES << 8 | 14
 _LIST_TABLE, _LIST_SET, _LIST_ELEMENTS, _LIST_ITEM = 1, 2, 3, 1
 _ELEMENT_KEY, _ELEMENT_DATA = 1, 2
 _DATA_VALUE, _DATA_VERDICT = 1, 2
 _VERDICT_CODE, _VERDICT_CHAIN = 1, 2
 _GOTO = struct.pack("!i", -4)
-_BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, NFTABLES)  # nfgenmsg
+_BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, _NFTABLES)  # nfgenmsg
 _IPV4_HEADER = struct.pack("!BBH", socket.AF_INET, 0, 0)
 
 
@@ -50,10 +50,10 @@ def update_set_elements(
         requests += [(_DELETE_ELEMENTS, 0, body) for body in _pack_lists(table, name, removed)]
         requests += [(_NEW_ELEMENTS, netlink.CREATE, b) for b in _pack_lists(table, name, added)]
     if requests:
-        send_transaction(netns_path, requests)
+        _send_transaction(netns_path, requests)
 
 
-def send_transaction(netns_path: str, requests: Sequence[tuple[int, int, bytes]]) -> None:
+def _send_transaction(netns_path: str, requests: Sequence[tuple[int, int, bytes]]) -> None:
     """Apply nftables requests, each a type, flags and a body, atomically. Blocks."""
     batch = (
         pack_message(_BATCH_BEGIN, 0, _BATCH_HEADER),

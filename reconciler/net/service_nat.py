@@ -22,7 +22,7 @@ import msgspec
 
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
-from reconciler.net.nat_cache import ensure_nat_cache
+from reconciler.net.nat_cache_removal import remove_nat_cache
 from reconciler.net.netns import NodeNetworkLayout, run_network_command, write_sysctl
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
@@ -129,7 +129,7 @@ async def ensure_service_nat(
         lines=tuple(build_service_nat_rules(layout, nat)),
     )
     await asyncio.to_thread(_write_sysctls, layout)
-    await ensure_nat_cache(layout, _TCP_TIMEOUTS_S)
+    await remove_nat_cache(layout)
 
 
 def _write_sysctls(layout: NodeNetworkLayout) -> None:

@@ -19,7 +19,7 @@ from reconciler.fsm.state_records import AllocStatus
 from reconciler.net import network_namespace_setup
 from reconciler.net.bypass_connections import list_bypass_connections, send_keepalive_probes
 from reconciler.net.host_uplink_and_routes import ensure_network_policy
-from reconciler.net.netns import write_sysctl
+from reconciler.net.netns import read_sysctl, run_network_command, write_sysctl
 from reconciler.net.service_nat import ServiceNat, ensure_service_nat
 from tests.edge.states import service_spec, with_alloc, with_live_service
 from tests.net.test_network_policy import (
@@ -162,6 +162,24 @@ async def test_connections_keep_their_path_when_the_rules_change(scene: BypassNe
     assert [flow.backend for flow in list_bypass_connections(scene.layout)] == [BACKEND]
     run_nft(scene.layout, "flush", "ruleset")
     assert_round_trip(scene.connect(), scene.proxy)
+
+
+async def test_cache_of_an_older_version_is_removed_with_a_connection_open(
+    scene: BypassNetwork,
+) -> None:
+    layout, conntrack = scene.layout, "net/netfilter/nf_conntrack_tcp_"
+    tc = "tc", "-n", layout.node_netns, "qdisc"
+    await ensure_service_nat(layout, BYPASSED)
+    connection = scene.connect_to_replica()
+    write_sysctl(layout.node_netns, f"{conntrack}ignore_invalid_rst", 1)
+    await run_network_command(*tc, "add", "dev", layout.bridge_name, "clsact")
+    run_nft(layout, "add table ip nat_cache; add table bridge nat_cache")
+    for _ in range(2):
+        await ensure_service_nat(layout, BYPASSED)
+        assert "clsact" not in await run_network_command(*tc, "show")
+        assert "nat_cache" not in run_nft(layout, "list", "tables")
+        assert_connected(*connection)
+    assert read_sysctl(layout.node_netns, f"{conntrack}timeout_unacknowledged") == 86_400
 
 
 async def test_port_of_a_closed_connection_is_reusable_for_the_proxy(scene: BypassNetwork) -> None:

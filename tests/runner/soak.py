@@ -95,10 +95,6 @@ def build_parts() -> dict[str, Sequence[Command]]:
             ["make", "envoy-module"],
             ["git", "--no-pager", "diff", "--exit-code", "reconciler/edge/envoy/*.so"],
         ],
-        "nat-cache": [
-            ["make", "nat-cache"],
-            ["git", "--no-pager", "diff", "--exit-code", "reconciler/net/*.bpf"],
-        ],
         "fuzz-envoy-module": [_module("tests.edge.fuzz_http1_fixup")],
         "fuzz-parsers": [_pytest("MILL_ODD_INPUT=100", *_find_tests("test_fuzz.py"))],
     }

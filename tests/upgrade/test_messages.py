@@ -13,6 +13,8 @@ from tests.upgrade.test_contracts import find_differences
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS = sorted(Path(__file__).parent.glob("*/messages.json"))
+RETIRED_LOG_EVENTS = {"nat_cache_not_loaded"}
+"""Events whose cause no longer exists."""
 
 
 @pytest.fixture(scope="module")
@@ -27,6 +29,7 @@ def test_released_names_are_unchanged(
 ) -> None:
     released = json.loads(recording.read_text())[section]
     assert released
+    released = {name: released[name] for name in released.keys() - RETIRED_LOG_EVENTS}
     assert list(find_differences(released, current[section], section)) == []
 
 

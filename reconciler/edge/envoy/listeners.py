@@ -30,7 +30,6 @@ from reconciler.edge.certificate_filter_chains import (
     ChainAssignments,
 )
 from reconciler.edge.envoy.access_log import ACCESS_LOG
-from reconciler.edge.envoy.process import HEADER_SCAN_MODULE
 from reconciler.edge.envoy.routes import (
     ALT_SVC_METADATA,
     HTTP_FILTERS,
@@ -422,30 +421,6 @@ def _remove_headers(*names: str) -> dict[str, Any]:
     }
 
 
-def _build_header_scan() -> dict[str, Any]:
-    """Build the extension that skips all later ones if `_remove_headers` would remove nothing."""
-    return {
-        "name": "mill.header_scan",
-        "typed_config": {
-            # xds-protos does not have the type itself.
-            "@type": "type.googleapis.com/xds.type.v3.TypedStruct",
-            "type_url": f"{_EXTENSIONS_TYPE_PREFIX}http.early_header_mutation.dynamic_modules.v3"
-            ".DynamicModuleEarlyHeaderMutation",
-            "value": {
-                "dynamic_module_config": {
-                    "module": {"local": {"filename": str(HEADER_SCAN_MODULE)}},
-                    "do_not_close": True,
-                },
-                "early_header_mutation_name": "header_scan",
-                "early_header_mutation_config": {
-                    "@type": "type.googleapis.com/google.protobuf.StringValue",
-                    "value": "".join(f"{name}," for name in PROXY_HEADERS),
-                },
-            },
-        },
-    }
-
-
 _CONNECTION_MANAGER_TYPE = (
     _FILTERS_TYPE_PREFIX + "network.http_connection_manager.v3.HttpConnectionManager"
 )
@@ -545,18 +520,9 @@ def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
     }
 
 
-def build_dynamic_connection_manager_config(
-    name: str, *, access_log_enabled: bool, with_header_scan: bool = True
-) -> Any:
-    """Build the TypedExtensionConfig that serves a connection manager over ECDS.
-
-    Only these managers use `header_scan.c`, because Envoy can reject one without its listener.
-    Requests from trusted proxies nearly always have proxy headers, and are not scanned.
-    """
+def build_dynamic_connection_manager_config(name: str, *, access_log_enabled: bool) -> Any:
+    """Build the TypedExtensionConfig that serves a connection manager over ECDS."""
     manager = build_http_connection_manager_filter(name, access_log_enabled=access_log_enabled)
-    if with_header_scan and not name.endswith(TRUSTED_PROXY_SUFFIX):
-        config, key = manager["typed_config"], "early_header_mutation_extensions"
-        config[key] = [_build_header_scan(), *config[key]]
     return json_format.ParseDict(manager, extension_pb2.TypedExtensionConfig())
 
 

@@ -43,8 +43,6 @@ HTTP1_FIXUP_MODULE = Path(__file__).with_name(f"http1_fixup.{os.uname().machine}
 """The module that corrects responses which Envoy would reject: `http1_fixup.c`, compiled by `make
 envoy-module`. All HTTP/1 services use it, since it costs less than can be measured. A filter in an
 internal listener would cost a tenth, and hide whether a container can be reached."""
-HEADER_SCAN_MODULE = Path(__file__).with_name(f"header_scan.{os.uname().machine}.so")
-"""The module that lets a request without proxy headers skip their removal: `header_scan.c`."""
 
 MAX_CONNECTIONS = 50_000
 """The limit on one Envoy's downstream connections, each of which uses about 50 KB."""
@@ -437,10 +435,7 @@ def build_bootstrap_config(node: str) -> dict[str, Any]:
     endpoint = {"endpoint": {"address": {"pipe": {"path": XDS_SOCKET}}}}
     back_off = {"retry_back_off": {"base_interval": "0.1s", "max_interval": "0.5s"}}
     watchdog = {"miss_timeout": UNUSED_TIMER_INTERVAL, "megamiss_timeout": UNUSED_TIMER_INTERVAL}
-    digests = {
-        "answers": _module_digest(HTTP1_FIXUP_MODULE),
-        "header_scan": _module_digest(HEADER_SCAN_MODULE),
-    }
+    digests = {"answers": _module_digest(HTTP1_FIXUP_MODULE)}
     return {
         "layered_runtime": RUNTIME_CONFIG,
         "stats_flush_on_admin": True,  # there is no sink, and a flush visits every statistic

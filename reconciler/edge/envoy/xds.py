@@ -46,7 +46,7 @@ ECDS = _TYPE_URL_PREFIX + "envoy.config.core.v3.TypedExtensionConfig"
 ADD_ORDER = (SDS, ECDS, CDS, EDS, LDS, RDS)
 REMOVE_ORDER = (LDS, CDS)
 
-_MODULE_ERROR_RE = re.compile(r"dynamic[ _]?module|mill\.(?:answers|header_scan)", re.I)
+_MODULE_ERROR_RE = re.compile(r"dynamic[ _]?module|mill\.answers", re.I)
 """Matches Envoy's rejection of a resource whose module, or the extension for it, is unusable."""
 _MAX_REASON_CHARS = 400
 """Envoy repeats the reason for every cluster."""
@@ -142,19 +142,17 @@ class DeltaXdsStream:
         self._requested: list[_ResourceBatch] = []
         self._rewarmed: set[str] = set()
         self._nonces = itertools.count(1)
-        self.module_errors: dict[str, str] = {}
-        """Why this Envoy cannot load the module of a resource type, which then gets fallbacks."""
+        self.module_error = ""
+        """Why this Envoy cannot load the module of the clusters, which then get fallbacks."""
 
     def set_desired_resources(self, desired: XdsResources) -> None:
         """Set the resources that Envoy should have.
 
         Resources that it rejected earlier are retried, because a port may be free by now.
         """
-        for kind in self.module_errors.keys() & desired.keys():
-            desired = {
-                **desired,
-                kind: {name: packed.fallback or packed for name, packed in desired[kind].items()},
-            }
+        if self.module_error and CDS in desired:
+            clusters = {name: packed.fallback or packed for name, packed in desired[CDS].items()}
+            desired = {**desired, CDS: clusters}
         # Envoy would acknowledge a secret that it has rejected before, but not serve it.
         has_same_secrets = all(
             desired.get(SDS, {}).get(name) == self._desired.get(SDS, {}).get(name)
@@ -272,9 +270,8 @@ class DeltaXdsStream:
         if sent is None or not request.HasField("error_detail"):
             return
         reason: str = request.error_detail.message
-        can_fall_back = sent.kind in (CDS, ECDS) and sent.kind not in self.module_errors
-        if can_fall_back and _MODULE_ERROR_RE.search(reason):
-            self.module_errors[sent.kind] = reason[:_MAX_REASON_CHARS]
+        if sent.kind == CDS and not self.module_error and _MODULE_ERROR_RE.search(reason):
+            self.module_error = reason[:_MAX_REASON_CHARS]
             # Envoy may have accepted some of these resources. Send all of them again as changes.
             for name in sent.names:
                 self._subscriptions[sent.kind].set_version(name, "")
@@ -513,7 +510,7 @@ class AdsServer:
     @property
     def envoy_module_load_error(self) -> str:
         """Why the connected Envoy runs without `http1_fixup.c`; empty if it has the module."""
-        return self._stream.module_errors.get(CDS, "") if self._stream else ""
+        return self._stream.module_error if self._stream else ""
 
     async def publish_xds_resources(
         self, index: int, resources: XdsResources, timeout_s: float = ACK_TIMEOUT_S

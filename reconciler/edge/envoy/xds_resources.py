@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
 from itertools import compress
 from operator import ne
 from typing import Any, NamedTuple
@@ -392,13 +391,10 @@ class XdsResourceBuilder:
         return {name: self._memoize((ECDS, name), self._connection_manager, name) for name in names}
 
     def _connection_manager(self, name: str) -> SerializedXdsResource:
-        build = partial(
-            build_dynamic_connection_manager_config,
-            name,
-            access_log_enabled=self._ingress.access_log_enabled,
+        config = build_dynamic_connection_manager_config(
+            name, access_log_enabled=self._ingress.access_log_enabled
         )
-        fallback = serialize_xds_resource(ECDS, build(with_header_scan=False))
-        return serialize_xds_resource(ECDS, build())._replace(fallback=fallback)
+        return serialize_xds_resource(ECDS, config)
 
     def _https_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
         return build_https_listener(self._ingress, *key[1:])
