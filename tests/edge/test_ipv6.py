@@ -117,7 +117,7 @@ def machine() -> Iterator[Machine]:
     subprocess.run(["ip", "netns", "add", machine.name], check=True)
     try:
         addresses = NODE, FLOATING, CLIENT, NEIGHBOUR, STRANGER, PROXY
-        batch = f"link set lo up\naddr add {IPV4}/32 dev lo\n"
+        batch = f"link set lo up mtu 1500\naddr add {IPV4}/32 dev lo\n"
         batch += "".join(f"addr add {a}/64 dev lo nodad\n" for a in addresses)
         subprocess.run(["ip", "-n", machine.name, "-b", "-"], input=batch, text=True, check=True)
         yield machine
@@ -189,11 +189,13 @@ async def test_routes_rules_and_raw_ports_see_ipv6_clients(
         assert mail.received.startswith(f"PROXY TCP6 {CLIENT} {NODE} ".encode())
 
         async with asyncio.timeout(60):
-            with machine.socket(CLIENT, kind=socket.SOCK_DGRAM) as sock:
-                sock.connect((FLOATING, RAW_PORT))
-                sock.send(b"ping")
-                assert await asyncio.get_running_loop().sock_recv(sock, 100) == b"game:ping"
             for client, target in ((CLIENT, FLOATING), (IPV4, IPV4)):
+                with machine.socket(client, kind=socket.SOCK_DGRAM) as sock:
+                    sock.connect((target, RAW_PORT))
+                    for request in (b"ping", b"above the MTU" * 400):
+                        sock.send(request)
+                        reply = await asyncio.get_running_loop().sock_recv(sock, 9_000)
+                        assert reply == b"game:" + request
                 assert (await machine.get_over_http3(client, target))["x-real-ip"] == client
         assert (node.edge.warnings, node.edge.last_error) == ((), "")
 

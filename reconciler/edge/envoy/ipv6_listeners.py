@@ -21,7 +21,12 @@ import structlog
 from envoy.config.listener.v3 import listener_pb2
 
 from reconciler.edge.envoy.listeners import HTTP3_LISTENER, IPV6_SUFFIX, IngressConfig
-from reconciler.edge.envoy.tcp_udp_ports import PORT_POLL_INTERVAL_S, raw_port_resource_name
+from reconciler.edge.envoy.tcp_udp_ports import (
+    ALLOW_IPV6_FRAGMENTS,
+    PORT_NAME_PREFIX,
+    PORT_POLL_INTERVAL_S,
+    raw_port_resource_name,
+)
 from reconciler.edge.envoy.xds import LDS, SerializedXdsResource, XdsResources
 from reconciler.edge.envoy.xds_resources import serialize_xds_resource
 from reconciler.edge.listening_sockets import (
@@ -199,4 +204,6 @@ def _copy_for_ipv6(original: SerializedXdsResource, name: str) -> SerializedXdsR
     """Copy a listener with another name and address. Concatenated protobuf messages are merged."""
     changes = listener_pb2.Listener(name=name)
     changes.address.socket_address.address = ALL_IPV6_ADDRESSES
+    if name.startswith(f"{PORT_NAME_PREFIX}udp:"):
+        changes.socket_options.add(**ALLOW_IPV6_FRAGMENTS)
     return serialize_xds_resource(LDS, original.body.value + changes.SerializeToString())

@@ -52,6 +52,17 @@ UDP_IDLE_TIMEOUT = "60s"
 MAX_DATAGRAM_BYTES = 65_507
 """The largest UDP payload over IPv4."""
 
+ALLOW_IPV4_FRAGMENTS = {
+    "level": socket.IPPROTO_IP,
+    "name": 10,
+    "int_value": 0,
+    "state": "STATE_BOUND",
+}
+ALLOW_IPV6_FRAGMENTS = {**ALLOW_IPV4_FRAGMENTS, "level": socket.IPPROTO_IPV6, "name": 23}
+"""Set IP_MTU_DISCOVER and IPV6_MTU_DISCOVER to PMTUDISC_DONT. Before it binds a UDP socket, Envoy
+forbids fragments, which HTTP/3 requires but which loses every reply above the MTU.
+"""
+
 _EXTENSIONS_URL = "type.googleapis.com/envoy.extensions."
 
 
@@ -110,6 +121,7 @@ def _build_listener(
             "address": {"socket_address": {**address, "protocol": "UDP"}},
             # One socket per worker: Envoy requires this if it has several workers.
             "enable_reuse_port": True,
+            "socket_options": [ALLOW_IPV4_FRAGMENTS],
             "udp_listener_config": {
                 "downstream_socket_config": {"max_rx_datagram_size": MAX_DATAGRAM_BYTES}
             },
