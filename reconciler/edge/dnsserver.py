@@ -40,7 +40,7 @@ from reconciler.edge.dns.control_messages import (
     read_frame,
 )
 from reconciler.edge.dns.forwarder import FORWARD_TIMEOUT_S, DnsForwarder
-from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver, zone_with_preview_aliases
+from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver
 from reconciler.net.socket_handover import (
     create_ipv4_socket_in_netns,
     duplicate_bound_sockets,
@@ -52,6 +52,8 @@ MAX_TCP_CONNECTIONS = 256
 TCP_IDLE_TIMEOUT_S = 10.0
 MAX_STDERR_BYTES = 1024 * 1024  # the only file that it writes
 DRAIN_TIMEOUT_S = FORWARD_TIMEOUT_S + 1.0  # for queries received before a successor took over
+FIRST_ZONE_TIMEOUT_S = 1.0
+"""How long a new process leaves queries in its sockets. Without a zone, it can only fail them."""
 _ClientAddress = tuple[str, int]
 _SocketPair = tuple[socket.socket, socket.socket]
 
@@ -66,11 +68,12 @@ class DnsServer:
         self._fingerprint = config.fingerprint
         self._forwarder = DnsForwarder(config.upstreams, own_addresses)
         initial = config.instead
-        self._newest = initial
         self._resolver = (
             ZoneResolver(initial.zone, initial.index) if initial else ZoneResolver(None, 0)
         )
-        self._namespace_resolvers: dict[str, ZoneResolver] = {}
+        self._has_zone = asyncio.Event()
+        if initial:
+            self._has_zone.set()
         self._lock = lock
         self._control_writers: set[asyncio.StreamWriter] = set()
         self._draining_sockets: dict[asyncio.DatagramTransport, socket.socket] = {}
@@ -84,7 +87,11 @@ class DnsServer:
     ) -> None:
         """Serve until the agent sends a stop request or another process takes over."""
         loop = asyncio.get_running_loop()
-        servers: list[asyncio.Server] = []
+        # Not start_unix_server: since Python 3.13 it checks the socket's path, which is no longer
+        # valid in this process.
+        servers = [await asyncio.start_server(self._handle_control_connection, sock=control)]
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_zone.wait(), FIRST_ZONE_TIMEOUT_S)
         transports: list[asyncio.DatagramTransport] = []
         for udp_socket in udp:
             transports.append(
@@ -96,9 +103,6 @@ class DnsServer:
             )
         for tcp_socket in tcp:
             servers.append(await asyncio.start_server(self._handle_tcp_connection, sock=tcp_socket))
-        # Not start_unix_server: since Python 3.13 it checks the socket's path, which is no longer
-        # valid in this process.
-        servers.append(await asyncio.start_server(self._handle_control_connection, sock=control))
         await self._stopped.wait()
         for server in servers:
             server.close()
@@ -125,7 +129,7 @@ class DnsServer:
         self, query: bytes, client: _ClientAddress, transport: asyncio.DatagramTransport
     ) -> None:
         """Answer one UDP query from the zone, or forward it in the background."""
-        wire = self._resolver_for(client[0]).resolve(query, tcp=False)
+        wire = self._resolver.resolve(query, False, client[0])
         if wire is None:
             task = asyncio.ensure_future(self._forward_datagram(query, client, transport))
             self._forwarding.add(task)
@@ -133,26 +137,14 @@ class DnsServer:
         elif wire != NO_RESPONSE:
             transport.sendto(wire, client)
 
-    def _resolver_for(self, address: str) -> ZoneResolver:
-        """Return the DNS zone resolver for a client's IP address.
-
-        Containers of a preview (a temporary branch environment) get one that includes the preview's
-        own names.
-        """
-        newest = self._newest
-        namespace = newest.zone.inside.get(address) if newest else None
-        if newest is None or namespace is None:
-            return self._resolver
-        if namespace not in self._namespace_resolvers:
-            self._namespace_resolvers[namespace] = ZoneResolver(
-                zone_with_preview_aliases(newest.zone, namespace), newest.index
-            )
-        return self._namespace_resolvers[namespace]
+    async def _forward(self, query: bytes, client: _ClientAddress, *, tcp: bool) -> bytes:
+        response = await self._forwarder.forward(query, tcp=tcp)
+        return self._resolver.complete_forwarded_response(query, response, tcp, client[0])
 
     async def _forward_datagram(
         self, query: bytes, client: _ClientAddress, transport: asyncio.DatagramTransport
     ) -> None:
-        wire = await self._forwarder.forward(query, tcp=False)
+        wire = await self._forward(query, client, tcp=False)
         if transport in self._draining_sockets:
             self._draining_sockets[transport].sendto(wire, client)
         else:
@@ -168,9 +160,9 @@ class DnsServer:
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_S):
                     query = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
                     client = writer.get_extra_info("peername")
-                    wire = self._resolver_for(client[0]).resolve(query, tcp=True)
+                    wire = self._resolver.resolve(query, True, client[0])
                     if wire is None:
-                        wire = await self._forwarder.forward(query, tcp=True)
+                        wire = await self._forward(query, client, tcp=True)
                     if wire == NO_RESPONSE:
                         return
                     writer.write(len(wire).to_bytes(2) + wire)
@@ -204,8 +196,8 @@ class DnsServer:
         )
         match message:
             case PublishZone(index, zone):
-                self._newest, self._resolver = message, ZoneResolver(zone, index)
-                self._namespace_resolvers.clear()
+                self._resolver = ZoneResolver(zone, index)
+                self._has_zone.set()
                 writer.write(encode_frame(ZonePublishedAck(index)))
             case StopDnsServer():
                 self._stopped.set()

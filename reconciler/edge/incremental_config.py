@@ -9,13 +9,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from reconciler.edge.dns import control_messages as dns
-from reconciler.edge.dns.zone_builder import (
-    allocation_dns_record,
-    build_dns_zone_with_previews,
-    create_alias_check,
-    dns_records_of_services,
-    new_services_with_dns_name,
-)
+from reconciler.edge.dns.zone_builder import IncrementalDnsZone
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     ServiceRouting,
@@ -31,7 +25,7 @@ from reconciler.edge.routing_table import (
     services_whose_requests_wait_for_a_backend,
     services_with_extended_retries,
 )
-from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state import State
 from reconciler.fsm.state_differences import find_changed_and_removed, find_changed_services
 from reconciler.fsm.state_records import Allocation, ServiceChange
 from reconciler.util.containment import contain
@@ -48,8 +42,11 @@ class IncrementalEdgeConfig:
     """
 
     def __init__(self) -> None:
-        self._alias_check = create_alias_check()
         self._reset(State())
+
+    @property
+    def zone(self) -> dns.DnsZone:
+        return self._names.zone
 
     def _reset(self, state: State) -> None:
         """Start again from an empty state that has the cluster-wide settings of `state`."""
@@ -57,7 +54,7 @@ class IncrementalEdgeConfig:
             nodes=state.nodes, pages=state.pages, previews=state.previews, previewed=state.previewed
         )
         self.table = EdgeRoutingTable(hosts=merge_routes(state, ()))
-        self.zone = dns.DnsZone({}, {})
+        self._names = IncrementalDnsZone()
         self._new_services: set[str] = set()
         """The services without a live revision. Their routing depends on the running deploys."""
         self._splitting_services: set[str] = set()
@@ -82,14 +79,7 @@ class IncrementalEdgeConfig:
         self._update_allocations(state, changed, removed, services)
         affected = services.union(alloc.service for alloc in (*changed, *removed))
         self._update_clusters(affected)
-        zone = build_dns_zone_with_previews(
-            state,
-            self._service_records(state, affected),
-            self._container_records(before, state, changed, removed),
-            self._alias_check,
-        )
-        if zone != self.zone:
-            self.zone = zone
+        self._names.update(state, services, changed, removed, self._allocs)
 
     def _find_outdated_services(self, before: State, state: State) -> set[str]:
         """Return the services whose routing may differ for another reason than their replicas."""
@@ -171,41 +161,6 @@ class IncrementalEdgeConfig:
         if has_changed:
             clusters = tuple(map(self._clusters.__getitem__, sorted(self._clusters)))
             self.table = replace(self.table, clusters=clusters)
-
-    def _service_records(self, state: State, names: Set[str]) -> dict[str, dns.DnsServiceRecord]:
-        """Return the services' DNS records, with those of `names` computed again."""
-        if not names:
-            return self.zone.services
-        services = (state.services[name] for name in names if name in state.services)
-        updated = dns_records_of_services(
-            state,
-            (
-                service
-                for service in services
-                if service.live
-                or new_services_with_dns_name(state, self._allocs.get(service.name, {}).values())
-            ),
-        )
-        records = dict(self.zone.services)
-        for name in sorted(names):
-            _set_or_remove(records, name, updated.get(name))
-        return records
-
-    def _container_records(
-        self, before: State, state: State, changed: list[Allocation], removed: list[Allocation]
-    ) -> dict[str, dns.DnsAllocationRecord]:
-        """Return the DNS records of the allocations and task runs."""
-        changed_runs, removed_runs = find_changed_and_removed(before.runs, state.runs)
-        updated: list[AllocOrRun] = [*changed, *changed_runs]
-        deleted: list[AllocOrRun] = [*removed, *removed_runs]
-        if not (updated or deleted):
-            return self.zone.allocations
-        records = dict(self.zone.allocations)
-        for container in deleted:
-            records.pop(container.id, None)
-        for container in updated:
-            _set_or_remove(records, container.id, allocation_dns_record(container))
-        return records
 
 
 def _set_membership(members: set[str], name: str, is_member: bool) -> None:

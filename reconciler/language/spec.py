@@ -501,6 +501,21 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     aliases: tuple[str, ...] = added_in_format(8, ())
 
     @property
+    def dns_names(self) -> tuple[str, ...]:
+        """The names under which the containers of its `dns_namespace` reach the service."""
+        names = (self.name, self.name_in_manifest, self.name_in_production, *self.aliases)
+        return tuple(dict.fromkeys(names))
+
+    @property
+    def fixed_hostname(self) -> str:
+        """The containers' host name, or "" if each replica has its allocation's ID instead.
+
+        A single replica keeps its host name across deploys, because some programs store data under
+        it.
+        """
+        return "" if self.per_node or self.replicas > 1 else self.hostname or self.name_in_manifest
+
+    @property
     def basic_auth_secret_names(self) -> frozenset[str]:
         """The names of the secrets that hold the login credentials for the service's routes."""
         return frozenset(route.auth for route in self.routes if route.auth)
@@ -872,8 +887,7 @@ def list_project_names(spec: Workload | None) -> set[tuple[str, str]]:
     """Return the DNS namespace and each name under which a project's containers reach a service."""
     if not isinstance(spec, ServiceSpec) or spec.project is None:
         return set()
-    names = (spec.name, spec.name_in_manifest, spec.name_in_production, *spec.aliases)
-    return {(spec.dns_namespace, name) for name in names}
+    return {(spec.dns_namespace, name) for name in spec.dns_names}
 
 
 def iter_string_templates_in_spec(spec: Workload) -> list[Template]:

@@ -12,7 +12,13 @@ from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.edge.routing_table import allocation_endpoint, build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Preview, PreviewSettings, UiSettings
-from reconciler.language.spec import ListenPortSpec, Route, ServiceSpec, TrafficSplitShare
+from reconciler.language.spec import (
+    ListenPortSpec,
+    ProjectAlias,
+    Route,
+    ServiceSpec,
+    TrafficSplitShare,
+)
 from tests.edge.states import (
     service_spec,
     with_alloc,
@@ -46,7 +52,13 @@ def _random_spec(rng: random.Random, name: str) -> ServiceSpec:
         for _ in range(rng.randrange(3))
     ]
     listens = (ListenPortSpec(protocol="tcp", port=rng.choice((25, 53))),) * rng.randrange(2)
-    return replace(service_spec(name, rng.choice((None, 80, 81)), *routes), listens=listens)
+    return replace(
+        service_spec(name, rng.choice((None, 80, 81)), *routes),
+        listens=listens,
+        project=rng.choice((None, ProjectAlias("shop", "app"), ProjectAlias("blog", name))),
+        aliases=rng.choice(((), ("db",))),
+        hostname=rng.choice(("", "mq")),
+    )
 
 
 def _random_config_change(rng: random.Random, state: State) -> State:
@@ -57,6 +69,10 @@ def _random_config_change(rng: random.Random, state: State) -> State:
         case 0:
             return without_service(state, name)
         case 1:
+            # In a real log, a deploy's changes are fixed before it has allocations.
+            replaced = state.deploys["d-1"].changes[0].service
+            copies = {k: replace(a) for k, a in state.allocations.items() if a.service == replaced}
+            state = replace(state, allocations={**state.allocations, **copies})
             return with_pending_service(state, _random_spec(rng, name), vip, "d-1")
         case 2:
             deploy = state.deploys["d-1"]
@@ -161,6 +177,9 @@ def test_work_for_a_healthy_replica_does_not_grow_with_other_allocations(service
     def count_executed_lines(other_allocations: int) -> int:
         state, config = _initial_state(), IncrementalEdgeConfig()
         for number in range(other_allocations):
+            spec = replace(service_spec(f"s{number}"), project=ProjectAlias(f"p{number % 20}", "s"))
+            state = with_live_service(state, spec, f"10.97.1.{number}")
+            state = with_alloc(state, f"s{number}-1", spec.name, f"10.77.3.{number}")
             state = with_alloc(state, f"api-{number}", "api", f"10.77.2.{number}")
         config.update(state)
         state = with_alloc(state, "one", service, "10.77.1.2", live=service == "web", deploy="d-1")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -46,11 +47,34 @@ class DnsAllocationRecord(msgspec.Struct, frozen=True, gc=False, forbid_unknown_
     service: str | None = None
 
 
-class DnsZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """All names in `.mill`: services by name and allocations by ID.
+ContainerRole = Literal["starting", "serving", "standby", "stopping"]
+"""Only a "serving" container gets traffic. "starting" includes one that is no longer healthy."""
 
-    `worlds`: for each preview, the real service name behind each alias. `inside`: the preview that
-    each client address belongs to. `isolated`: other names fail instead of being forwarded.
+
+class DnsContainerRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A container, as the sender of queries and as the owner of a host name.
+
+    `namespace`: its project, environment or preview. `hostname`: "" if it is the container's ID.
+    `service`: "" for a task run. `own_names`: the names of its service, while they lead to the
+    container itself. `vip`: the service's address, if the host name is one of the service's names.
+    """
+
+    address: str
+    namespace: str = ""
+    network: str = ""
+    hostname: str = ""
+    service: str = ""
+    role: ContainerRole = "starting"
+    own_names: tuple[str, ...] = ()
+    vip: str = ""
+
+
+class DnsZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """All names in `.mill`: services by name, and allocations and containers by ID.
+
+    `worlds`: for each namespace, the real service name behind each alias. `isolated`: other names
+    fail instead of being forwarded. `inside`: the namespace of each client address, which replaces
+    `containers` if the agent or the DNS process is older than 0.11.0.
     """
 
     services: dict[str, DnsServiceRecord] = {}
@@ -58,6 +82,13 @@ class DnsZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     worlds: dict[str, dict[str, str]] = {}
     inside: dict[str, str] = {}
     isolated: bool = False
+    containers: dict[str, DnsContainerRecord] = {}
+
+
+def convert_zone_for_older_process(zone: DnsZone) -> DnsZone:
+    """Return the zone without `containers`, a field that an older DNS process would reject."""
+    inside = {item.address: item.namespace for item in zone.containers.values() if item.namespace}
+    return msgspec.structs.replace(zone, inside=zone.inside | inside, containers={})
 
 
 def dns_process_directory(directory: Path) -> CompanionProcessDirectory:

@@ -27,6 +27,7 @@ from reconciler.edge.dns.control_messages import (
     PublishZone,
     StopDnsServer,
     ZonePublishedAck,
+    convert_zone_for_older_process,
     dns_process_directory,
     encode_frame,
     read_frame,
@@ -214,12 +215,15 @@ class DnsProcess:
 
     async def _send_zones(self, writer: asyncio.StreamWriter, sent: deque[int]) -> None:
         last = 0
+        is_outdated = await process_launcher.is_companion_process_outdated(self._companion)
         while True:
             async with self._changed:
                 while self._published == last:
                     await self._changed.wait()
                 last, newest = self._published, self._newest
             assert newest is not None
+            if is_outdated:
+                newest = PublishZone(newest.index, convert_zone_for_older_process(newest.zone))
             sent.append(last)
             writer.write(encode_frame(newest))
             await writer.drain()

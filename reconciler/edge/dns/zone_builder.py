@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
+from typing import TypeVar
+
+from msgspec.structs import replace
 
 from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.routing_table import (
@@ -10,102 +13,180 @@ from reconciler.edge.routing_table import (
     is_service_in_first_deploy,
     service_spec_used_for_routing,
 )
-from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_differences import SpecFieldCheck
-from reconciler.fsm.state_records import Allocation, Service, TaskRun
+from reconciler.fsm.state_differences import find_changed_and_removed
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.language.spec import ServiceSpec
+
+T = TypeVar("T")
 
 _STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
 """Statuses in which an allocation has a container or is about to have one."""
 
 
 def build_dns_zone(state: State) -> dns.DnsZone:
-    """Compute the cluster's internal `.mill` DNS zone from `state`.
+    """Compute the cluster's internal `.mill` DNS zone from `state`."""
+    allocs: dict[str, dict[str, Allocation]] = {}
+    for alloc in state.allocations.values():
+        allocs.setdefault(alloc.service, {})[alloc.id] = alloc
+    builder = IncrementalDnsZone()
+    builder.update(state, state.services, state.allocations.values(), (), allocs)
+    return builder.zone
 
-    A new service gets its name once one of its allocations has been healthy. An allocation has its
-    name from start to exit, so that it can resolve itself; so does a task run, as `RUN.mill`.
+
+class IncrementalDnsZone:
+    """The zone of the latest state. An update computes only the records of what has changed.
+
+    `zone` is never modified, and stays the same object while no record changes.
     """
-    holders: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
-    allocations = {
-        holder.id: name for holder in holders if (name := allocation_dns_record(holder)) is not None
-    }
-    return build_dns_zone_with_previews(
-        state, service_dns_records(state), allocations, create_alias_check()
-    )
+
+    def __init__(self) -> None:
+        self.zone = dns.DnsZone()
+        self._runs: Mapping[str, TaskRun] = {}
+        self._namespace_by_service: dict[str, str] = {}
+        self._names_by_namespace: dict[str, dict[str, tuple[str, ...]]] = {}
+        """The names of each service of a project, preview or environment."""
+
+    def update(
+        self,
+        state: State,
+        changed_services: Collection[str],
+        changed: Collection[Allocation],
+        removed: Collection[Allocation],
+        allocs_by_service: Mapping[str, Mapping[str, Allocation]],
+    ) -> None:
+        """Update the zone to `state`, given its differences from the previous state."""
+        changed_runs, removed_runs = find_changed_and_removed(self._runs, state.runs)
+        self._runs = state.runs
+        outdated: list[AllocOrRun] = [*changed, *changed_runs]
+        for name in changed_services:
+            outdated += allocs_by_service.get(name, {}).values()
+        gone = dict.fromkeys([*(a.id for a in removed), *(run.id for run in removed_runs)])
+        services = {
+            name: _build_service_record(state, name, allocs_by_service.get(name, {}).values())
+            for name in {*changed_services, *(alloc.service for alloc in (*changed, *removed))}
+        }
+        allocations = {item.id: _build_allocation_record(item) for item in outdated}
+        containers = {item.id: _build_container_record(state, item) for item in outdated}
+        zone = self.zone
+        updated = replace(
+            zone,
+            services=_copy_with_changes(zone.services, services),
+            allocations=_copy_with_changes(zone.allocations, gone | allocations),
+            containers=_copy_with_changes(zone.containers, gone | containers),
+            worlds=_copy_with_changes(zone.worlds, self._update_aliases(state, changed_services)),
+            isolated=state.drill,
+        )
+        if updated != zone:
+            self.zone = updated
+
+    def _update_aliases(
+        self, state: State, services: Iterable[str]
+    ) -> dict[str, dict[str, str] | None]:
+        """Return the aliases of each namespace in which a service's names have changed."""
+        outdated = set()
+        for name in services:
+            service = state.services.get(name)
+            spec = service_spec_used_for_routing(state, service) if service else None
+            if previous := self._namespace_by_service.pop(name, ""):
+                del self._names_by_namespace[previous][name]
+                outdated.add(previous)
+            # An environment's services may outlive their source, so the specs decide.
+            if spec is not None and (namespace := spec.dns_namespace):
+                self._namespace_by_service[name] = namespace
+                self._names_by_namespace.setdefault(namespace, {})[name] = spec.dns_names
+                outdated.add(namespace)
+        aliases: dict[str, dict[str, str] | None] = {}
+        for namespace in outdated:
+            members = sorted(self._names_by_namespace[namespace].items())
+            aliases[namespace] = {alias: name for name, names in members for alias in names} or None
+            if not members:
+                del self._names_by_namespace[namespace]
+        return aliases
 
 
-def build_dns_zone_with_previews(
-    state: State,
-    services: dict[str, dns.DnsServiceRecord],
-    allocations: dict[str, dns.DnsAllocationRecord],
-    alias_check: SpecFieldCheck,
-) -> dns.DnsZone:
-    """Build a zone that includes the aliases and clients of each project, preview and environment.
+def _copy_with_changes(records: dict[str, T], changes: Mapping[str, T | None]) -> dict[str, T]:
+    """Return a copy of `records` with the changes, or `records` itself if they change nothing.
 
-    A container is listed as soon as it has an address, since it may send a query right at start-up.
+    None removes a record.
     """
-    # An environment's services may outlive their source, so the specs decide.
-    if not (state.previewed or alias_check.is_any_field_set(state)):
-        return dns.DnsZone(services, allocations, isolated=state.drill)
-    aliases: dict[str, dict[str, str]] = {}
-    for name, service in sorted(state.services.items()):
-        spec = service_spec_used_for_routing(state, service)
-        if spec is not None and (namespace := spec.dns_namespace):
-            names = (spec.name_in_manifest, spec.name_in_production, *spec.aliases)
-            aliases.setdefault(namespace, {}).update(dict.fromkeys(names, name))
-    namespace_by_address = {
-        holder.address: namespace
-        for holder in state.active_allocs_and_runs()
-        if (workload := spec_of_container(state, holder)) and (namespace := workload.dns_namespace)
-    }
-    return dns.DnsZone(services, allocations, aliases, namespace_by_address, state.drill)
+    differing = [(key, value) for key, value in changes.items() if records.get(key) != value]
+    copy = records.copy() if differing else records
+    for key, value in differing:
+        if value is None:
+            del copy[key]
+        else:
+            copy[key] = value
+    return copy
 
 
-def create_alias_check() -> SpecFieldCheck:
-    """Return a check for projects and environments, which have their own DNS names."""
-    return SpecFieldCheck("environment", "project")
+def _build_service_record(
+    state: State, name: str, allocs: Iterable[Allocation]
+) -> dns.DnsServiceRecord | None:
+    """Return the record of a service that is live or has had a healthy replica, or else None."""
+    service = state.services.get(name)
+    spec = service_spec_used_for_routing(state, service) if service else None
+    if service is None or spec is None:
+        return None
+    if not service.live and not any(
+        (alloc.status == "healthy" or alloc.routed) and is_service_in_first_deploy(state, alloc)
+        for alloc in allocs
+    ):
+        return None
+    has_address = spec.port is not None or can_receive_traffic_on_any_port(state)
+    return dns.DnsServiceRecord(service.vip if has_address else "", spec.port)
 
 
-def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
-    """Return the DNS record of an allocation or task run, or None if it has none now."""
+def _build_allocation_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
     if isinstance(alloc, TaskRun):
         return None if alloc.has_ended else dns.DnsAllocationRecord(alloc.address)
-    return (
-        dns.DnsAllocationRecord(alloc.address, alloc.service)
-        if alloc.status in _STARTED_STATUSES
-        else None
+    if alloc.status not in _STARTED_STATUSES:
+        return None
+    return dns.DnsAllocationRecord(alloc.address, alloc.service)
+
+
+def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainerRecord | None:
+    """Return a container's record, from the moment that it has an address: it may send a query
+    right at its start.
+    """
+    if isinstance(alloc, TaskRun):
+        task = None if alloc.has_ended else state.task_specs.get(alloc.spec_hash)
+        if task is None:
+            return None
+        return dns.DnsContainerRecord(
+            alloc.address, task.dns_namespace, task.network, task.hostname.lower()
+        )
+    if alloc.status in ENDED_STATUSES:
+        return None
+    # `aliases` and `network` change without a new container.
+    spec = (state.live_spec(alloc.service) if alloc.live else None) or state.spec_of_alloc(alloc)
+    if spec is None:
+        return None
+    role = _find_role(state, alloc)
+    return dns.DnsContainerRecord(
+        alloc.address,
+        spec.dns_namespace,
+        spec.network,
+        spec.fixed_hostname.lower(),
+        alloc.service,
+        role,
+        spec.dns_names if role in ("starting", "standby") else (),
+        _find_address_of_service_hostname(state, spec),
     )
 
 
-def service_dns_records(state: State) -> dict[str, dns.DnsServiceRecord]:
-    """Return the DNS records of the services that are live or have had a healthy replica."""
-    named = new_services_with_dns_name(state, state.allocations.values())
-    return dns_records_of_services(
-        state,
-        (service for service in state.services.values() if service.live or service.name in named),
-    )
+def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
+    if alloc.status == "stopping":
+        return "stopping"
+    if alloc.status == "healthy" and (
+        alloc.live or alloc.ahead or is_service_in_first_deploy(state, alloc)
+    ):
+        return "serving"
+    return "standby" if alloc.standby else "starting"
 
 
-def new_services_with_dns_name(state: State, allocs: Iterable[Allocation]) -> set[str]:
-    """Return the services in their first deploy that have had a healthy replica among `allocs`."""
-    return {
-        alloc.service
-        for alloc in allocs
-        if (alloc.status == "healthy" or alloc.routed) and is_service_in_first_deploy(state, alloc)
-    }
-
-
-def dns_records_of_services(
-    state: State, services: Iterable[Service]
-) -> dict[str, dns.DnsServiceRecord]:
-    """Return the DNS record of each of these services that has a spec."""
-    records = {}
-    workers_have_addresses = can_receive_traffic_on_any_port(state)
-    for service in services:
-        spec = service_spec_used_for_routing(state, service)
-        if spec is not None:
-            has_address = spec.port is not None or workers_have_addresses
-            records[service.name] = dns.DnsServiceRecord(
-                service.vip if has_address else "", spec.port
-            )
-    return records
+def _find_address_of_service_hostname(state: State, spec: ServiceSpec) -> str:
+    """Return the service's address if the container's host name is a name of the service, or ""."""
+    service = state.services.get(spec.name)
+    is_service_name = spec.fixed_hostname.lower().partition(".")[0] in spec.dns_names
+    return service.vip if service and is_service_name else ""

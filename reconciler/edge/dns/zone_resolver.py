@@ -1,19 +1,18 @@
 """Answer DNS queries for `.mill` names from a zone. This module is pure.
 
-- `NAME.mill` A: the service's virtual address
-- `_any._tcp.NAME.mill` SRV: its `port`, if any, and the target NAME.mill, plus the A record
-- `ALLOC.NAME.mill` A: an allocation's address; a task's is at `ID.mill`
+- A: the addresses that `name_lookup.py` finds
+- `_any._tcp.NAME.mill` SRV: the service's `port`, if any, and the target NAME.mill with its address
 - `D.C.B.A.in-addr.arpa` PTR: the name of A.B.C.D
 
 A name without the requested record gets NODATA and an unknown name NXDOMAIN, both with the SOA
 whose minimum is the negative TTL (RFC 2308). Other names are forwarded, except for reverse lookups
-in the cluster's own subnets (RFC 6303).
+in the cluster's own subnets (RFC 6303) and `tasks.NAME`: musl does not append the search domain to
+a name with a dot.
 """
 
 from __future__ import annotations
 
 from functools import cached_property
-from typing import NamedTuple
 
 import dns.exception
 import dns.flags
@@ -26,8 +25,8 @@ import dns.rrset
 import msgspec
 
 from reconciler.edge.dns.control_messages import DnsZone
+from reconciler.edge.dns.name_lookup import REPLICAS_LABEL, TTL_S, DnsClient, NameRecords, ZoneNames
 
-TTL_S = 5
 NO_RESPONSE = b""  # returned for a message that is not a query
 MAX_UDP_BYTES = 1232  # fits an IPv6 packet of minimum size: no fragments (DNS flag day 2020)
 MAX_PLAIN_UDP_BYTES = 512  # RFC 1035, 4.2.1: without EDNS
@@ -35,41 +34,16 @@ MAX_TCP_BYTES = 65535
 MAX_CACHED_RESPONSES = 8192  # of about 200 bytes: 2 MB
 _SOA_TEMPLATE = "ns.mill. hostmaster.mill. {serial} 3600 600 86400 5"
 
-_MILL_LABEL = b"mill"
+_MILL_LABEL = "mill"
 _APEX = dns.name.from_text("mill.")
 _HEADER_BYTES = 12
-_QR_MASK, _OPCODE_MASK = 0x80, 0x78  # in the third byte of a message
+_QR_MASK, _OPCODE_MASK, _TC_MASK = 0x80, 0x78, 0x02  # in the third byte of a message
 _OPT_PREFIX = b"\0\0\x29"  # the root name and type 41 (RFC 6891)
 _OPT_FIXED_BYTES = 11
 
-_Labels = tuple[bytes, ...]
+_A_RECORD_BYTES = 16  # with a pointer as its name
 
-
-def zone_with_preview_aliases(zone: DnsZone, namespace: str) -> DnsZone:
-    """Return the DNS zone for the containers of one preview or environment, with its service name
-    aliases added.
-
-    An alias whose service is not ready yet hides production's service of that name, whose address a
-    program might otherwise cache.
-    """
-    aliases = zone.worlds.get(namespace, {})
-    services = {name: service for name, service in zone.services.items() if name not in aliases}
-    services |= {
-        name: zone.services[real] for name, real in aliases.items() if real in zone.services
-    }
-    return msgspec.structs.replace(zone, services=services)
-
-
-class _NameRecords(NamedTuple):
-    """The A record address and SRV port of one DNS name. Both are None for a name that only has
-    subdomains.
-    """
-
-    address: str | None = None
-    port: int | None = None
-
-
-_NO_RECORDS = _NameRecords()
+_Labels = tuple[str, ...]
 
 
 class ZoneResolver:
@@ -79,53 +53,65 @@ class ZoneResolver:
     """
 
     def __init__(self, zone: DnsZone | None, serial: int) -> None:
-        self._zone = zone
+        self._zone = zone or DnsZone(isolated=True)
+        self._names = ZoneNames(self._zone)
+        self._has_zone = zone is not None
         self._soa = dns.rrset.from_text(
             _APEX, TTL_S, "IN", "SOA", _SOA_TEMPLATE.format(serial=serial & 0xFFFFFFFF)
         )
-        self._cache: dict[tuple[bytes, bytes, bytes, bool], bytes] = {}
-
-    # The indexes are built by the first query that needs them. A deploy publishes several zones,
-    # and waits for the last one.
-
-    @cached_property
-    def _records(self) -> dict[_Labels, _NameRecords] | None:
-        return None if self._zone is None else _build_name_index(self._zone)
+        self._cache: dict[tuple[bytes, bytes, bytes, bool, DnsClient], bytes] = {}
 
     @cached_property
     def _reverse_names(self) -> dict[_Labels, str]:
-        return {} if self._zone is None else _build_reverse_index(self._zone)
+        return _build_reverse_index(self._zone)
 
     @cached_property
     def _reverse_zones(self) -> set[_Labels]:
         return {labels[1:] for labels in self._reverse_names}
 
-    def resolve(self, query: bytes, tcp: bool) -> bytes | None:
-        """Return the encoded response, None to forward the query, or NO_RESPONSE to drop it.
+    def resolve(self, query: bytes, tcp: bool, address: str = "") -> bytes | None:
+        """Return the encoded response for the client with this IP address, None to forward the
+        query, or NO_RESPONSE to drop it.
 
-        Without a zone, names in `.mill` get SERVFAIL, as do all others in an isolated zone.
+        An isolated zone forwards nothing. Without a zone every name gets SERVFAIL, because the
+        missing zone may be an isolated one.
         """
-        response = self._resolve_in_zone(query, tcp)
-        if response is None and self._zone is not None and self._zone.isolated:
-            return servfail_response(query)
+        response = self._resolve_in_zone(query, tcp, self._names.identify_client(address))
+        if response is None and self._zone.isolated:
+            return self.complete_forwarded_response(query, servfail_response(query), tcp, address)
         return response
 
-    def _resolve_in_zone(self, query: bytes, tcp: bool) -> bytes | None:
+    def complete_forwarded_response(
+        self, query: bytes, response: bytes, tcp: bool, address: str
+    ) -> bytes:
+        """Return the outside's response, or a container's address if the outside has no record for
+        its host name.
+
+        The outside comes first, so that `hostname = "git.example.com"` does not hide that site.
+        """
+        has_answer = response[6:8] != b"\0\0" or response[2] & _TC_MASK
+        question = None if has_answer else _parse_question(query)
+        if question is None or len(question.labels) < 2:  # the search domain covers short names
+            return response
+        client = self._names.identify_client(address)
+        if not self._names.find_host(".".join(question.labels), client):
+            return response
+        return self._build_response(query, tcp, client, is_forwarded=True) or response
+
+    def _resolve_in_zone(self, query: bytes, tcp: bool, client: DnsClient) -> bytes | None:
         if len(query) < _HEADER_BYTES or query[2] & _QR_MASK:
             return NO_RESPONSE
         question = _parse_question(query)
         if question is None:
-            return self._build_response(query, tcp)
-        if question.labels[-1:] != (_MILL_LABEL,) and not self._is_own_reverse_name(
-            question.labels
-        ):
+            return self._build_response(query, tcp, client)
+        if not self._is_own_name(question.labels, client):
             return None
         if question.options is None:
-            return self._build_response(query, tcp)
-        key = (question.question, query[2:4], question.options, tcp)
+            return self._build_response(query, tcp, client)
+        key = (question.question, query[2:4], question.options, tcp, client)
         cached = self._cache.get(key)
         if cached is None:
-            cached = self._build_response(query, tcp)
+            cached = self._build_response(query, tcp, client)
             if cached is None or len(cached) < question.end:
                 # An error response without the question.
                 return cached
@@ -136,10 +122,18 @@ class ZoneResolver:
         end = question.end
         return query[:2] + cached[2:_HEADER_BYTES] + query[_HEADER_BYTES:end] + cached[end:]
 
-    def _is_own_reverse_name(self, labels: _Labels) -> bool:
-        return labels[-1:] == (b"arpa",) and labels[-6:][1:] in self._reverse_zones
+    def _is_own_name(self, labels: _Labels, client: DnsClient) -> bool:
+        if labels[-1:] == (_MILL_LABEL,) or self._is_own_reverse_name(labels):
+            return True
+        is_replica_list = len(labels) == 2 and labels[0] == REPLICAS_LABEL and client.is_container
+        return is_replica_list and self._names.find_replicas(labels[1], client) is not None
 
-    def _build_response(self, wire: bytes, tcp: bool) -> bytes | None:
+    def _is_own_reverse_name(self, labels: _Labels) -> bool:
+        return labels[-1:] == ("arpa",) and labels[-6:][1:] in self._reverse_zones
+
+    def _build_response(
+        self, wire: bytes, tcp: bool, client: DnsClient, *, is_forwarded: bool = False
+    ) -> bytes | None:
         if wire[2] & _OPCODE_MASK:
             return _error_response(wire, dns.rcode.NOTIMP)
         try:
@@ -148,55 +142,58 @@ class ZoneResolver:
             return _error_response(wire, dns.rcode.FORMERR)
         if len(query.question) != 1:
             return _error_response(wire, dns.rcode.FORMERR)
-        name = query.question[0].name
-        if not name.is_subdomain(_APEX) and not self._is_own_reverse_name(_lowercase_labels(name)):
+        if not (
+            is_forwarded or self._is_own_name(_lowercase_labels(query.question[0].name), client)
+        ):
             return None
         response = dns.message.make_response(
             query, recursion_available=True, our_payload=MAX_UDP_BYTES
         )
-        self._fill_response(query, response)
         limit = (
             MAX_TCP_BYTES if tcp else max(MAX_PLAIN_UDP_BYTES, min(query.payload, MAX_UDP_BYTES))
         )
-        return _encode_or_truncate(response, limit)
-
-    def _fill_response(self, query: dns.message.Message, response: dns.message.Message) -> None:
         question = query.question[0]
         if query.edns > 0:
             response.set_rcode(dns.rcode.BADVERS)
         elif question.rdclass != dns.rdataclass.IN or question.rdtype in _TRANSFER_TYPES:
             response.set_rcode(dns.rcode.REFUSED)
-        elif self._records is None:
+        elif not self._has_zone:
             response.set_rcode(dns.rcode.SERVFAIL)
         else:
             response.flags |= dns.flags.AA
-            self._look_up(self._records, question, response)
+            self._look_up(question, response, client, limit)
+        return _encode_or_truncate(response, limit)
 
     def _look_up(
         self,
-        nodes: dict[_Labels, _NameRecords],
         question: dns.rrset.RRset,
         response: dns.message.Message,
+        client: DnsClient,
+        limit: int,
     ) -> None:
         name = question.name
         labels = _lowercase_labels(name)
-        if labels[-1] != _MILL_LABEL:
+        if self._is_own_reverse_name(labels):
             self._look_up_reverse(labels, question, response)
             return
-        node = nodes.get(labels)
-        service_node = nodes.get(labels[2:]) if _is_srv_name(labels) else None
-        if node is not None and node.address and question.rdtype in _ADDRESS_TYPES:
-            response.answer.append(_build_rrset(name, "A", node.address))
+        labels = labels[:-1] if labels[-1] == _MILL_LABEL else labels
+        records = self._names.find_records(labels, client)
+        service = self._names.find_records(labels[2:], client) if _is_srv_name(labels) else None
+        has_srv = service is not None and service.port is not None
+        if records and records.addresses and question.rdtype in _ADDRESS_TYPES:
+            _add_addresses(response, name, records, limit)
         elif name == _APEX and question.rdtype in (dns.rdatatype.SOA, dns.rdatatype.ANY):
             response.answer.append(self._soa)
-        elif service_node and service_node.port is not None and question.rdtype in _SRV_TYPES:
+        elif service and has_srv and question.rdtype in _SRV_TYPES:
             target = dns.name.Name(name.labels[2:])
-            record = f"0 0 {service_node.port} {target}"
-            response.answer.append(_build_rrset(name, "SRV", record))
-            response.additional.append(_build_rrset(target, "A", service_node.address or ""))
+            response.answer.append(_build_rrset(name, "SRV", f"0 0 {service.port} {target}"))
+            response.additional.append(
+                dns.rrset.from_text_list(target, service.ttl_s, "IN", "A", service.addresses)
+            )
         else:
-            response.authority.append(self._soa)
-            if node is None and not (service_node and service_node.port is not None):
+            if name.is_subdomain(_APEX):
+                response.authority.append(self._soa)
+            if records is None and not has_srv:
                 response.set_rcode(dns.rcode.NXDOMAIN)
 
     def _look_up_reverse(
@@ -218,25 +215,19 @@ _ADDRESS_TYPES = (dns.rdatatype.A, dns.rdatatype.ANY)
 _SRV_TYPES = (dns.rdatatype.SRV, dns.rdatatype.ANY)
 
 
-def _build_name_index(zone: DnsZone) -> dict[_Labels, _NameRecords]:
-    nodes: dict[_Labels, _NameRecords] = {}
-    for alloc, allocation in zone.allocations.items():
-        parent_labels = () if allocation.service is None else (_encode_label(allocation.service),)
-        nodes[(_encode_label(alloc), *parent_labels, _MILL_LABEL)] = _NameRecords(
-            allocation.address
-        )
-    for name, service in zone.services.items():
-        service_labels = (_encode_label(name), _MILL_LABEL)
-        if service.port is None:
-            nodes[service_labels] = _NameRecords(service.vip or None)
-            continue
-        nodes[service_labels] = _NameRecords(service.vip, service.port)
-        nodes[(b"_tcp", *service_labels)] = _NO_RECORDS
-    for parent in {labels[1:] for labels in nodes}:
-        for depth in range(len(parent)):
-            nodes.setdefault(parent[depth:], _NO_RECORDS)
-    nodes.setdefault((_MILL_LABEL,), _NO_RECORDS)
-    return nodes
+def _add_addresses(
+    response: dns.message.Message, name: dns.name.Name, records: NameRecords, limit: int
+) -> None:
+    """Add as many A records as fit into `limit` bytes, and set TC if there are more.
+
+    A client that does not retry over TCP, such as musl before 1.2.4, then still gets some.
+    """
+    room = (limit - len(response.to_wire())) // _A_RECORD_BYTES
+    if len(records.addresses) > room:
+        response.flags |= dns.flags.TC
+    response.answer.append(
+        dns.rrset.from_text_list(name, records.ttl_s, "IN", "A", records.addresses[:room])
+    )
 
 
 def _build_reverse_index(zone: DnsZone) -> dict[_Labels, str]:
@@ -252,23 +243,23 @@ def _build_reverse_index(zone: DnsZone) -> dict[_Labels, str]:
 
 
 def _reverse_labels(address: str) -> _Labels:
-    return (*reversed(address.encode().split(b".")), b"in-addr", b"arpa")
+    return (*reversed(address.split(".")), "in-addr", "arpa")
 
 
 def _lowercase_labels(name: dns.name.Name) -> _Labels:
-    return tuple(label.lower() for label in name.labels[:-1])
+    return tuple(map(_decode_label, name.labels[:-1]))
 
 
-def _encode_label(name: str) -> bytes:
-    return name.lower().encode()
+def _decode_label(label: bytes) -> str:
+    return label.lower().decode("latin-1")
 
 
 def _is_srv_name(labels: _Labels) -> bool:
-    """Return True for `_ANY._tcp.NAME.mill`.
+    """Return True for `_ANY._tcp.NAME`.
 
     Any port name matches, since a service has one `port`.
     """
-    return len(labels) == 4 and labels[0].startswith(b"_") and labels[1] == b"_tcp"
+    return len(labels) == 3 and labels[0].startswith("_") and labels[1] == "_tcp"
 
 
 def _build_rrset(name: dns.name.Name, kind: str, text: str) -> dns.rrset.RRset:
@@ -326,7 +317,7 @@ def _parse_question(query: bytes) -> _ParsedQuestion | None:
         length = query[offset]
         if length > 63 or offset - _HEADER_BYTES > 253:  # a pointer, or a name that is too long
             return None
-        labels.append(query[offset + 1 : offset + 1 + length].lower())
+        labels.append(_decode_label(query[offset + 1 : offset + 1 + length]))
         offset += 1 + length
     end = offset + 5
     if end > len(query):

@@ -33,6 +33,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.host_paths import is_within_directory
 from reconciler.language.spec import (
+    ExtraHostsEntry,
     HostFolderMount,
     LiteralTextPart,
     SecretRef,
@@ -138,7 +139,10 @@ def backup_verification_start_request(
     )
     if state.drill and attribute_granting_host_access(spec):
         request = msgspec.structs.replace(request, privileged=False, devices=(), capabilities=())
-    return msgspec.structs.replace(request, mounts=mounts, host_mounts=(), network="")
+    # The copy has no DNS, but its health check may call the service by name.
+    own_names = (f"{name}{suffix}" for name in spec.dns_names for suffix in ("", ".mill"))
+    hosts = (*request.hosts, *(ExtraHostsEntry(name, "127.0.0.1") for name in own_names))
+    return msgspec.structs.replace(request, mounts=mounts, host_mounts=(), network="", hosts=hosts)
 
 
 def _base_start_request(
@@ -166,7 +170,7 @@ def _base_start_request(
         probe=probe,
         env=_build_env(state, alloc, spec, pins),
         files=_build_files(state, alloc, spec, pins),
-        hostname=_container_hostname(spec),
+        hostname=spec.fixed_hostname if isinstance(spec, ServiceSpec) else spec.hostname,
         mounts=tuple(_build_mount(state, volume) for volume in spec.volumes),
         host_mounts=tuple(_build_host_mount(state, spec, alloc.node, m) for m in spec.folders),
         auth=encrypted_registry_credentials(state, spec.registry_auth),
@@ -200,18 +204,6 @@ def _build_host_mount(state: State, spec: Workload, node: str, mount: HostFolder
         mount=folder.mount,
         parent=max(parents, key=len, default=""),
     )
-
-
-def _container_hostname(spec: Workload) -> str:
-    """Return the container's hostname, or "" if each replica gets its own.
-
-    A single replica keeps its hostname across deploys, because some programs store data under it.
-    """
-    if not isinstance(spec, ServiceSpec):
-        return spec.hostname
-    if spec.per_node or spec.replicas > 1:
-        return ""
-    return spec.hostname or spec.name_in_manifest
 
 
 def _are_volumes_local(state: State, alloc: AllocOrRun, spec: Workload) -> bool:

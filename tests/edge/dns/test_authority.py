@@ -108,7 +108,6 @@ def test_known_name_without_requested_record_returns_nodata(name: str, kind: str
         ("api.mill", "A"),
         ("api.mill", "AAAA"),
         ("web-zzzzzz.web.mill", "A"),
-        ("web-aaaaaa.mill", "A"),
         ("web-aaaaaa.worker.mill", "A"),
         ("job-dddddd.web.mill", "A"),
         ("a.web-aaaaaa.web.mill", "A"),
@@ -137,7 +136,7 @@ def test_soa_serial_is_the_log_index() -> None:
 def test_external_name_is_forwarded(name: str) -> None:
     query = dns.message.make_query(name, "A").to_wire()
     assert resolve_uncached(ZONE, query, False) is None
-    assert resolve_uncached(None, query, True) is None
+    assert resolve_uncached(None, query, True) == mill_dns.servfail_response(query)
 
 
 def test_query_before_first_zone_returns_servfail() -> None:
@@ -290,27 +289,6 @@ def test_unused_cluster_address_is_nxdomain_and_other_ptr_queries_are_forwarded(
     for name in ("8.8.8.8", "5.9.77.10", "77.10", "10"):
         query = dns.message.make_query(f"{name}.in-addr.arpa", "PTR").to_wire()
         assert resolve_uncached(ZONE, query, False) is None
-        assert resolve_uncached(None, query, False) is None
-
-
-def test_names_in_preview_resolve_to_preview_services() -> None:
-    zone = DnsZone(
-        services={
-            "web": DnsServiceRecord("10.97.0.1", 80),
-            "web-login": DnsServiceRecord("10.97.0.7", 80),
-            "db": DnsServiceRecord("10.97.0.2", 5432),
-        },
-        worlds={"app-login": {"web": "web-login", "gone": "gone-login"}},
-    )
-    preview_zone = mill_dns.zone_with_preview_aliases(zone, "app-login")
-    assert format_rrsets(query_zone("web.mill", zone=preview_zone).answer) == [
-        "web.mill. 5 IN A 10.97.0.7"
-    ]
-    assert format_rrsets(query_zone("web-login.mill", zone=preview_zone).answer) == [
-        "web-login.mill. 5 IN A 10.97.0.7"
-    ]
-    assert format_rrsets(query_zone("web.mill", zone=zone).answer) == ["web.mill. 5 IN A 10.97.0.1"]
-    assert query_zone("gone.mill", zone=preview_zone).rcode() == dns.rcode.NXDOMAIN
 
 
 def test_worker_with_an_address_resolves_but_has_no_srv_record() -> None:

@@ -16,7 +16,12 @@ import dns.flags
 import dns.message
 import pytest
 
-from reconciler.edge.dns.control_messages import DnsAllocationRecord, DnsServiceRecord, DnsZone
+from reconciler.edge.dns.control_messages import (
+    DnsAllocationRecord,
+    DnsContainerRecord,
+    DnsServiceRecord,
+    DnsZone,
+)
 from reconciler.edge.dns.process_control import (
     DnsAckTimeoutError,
     DnsBindError,
@@ -61,6 +66,7 @@ def web_zone(vip: str) -> DnsZone:
     return DnsZone(
         {"web": DnsServiceRecord(vip, 8080)},
         {"web-aaaaaa": DnsAllocationRecord("10.77.1.5", "web")},
+        containers={"web-aaaaaa": DnsContainerRecord("10.77.1.5", service="web", role="serving")},
     )
 
 
@@ -201,14 +207,15 @@ async def test_command_line_does_not_contain_node_directory(dns_harness: DnsHarn
     assert "node-1" not in command_line(pid)
 
 
-async def test_before_first_zone_mill_names_fail_and_others_are_forwarded(
+async def test_before_first_zone_no_query_is_forwarded(
     dns_harness: DnsHarness,
 ) -> None:
     process, port = dns_harness.process, dns_harness.port
     await process.stop()
     await process.ensure_running()
     assert dig_status(await dig(port, "web.mill")) == "SERVFAIL"
-    assert await dig_short(port, "www.example.com") == "192.0.2.1"
+    assert dig_status(await dig(port, "www.example.com")) == "SERVFAIL"
+    assert dns_harness.upstream.udp_queries == []
 
 
 async def test_acknowledged_zone_is_served_immediately(dns_harness: DnsHarness) -> None:
@@ -253,6 +260,7 @@ async def test_refused_upstream_connection_fails_over_to_next_server(
     process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (f"{HOST}:1", upstream[0]))
     try:
         await process.ensure_running()
+        await process.publish(1, DnsZone())
         assert await dig_short(port, "+notcp", "www.example.com") == "192.0.2.1"
         assert await dig_short(port, "+tcp", "www.example.com") == "192.0.2.1"
     finally:

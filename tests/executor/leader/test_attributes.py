@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[3] / "reconciler"
 READ_BY = {
     "service.replicas": "plan/deploy_plan.py",
     "service.per_node": "plan/deploy_plan.py",
-    "service.aliases": "edge/dns/zone_builder.py",
+    "service.aliases": "language/spec.py",
     "service.nodes": "fsm/state.py",
     "task.nodes": "fsm/state.py",
     "service.depends_on": "plan/deploy_plan.py",

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
-from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
 from reconciler.edge.routing_table import private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
@@ -36,6 +34,7 @@ from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_pre
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.resource_reservations import is_preview_workload
 from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data
+from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import (
     PINNED,
     AdmissionHarness,
@@ -117,12 +116,9 @@ async def test_environment_has_own_network_and_names_even_after_its_source_is_re
         for name in ("web-staging", "db-staging")
         for address in (addresses[name], state.services[name].vip)
     }
-    zone = build_dns_zone(state)
-    assert addresses["web"] not in zone.inside
-    namespace = zone.inside[addresses["web-staging"]]
-    assert zone_with_preview_aliases(zone, namespace).services["db"] == zone.services["db-staging"]
-    not_ready = replace(zone, services={"db": zone.services["db"]})
-    assert "db" not in zone_with_preview_aliases(not_ready, namespace).services
+    for suffix in ("", "-staging"):
+        vip = state.services[f"db{suffix}"].vip
+        assert resolve_in_state(state, "db.mill", addresses[f"web{suffix}"]) == [vip]
     assert not is_preview_workload(state.live_spec("db-staging"))
     assert not state.volumes["db-staging"].preview
 

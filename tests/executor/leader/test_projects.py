@@ -8,8 +8,6 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
-from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.change_requests import RemovalRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
@@ -20,6 +18,7 @@ from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
 from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.language.manifests import read_texts
 
@@ -67,10 +66,9 @@ async def delete(harness: AdmissionHarness, *names: str) -> None:
 
 def resolve(state: State, client: str, name: str) -> str:
     """Return the service that a container of `client` reaches under a name, or ""."""
-    zone = build_dns_zone(state)
     address = next(a.address for a in state.allocations.values() if a.service == client and a.live)
-    record = zone_with_preview_aliases(zone, zone.inside.get(address, "")).services.get(name)
-    return next((real for real, other in zone.services.items() if other is record), "")
+    addresses = resolve_in_state(state, f"{name}.mill", address)
+    return next((item.name for item in state.services.values() if [item.vip] == addresses), "")
 
 
 async def test_projects_have_own_services_volumes_secrets_and_aliases(
