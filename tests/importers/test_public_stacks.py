@@ -81,10 +81,9 @@ def test_missing_directory_of_init_scripts_gets_todo_and_no_volume() -> None:
         "healthcheck: {test: 'curl http://web:3000/up'}",
     ],
 )
-def test_service_that_uses_its_own_name_but_has_another_hostname_gets_todo(keys: str) -> None:
-    assert "own name" not in import_todos(stack(f"web: {{image: shop, {keys}}}"))
+def test_service_that_uses_its_own_name_gets_no_todo(keys: str) -> None:
     todos = import_todos(stack(f"web: {{image: shop, hostname: other, {keys}}}"))
-    assert "uses its own name" in todos
+    assert todos == import_todos(stack("web: {image: shop, hostname: other}"))
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,6 @@ _PUBLIC_HOST_VARIABLE_RE = re.compile(
 )
 _INTERNAL_VARIABLE_RE = re.compile(r"(?i)internal|health|listen|bind|no_proxy|^ASPNETCORE_URLS$")
 """Variables whose address is used inside the container, and so stays local."""
-_BIND_RE = re.compile(r"(?i)bind|listen|advertise|rpc|(network|http|transport)[._]host")
 _OWN_URL_VARIABLE_RE = re.compile(r"(?i)([a-z]+_+)?(base|root|site|app|public|external)_?ur[il]")
 _ADD_PORT_VARIABLE_RE = re.compile(r"(?i)(^|_)(add|append|include|use|with|show)_?port(_|$)")
 _PUBLIC_PORT_VARIABLE_RE = re.compile(r"(?i)(public|external|site|url|proxy)_*(https?_)?port$")
@@ -85,28 +84,6 @@ def add_renamed_host_todos(services: list[ImportedService]) -> None:
                 f"{' or '.join(lost)} is now {label}, but no other service's settings name that "
                 f"host. If an image defaults to the old name, set its host to {label}."
             )
-
-
-def add_own_name_todo(service: ImportedService) -> None:
-    """Add a TODO if a service listens on its own name or checks its health through it.
-
-    In Docker that name is the container's address. Here it is a virtual address, which cannot be
-    bound and resolves only once the service is healthy, unless it is the container's host name.
-    """
-    label, hosts = service.block.label, service.hostname_map
-    texts = [(key, value or "") for key, value in service.variables.items() if _BIND_RE.search(key)]
-    texts += [
-        ("", " ".join(service.get_setting_strings(*path)))
-        for path in (("entrypoint",), ("command",), ("healthcheck", "test"))
-    ]
-    names = {name for key, text in texts for name, _ in hosts.find_service_references(text, key)}
-    if label not in names or service.is_task:
-        return
-    if service.block.attributes.get("hostname", label) != label or service.replicas > 1:
-        service.block.add_todo(
-            f"this service uses its own name, {label}, which here is a virtual address that "
-            "resolves only once the service is healthy. Listen on 0.0.0.0 and check localhost."
-        )
 
 
 def add_certificate_todos(service: ImportedService) -> None:

@@ -82,7 +82,6 @@ def convert_services(services: list[ImportedService]) -> None:
     jobs.schedule_tasks(services, dependencies)
     addresses.add_renamed_host_todos(services)
     for service in services:
-        addresses.add_own_name_todo(service)
         addresses.add_certificate_todos(service)
     addresses.add_skipped_dependency_todos(services)
     addresses.add_start_order_todos(services, dependencies)
