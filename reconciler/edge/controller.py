@@ -34,6 +34,7 @@ from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
 from reconciler.edge.rejections import EnvoyRejections
 from reconciler.edge.routing_table import (
+    TABLE_WITHOUT_STATE,
     EdgeRoutingTable,
     PublishedTcpUdpPort,
     UpstreamCluster,
@@ -82,6 +83,11 @@ DRAINED_POLL_INTERVAL_S = 2.0
 RECENTLY_UNREACHABLE_S = 10.0
 """Covers the connect timeout, and the delay until a failed request is read from the access log."""
 
+MAX_DNS_DELAY_S = 0.25
+"""How long a zone waits for Envoy and the NAT rules, so that a name leads to a service's address
+only once that address works.
+"""
+
 STARTING_REPORT_DELAY_S = 0.5
 """The longest delay in reporting the served index while deploys are only starting containers. They
 write several entries per container, and wait for the edges only after their commit.
@@ -127,6 +133,8 @@ class EdgeController:
         self._exclusions_published = asyncio.Event()
         self._zone: control_messages.DnsZone | None = None
         self._confirmed_index = 0
+        self.served_state = State()
+        """The newest state that Envoy, DNS and the NAT rules all serve."""
         self._delayed_report: asyncio.TimerHandle | None = None
         self._busy_ips: frozenset[str] = frozenset()
         self._drain_cache = SweepingCache(_list_draining_endpoints)
@@ -278,7 +286,10 @@ class EdgeController:
     ) -> State:
         """Wait briefly while the only unpublished changes are replicas of new services, and
         return the newest state.
+
+        DNS learns of a new allocation at once, since its container may send a query at its start.
         """
+        listed = len(published.allocations)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(batch_delay_s(state)):
                 while (
@@ -288,6 +299,9 @@ class EdgeController:
                     and is_change_only_starting_new_services(published, state)
                     and not has_last_container_started(published, state)
                 ):
+                    if len(state.allocations) > listed:
+                        listed = len(state.allocations)
+                        await self._publish_dns(state)
                     await wait_for_first_completed(
                         ledger.wait_for_change(state), self._republish.wait()
                     )
@@ -323,6 +337,8 @@ class EdgeController:
         return await self._publish(state, self._publish_envoy(state))
 
     def _desired_table(self, state: State) -> EdgeRoutingTable:
+        if not state.index:
+            return TABLE_WITHOUT_STATE
         self._config.update(state)
         table = self._ports.select_ports_to_listen_on(
             exclude_endpoints_in_networks(self._config.table, self._avoided_networks)
@@ -341,15 +357,19 @@ class EdgeController:
         self._on_change()
 
     async def _publish(self, state: State, envoy_update: Coroutine[Any, Any, None] | None) -> bool:
-        """Update DNS, Envoy and the NAT rules concurrently. Returns True if both DNS and Envoy
-        accepted the update.
+        """Update Envoy, the NAT rules and DNS. Returns True if all accepted the update.
+
+        Before the node has its state, DNS and the NAT rules keep what an earlier agent gave them.
         """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._publish_dns(state))
-            if envoy_update is not None:
-                group.create_task(envoy_update)
-            if self._nat:
-                group.create_task(self._nat.apply(state, self._table, self._avoided_networks))
+            updates = [group.create_task(envoy_update)] if envoy_update else []
+            if self._nat and state.index:
+                rules = self._nat.apply(state, self._table, self._avoided_networks)
+                updates.append(group.create_task(rules))
+            if updates:
+                await asyncio.wait(updates, timeout=MAX_DNS_DELAY_S)
+            if state.index:
+                await self._publish_dns(state)
         if self._error:
             self._draining = {}  # Envoy may have sent requests to them until now
         self._mark_drains()
@@ -495,6 +515,7 @@ class EdgeController:
             self._on_change()
 
     def _confirm(self, state: State) -> None:
+        self.served_state = state
         if state.index <= self._confirmed_index:
             return
         self._confirmed_index = state.index
@@ -548,5 +569,6 @@ def _has_same_inputs_except_allocations(a: State, b: State) -> bool:
         and a.certificates is b.certificates
         and a.pages == b.pages
         and a.previews is b.previews
+        and (a.drill, not a.index) == (b.drill, not b.index)
         and has_same_node_support(a, b)
     )

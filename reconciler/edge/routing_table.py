@@ -158,6 +158,14 @@ class EdgeRoutingTable(msgspec.Struct, frozen=True, gc=False):
     challenges: tuple[AcmeChallengeResponse, ...] = ()
 
 
+NO_ROUTES_SERVICE = "node:starting"
+TABLE_WITHOUT_STATE = EdgeRoutingTable(
+    hosts=(HostRoutes("*", (PathRoute("/", NO_ROUTES_SERVICE, is_closed=True),)),)
+)
+"""Answers 503 until a starting node has its state. Balancers do not retry a 404, and may cache it.
+"""
+
+
 class ServiceRouting(msgspec.Struct, frozen=True, gc=False):
     """A service's own part of the routing table: its address, routes (by host) and ports."""
 

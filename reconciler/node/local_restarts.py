@@ -95,21 +95,36 @@ class LocalStateView:
     """The cluster state for the node's own edge: the ledger's, with the status of local allocations
     replaced while no leader records it.
 
-    After a start it is empty until the last known state is back or there is a leader, because the
-    snapshot may have routes and passwords that were removed long ago.
+    After a start it is empty until the last known state is back, because the snapshot may lack
+    routes, or have routes and passwords that were removed long ago. On a node without a last known
+    state, it is empty until the log has reached the entry in which `node` joined.
     """
 
-    def __init__(self, ledger: Ledger, position: AppliedPosition) -> None:
+    def __init__(self, ledger: Ledger, position: AppliedPosition, node: str = "") -> None:
         self._ledger = ledger
         self._position = position
-        self._placeholder = State() if position.index else None
+        self._joining_node = "" if position.index else node
+        self._placeholder = State() if position.index or node else None
         self.statuses: dict[str, AllocStatus] = {}
         self._cached: tuple[State, State] | None = None
+
+    def _has_caught_up(self) -> bool:
+        if self._joining_node:
+            return self._joining_node in self._ledger.state.nodes
+        return self._position.is_reached or self._ledger.is_leader
+
+    def stop_waiting_for_log(self) -> None:
+        """Show the ledger's state from now on. After a forced recovery, the log may never reach the
+        last known state.
+        """
+        if self._placeholder is not None:
+            self._placeholder = None
+            self._ledger.notify_state_changed(0)
 
     @property
     def state(self) -> State:
         if self._placeholder is not None:
-            if not self._position.is_reached and self._ledger.leader is None:
+            if not self._has_caught_up():
                 return self._placeholder
             self._placeholder = None
         state = self._ledger.state
@@ -220,6 +235,8 @@ class LocalRestartController(msgspec.Struct):
         self._failures.clear()
         if contact_s >= STARTUP_WAIT_S:
             self.supervisor.forget_missing_containers()
+            if self.has_raft_leader():
+                self.view.stop_waiting_for_log()
         if self.view.statuses:
             statuses = self._observe_statuses()
             self.view.set_statuses({k: v for k, v in statuses.items() if k in self.view.statuses})

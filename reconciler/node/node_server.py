@@ -548,7 +548,7 @@ class NodeServer:
         self.ledger = Ledger(self.replica, self.state_machine, self.cluster_clock)
         self.applied_position = AppliedPosition(self.data / "applied", self.ledger)
         self.restart_records = RestartRecordSyncer(self.applied_position, self.data / "allocs")
-        self.local_view = LocalStateView(self.ledger, self.applied_position)
+        self.local_view = LocalStateView(self.ledger, self.applied_position, self.config.name)
         self.local_restarts: LocalRestartController | None = None
 
     def _create_admission(self) -> DeployAdmission:

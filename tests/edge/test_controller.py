@@ -12,9 +12,12 @@ import socket
 import ssl
 from pathlib import Path
 
+import httpx
 import pytest
 from msgspec.structs import replace
 
+from reconciler.edge.dns.zone_builder import build_dns_zone
+from reconciler.edge.envoy.path_matching import HEALTH_PATH
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import UiSettings
 from reconciler.language.spec import Route
@@ -100,6 +103,25 @@ async def test_web_ui_host_change_alone_triggers_publish(node: EdgeNode) -> None
     node.log.write(replace(with_next_index(node.log.state), pages=UiSettings(host=HOST)))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 503  # routed, but this node has no web UI
+
+
+async def test_node_without_state_answers_503_and_keeps_the_earlier_zone(node: EdgeNode) -> None:
+    async def request_statuses() -> list[int]:
+        url = f"http://{node.ingress.address}:{node.ingress.http_port}"
+        async with httpx.AsyncClient(base_url=url, headers={"host": HOST}, trust_env=False) as http:
+            return [(await http.get(path)).status_code for path in ("/", HEALTH_PATH)]
+
+    web = await start_web_service()
+    await node.dns.ensure_running()
+    await node.dns.publish(web.state.index, build_dns_zone(web.state))
+    node.start(FakeLedger(State()))
+    await wait_until(lambda: node.envoy.pid)
+    await node.envoy.wait_until_ready()
+    assert await request_statuses() == [503, 503]
+    assert await node.resolve("web.mill") == [web.state.services["web"].vip]
+    await node.apply_state(web.state)
+    assert await request_statuses() == [200, 200]
+    await web.backend.kill_node()
 
 
 async def test_rejected_listener_delays_confirmation_until_accepted(node: EdgeNode) -> None:

@@ -226,6 +226,9 @@ function envoy_on_request(handle)
   local target = headers:get(":path")
   if not target or target:sub(1, 1) ~= "/" then return end
   if target:match("^[^?]*") == "HEALTH_PATH" then
+    if handle:virtualHost():metadata():get("starting") then
+      return handle:respond({[":status"] = "503", ["content-type"] = "text/plain"}, "starting\n")
+    end
     return handle:respond({[":status"] = "200", ["content-type"] = "text/plain"}, "serving\n")
   end
   -- Limit the work, because this script blocks all other requests of the Envoy worker.

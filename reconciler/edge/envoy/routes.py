@@ -50,6 +50,7 @@ from reconciler.edge.envoy.request_dispatch import (
 )
 from reconciler.edge.envoy.upstreams import API_CLUSTER, http_cluster_name
 from reconciler.edge.routing_table import (
+    NO_ROUTES_SERVICE,
     WEB_UI_SERVICE,
     AcmeChallengeResponse,
     HostRoutes,
@@ -284,7 +285,9 @@ def _acme_challenge_route(response: AcmeChallengeResponse) -> Any:
 
 
 def _add_route_metadata(message: Any, host: HostRoutes) -> None:
-    """Add metadata that tells the path-matching filter which routes have their own filters."""
+    """Add metadata that tells the path-matching filter which routes have their own filters, and
+    whether the node is still starting.
+    """
     routes = [
         {
             "path": path.path,
@@ -295,6 +298,8 @@ def _add_route_metadata(message: Any, host: HostRoutes) -> None:
     ]
     if any(route["filters"] for route in routes):
         message.metadata.filter_metadata[FIND_ROUTE_FILTER].update({"routes": routes})
+    if any(path.service == NO_ROUTES_SERVICE for path in host.paths):
+        message.metadata.filter_metadata[FIND_ROUTE_FILTER].update({"starting": True})
 
 
 def _fill_service_route(route: Any, path: PathRoute) -> None:
