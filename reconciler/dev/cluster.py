@@ -350,15 +350,16 @@ class DevCluster(msgspec.Struct):
             await child.wait()
 
     async def kill_node(self, name: str) -> None:
-        """Simulate a power cut: stop one node's process, Envoy, DNS, containers and
-        network link.
+        """Simulate a power cut: stop one node's network link, process, Envoy, DNS and
+        containers.
         """
         self._check_node_exists(name)
-        await self._stop_node(name, signal.SIGKILL)
         config = load_node_config(self.data_dir / name / "node.json")
+        # The link goes first, because a machine without power closes none of its connections.
+        await network_namespace_setup.disconnect_from_dev_hub_bridge(config.network_layout)
+        await self._stop_node(name, signal.SIGKILL)
         await stop_companion_processes(config)
         await remove_containers(config)
-        await network_namespace_setup.disconnect_from_dev_hub_bridge(config.network_layout)
         self.print_message(f"{name} is off")
 
     async def start(self, name: str, *, rejoin: bool = False) -> None:
