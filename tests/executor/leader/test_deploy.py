@@ -9,6 +9,7 @@ import pytest
 
 from reconciler.executor.agent.alloc_supervisor import MAX_CONCURRENT_STARTS
 from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure
 from reconciler.language.spec import HealthCheckSpec
 from tests.executor.world import service, virtual_time_world, world
@@ -158,6 +159,27 @@ async def test_replaced_allocation_stops_after_in_flight_requests(tmp_path: Path
             assert old["web"] in w.containers()
             node.busy = ()
             await w.ledger.wait_until(lambda s: s.allocations[old["web"]].status == "stopped")
+
+
+@pytest.mark.parametrize("event", ["recreate", "drain"])
+async def test_busy_allocation_stops_soon_if_its_service_is_down_meanwhile(
+    tmp_path: Path, event: str
+) -> None:
+    async with virtual_time_world(tmp_path, 2) as w:
+        await w.has_ended(await w.deploy(service("db", singleton=True, stop_timeout_ms=600_000)))
+        (old,) = w.ledger.state.active_allocs_of_service("db")
+        w.nodes[old.node].busy = (old.address,)
+        if event == "drain":
+            await w.ledger.propose_command(c.DrainNode(old.node))
+        else:
+            await w.deploy(service("db", user="7", strategy="recreate"))
+        await w.until(lambda s: s.allocations[old.id].status == "stopping")
+
+        def has_stopped(state: State) -> bool:
+            return state.allocations[old.id].status == "stopped"
+
+        assert not await w.ledger.wait_until_or_timeout(1, has_stopped)
+        assert await w.ledger.wait_until_or_timeout(10, has_stopped)
 
 
 @pytest.mark.parametrize(("connect_delay_s", "is_kept"), [(0.3, True), (3_600.0, False)])

@@ -19,7 +19,11 @@ from reconciler.executor.leader.lifecycle.container_fault_events import record_c
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.allocation_index import find_active_alloc_ids_on_node, select_by_status
+from reconciler.fsm.allocation_index import (
+    find_active_alloc_ids_on_node,
+    find_allocs_of_service,
+    select_by_status,
+)
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -29,6 +33,10 @@ log = structlog.get_logger()
 
 STOP_RESEND_INTERVAL_S = 5.0
 """How often a stop request is resent while it has no effect."""
+MAX_DRAIN_WHILE_DOWN_MS = 2_000
+"""The longest wait for in-flight requests while no replica serves. New requests wait meanwhile,
+and the replacement usually cannot start yet.
+"""
 MAX_CONCURRENT_PROPOSALS = 256
 """How many stopped containers are recorded at once. Their entries share a Raft commit."""
 
@@ -157,7 +165,7 @@ class OldAllocShutdownController(msgspec.Struct):
 
 def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     """Return how long in-flight requests may take before the container is stopped: its own stop
-    timeout.
+    timeout, or less if its service is down meanwhile.
 
     This is read when the allocation starts stopping. A removed service's specs are kept only until
     the next deploy finishes, so a later leader uses the default.
@@ -166,6 +174,8 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
         return 0
     spec = state.spec_of_alloc(holder)
     if spec is not None:
+        if _is_service_down(state, holder.service):
+            return min(spec.stop_timeout_ms, MAX_DRAIN_WHILE_DOWN_MS)
         return spec.stop_timeout_ms
     return max(
         (
@@ -174,4 +184,17 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
             if (stored.name, stored.image) == (holder.service, holder.image)
         ),
         default=RUN_STOP_TIMEOUT_MS,
+    )
+
+
+def _is_service_down(state: State, service: str) -> bool:
+    """Return True if a service should have a replica, but none serves."""
+    spec = state.live_spec(service)
+    return (
+        spec is not None
+        and state.desired_replicas(spec) > 0
+        and not any(
+            (alloc.live or alloc.ahead) and alloc.status == "healthy"
+            for alloc in find_allocs_of_service(state.allocations, service)
+        )
     )
