@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import chain, filterfalse
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 import structlog
@@ -29,6 +29,7 @@ from reconciler.edge.envoy.tcp_udp_ports import (
     TcpUdpPortTracker,
     raw_port_resource_name,
 )
+from reconciler.edge.envoy.upstreams import http_cluster_name
 from reconciler.edge.envoy.xds import RDS, AdsServer, XdsPublishResult, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
@@ -38,6 +39,7 @@ from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     PublishedTcpUdpPort,
     UpstreamCluster,
+    UpstreamProtocol,
     acme_challenge_responses,
     exclude_endpoints_in_networks,
     service_spec_used_for_routing,
@@ -491,19 +493,41 @@ class EdgeController:
             await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
             polled = self._draining
             with contextlib.suppress(EnvoyError):
-                services = set(polled.values())
-                ports = {
-                    raw_port_resource_name(p)
-                    for p in self._current_and_moved_ports()
-                    if p.service in services
-                }
-                busy = await self._supervisor.endpoint_ips_with_active_requests(
-                    polled, services | ports
-                )
-                if self._nat:
-                    busy |= await self._nat.select_busy({ip for ip, _ in polled} - busy)
+                busy = await self._select_busy_ips(polled)
                 if polled is self._draining:
                     self._set_busy_ips(busy)
+
+    async def _select_busy_ips(self, draining: dict[tuple[str, int], str]) -> set[str]:
+        """Return the draining addresses that have an HTTP request or a TCP connection.
+
+        A service without another replica is down until they have stopped, so its idle connections
+        do not count. Raises EnvoyError.
+        """
+        services = set(draining.values())
+        down = {
+            cluster.service
+            for cluster in self._table.clusters
+            if cluster.service in services and all(item.draining for item in cluster.endpoints)
+        } & {address.service for address in self._table.addresses}  # not a removed service
+        served = services - down
+        clusters = served.union(
+            (
+                raw_port_resource_name(p)
+                for p in self._current_and_moved_ports()
+                if p.service in served
+            ),
+            (
+                http_cluster_name(name, protocol)
+                for name in down
+                for protocol in get_args(UpstreamProtocol)
+            ),
+        )
+        busy = await self._supervisor.endpoint_ips_with_active_requests(draining, clusters)
+        if self._nat:
+            down_ips = {ip for (ip, _), service in draining.items() if service in down}
+            busy |= await self._nat.select_busy({ip for ip, _ in draining} - down_ips - busy)
+            busy |= await self._nat.select_recently_used(down_ips - busy)
+        return busy
 
     def _set_busy_ips(self, ips: set[str]) -> None:
         if ips != self._busy_ips:

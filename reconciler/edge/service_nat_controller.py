@@ -9,6 +9,7 @@ from collections.abc import Callable, Set
 import structlog
 
 from reconciler.edge.bypass_tracker import BypassConnectionTracker
+from reconciler.edge.replaced_connections import ReplacedConnectionCloser
 from reconciler.edge.routing_table import EdgeRoutingTable
 from reconciler.edge.service_nat_builder import IncrementalServiceNat, build_service_nat
 from reconciler.errors import MillError
@@ -44,6 +45,7 @@ class ServiceNatController:
         self._applied: ServiceNat | None = None  # an earlier process may have left rules
         self._last_loaded = ServiceNat()  # a failed transaction leaves these rules in place
         self._connections = BypassConnectionTracker(layout)
+        self._replaced = ReplacedConnectionCloser(layout)
         self._inputs: tuple[State, frozenset[str]] | None = None
         self._lock = asyncio.Lock()
         self._needs_follow_up = asyncio.Event()
@@ -64,6 +66,10 @@ class ServiceNatController:
         """Return the container addresses with open connections that bypass Envoy."""
         return await self._connections.select_busy(addresses)
 
+    async def select_recently_used(self, addresses: Set[str]) -> set[str]:
+        """Return the container addresses whose TCP connections have just carried data."""
+        return await self._connections.select_recently_used(addresses)
+
     async def apply(
         self, state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str]
     ) -> None:
@@ -79,11 +85,13 @@ class ServiceNatController:
             if self.warning or before is None or has_removed_backends(before, nat):
                 self._needs_follow_up.set()
         self._update_tracker()
+        self._replaced.update(state)
 
     async def run(self) -> None:
         """Maintain the rules and the tracked connections, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._connections.run())
+            group.create_task(self._replaced.run())
             group.create_task(self._follow_up())
 
     def _update_tracker(self) -> None:

@@ -1,4 +1,4 @@
-"""List, keep alive and reset the TCP connections to a service that bypass Envoy.
+"""List, keep alive and reset the TCP connections between containers that bypass Envoy.
 
 The node has no socket for such a connection, only a conntrack entry (see `service_nat`). Every
 function blocks, and raises OSError or `NetworkSetupError`.
@@ -10,12 +10,15 @@ import contextlib
 import socket
 import struct
 from collections.abc import Collection
+from functools import cache
+from ipaddress import IPv4Address, IPv4Network
 
 from reconciler.net.conntrack import TcpFlow, delete_flows, list_open_tcp_flows
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.tcp_sockets import abort_tcp_connections, list_tcp_connections
 
 BYPASS_MARK = 0x4B
-"""The conntrack mark of these connections."""
+"""The conntrack mark of those to a service's declared ports."""
 SEND_TIMEOUT_S = 5.0
 """Probes to a client that is gone fill the send buffer until ARP gives up, after 3 s."""
 
@@ -25,11 +28,47 @@ _IPV4_WITHOUT_OPTIONS, _TTL, _TCP_WITHOUT_OPTIONS, _ACK = 0x45, 64, 0x50, 0x10
 
 
 def list_bypass_connections(layout: NodeNetworkLayout) -> list[TcpFlow]:
-    """Return the open connections that this node forwards without Envoy.
+    """Return the open connections to declared ports that this node forwards without Envoy.
 
     This walks the kernel's whole table, which takes about 10 ms of CPU time.
     """
     return list_open_tcp_flows(layout.node_netns_path, BYPASS_MARK)
+
+
+def list_forwarded_connections(layout: NodeNetworkLayout) -> list[TcpFlow]:
+    """Return the open connections that this node forwards from its containers to any port of a
+    service, or to the address of a container on another node.
+    """
+    plan, local_prefix = layout.addresses, layout.subnet.removesuffix("0/24")
+    services, containers = IPv4Network(plan.service_network), IPv4Network(plan.container_network)
+
+    @cache
+    def is_forwarded(destination: str, backend: str) -> bool:
+        address = IPv4Address(destination)
+        if destination != backend:
+            return address in services
+        _, _, node, host = address.packed
+        return (
+            address in containers
+            and node <= plan.max_node_number
+            and node != layout.number
+            and host > 1  # the lower addresses belong to the node
+        )
+
+    return [
+        flow
+        for flow in list_open_tcp_flows(layout.node_netns_path)
+        if flow.client[0].startswith(local_prefix)
+        and is_forwarded(flow.destination[0], flow.backend)
+    ]
+
+
+def abort_at_client(layout: NodeNetworkLayout, alloc: str, flows: Collection[TcpFlow]) -> None:
+    """Abort a container's sockets that belong to these flows."""
+    path, ends = layout.container_netns_path(alloc), {(f.client, f.destination) for f in flows}
+    abort_tcp_connections(
+        path, (item for item in list_tcp_connections(path) if (item.local, item.peer) in ends)
+    )
 
 
 def reset_connections(layout: NodeNetworkLayout, flows: Collection[TcpFlow]) -> None:
@@ -44,7 +83,8 @@ def reset_connections(layout: NodeNetworkLayout, flows: Collection[TcpFlow]) -> 
 
 
 def send_keepalive_probes(layout: NodeNetworkLayout, flows: Collection[TcpFlow]) -> None:
-    """Make each client send an acknowledgement, which renews the connection's conntrack entry.
+    """Make each client send an acknowledgement, which renews the connection's conntrack entry,
+    and gets a reset from a container that no longer knows the connection.
 
     TCP acknowledges any segment that is outside its window (RFC 9293, 3.10.7.4).
     """

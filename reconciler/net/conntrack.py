@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 
 import msgspec
 
 from reconciler.net import netlink
 from reconciler.net.netlink import find_attribute, pack_attribute, pack_nested
+from reconciler.net.netns import run_in_namespace
 
 # From linux/netfilter/nfnetlink_conntrack.h and linux/netfilter/nf_conntrack_tcp.h.
 _CT_GET, _CT_DELETE = 0x101, 0x102
@@ -31,12 +33,13 @@ _UDP = bytes([socket.IPPROTO_UDP])
 
 class TcpFlow(msgspec.Struct, frozen=True):
     """A tracked TCP connection from `client` to `destination`, which is translated to the address
-    `backend`. `key` identifies it to the kernel.
+    `backend`. `is_active`: it had a packet in the last second. `key` identifies it to the kernel.
     """
 
     client: tuple[str, int]
     destination: tuple[str, int]
     backend: str
+    is_active: bool
     expires_in_s: int
     key: bytes
 
@@ -62,20 +65,28 @@ def delete_udp_flows(netns_path: str, is_stale: Callable[[str, str], bool]) -> N
     delete_flows(netns_path, stale)
 
 
-def list_open_tcp_flows(netns_path: str, mark: int) -> list[TcpFlow]:
-    """Return the TCP connections with a conntrack mark that are opening, open or half closed."""
+def list_open_tcp_flows(netns_path: str, mark: int = 0) -> list[TcpFlow]:
+    """Return the TCP connections that are opening, open or half closed: all, or those with a
+    conntrack mark.
+    """
+    count, timeouts_s = run_in_namespace(Path(netns_path), _read_count_and_timeouts)
+    if not count:  # the dump would still walk the table that all namespaces share
+        return []
     only_marked = pack_attribute(_MARK, mark.to_bytes(4)) + pack_attribute(_MARK_MASK, b"\xff" * 4)
     flows = []
-    for flow in _dump_flows(netns_path, only_marked):
+    for flow in _dump_flows(netns_path, only_marked if mark else b""):
         state = find_attribute(flow, _PROTOCOL_INFO, _INFO_TCP, _TCP_STATE)
         if state and state[0] not in _CLOSED_TCP_STATES:
             original = find_attribute(flow, _TUPLE_ORIGINAL)
+            expires_in_s = int.from_bytes(find_attribute(flow, _TIMEOUT))
             flows.append(
                 TcpFlow(
                     _read_socket_address(original, _IP_SOURCE, _SOURCE_PORT),
                     _read_socket_address(original, _IP_DESTINATION, _DESTINATION_PORT),
                     _read_actual_destination(flow),
-                    int.from_bytes(find_attribute(flow, _TIMEOUT)),
+                    # Each packet restarts one of the timeouts, and the kernel rounds down.
+                    not timeouts_s.isdisjoint((expires_in_s, expires_in_s + 1)),
+                    expires_in_s,
                     original,
                 )
             )
@@ -89,6 +100,14 @@ def delete_flows(netns_path: str, keys: Iterable[bytes]) -> None:
             selector = pack_nested(_TUPLE_ORIGINAL, key)
             with contextlib.suppress(FileNotFoundError):  # a flow may expire before it is deleted
                 netlink.send_request(kernel, _CT_DELETE, 0, _IPV4_HEADER + selector)
+
+
+def _read_count_and_timeouts() -> tuple[int, set[int]]:
+    """Return the number of flows in this thread's namespace, and its timeouts for TCP."""
+    settings = Path("/proc/sys/net/netfilter")
+    count = int((settings / "nf_conntrack_count").read_text())
+    paths = settings.glob("nf_conntrack_tcp_timeout_*") if count else ()
+    return count, {int(path.read_text()) for path in paths}
 
 
 def _dump_flows(netns_path: str, selector: bytes) -> Iterator[bytes]:

@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.edge.envoy.process import EnvoyProcess
 from reconciler.node.config import NodeConfig, load_node_config
-from tests.end_to_end.conftest import EndToEndCluster, eventually
+from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.service_callers import ServiceCaller, send_request
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 MANIFEST = """
 service "db" {
   image = "REG/web:v1"; port = 3000; cpu = 0.1; memory = "64M"
-  strategy = "recreate"; stop_timeout = "2m"; bake = "1ms"
+  strategy = "recreate"; stop_timeout = "1h"; bake = "1ms"
   env { GENERATION = "%d" }
 }
 service "caller" { image = "REG/api:v1"; port = 8080; cpu = 0.1; memory = "64M" }
@@ -45,17 +45,11 @@ async def test_single_replica_is_reached_without_envoy_except_while_it_is_replac
         assert send_request(steady) == 200
         assert await count_proxied_connections(config) == 0
         with caller.keep_calling() as results:
-            deploy = asyncio.create_task(cluster.deploy(MANIFEST % 2))
-            await eventually(lambda: count_proxied_connections(config))
-            # The old container drains: it keeps running while new connections wait in Envoy.
-            async with cluster.client() as client:
-                for _ in range(10):
-                    allocs = (await client.service("db")).allocations
-                    assert "stopping" in {alloc.status for alloc in allocs}
-                    assert send_request(steady) == 200
-            steady.close()
-            assert (await deploy)[-1][0] == "done"
+            # The idle connection stays open, and must not delay the stop for its hour.
+            assert (await cluster.deploy(MANIFEST % 2))[-1][0] == "done"
+        assert steady.sock.recv(1) == b""
     assert set(results) == {200}
     proxied = await count_proxied_connections(config)
+    assert proxied > 0
     assert caller.call() == 200
     assert await count_proxied_connections(config) == proxied

@@ -1,0 +1,138 @@
+"""Make callers leave a replaced container that still runs after its `stop_timeout`.
+
+A standby runs for the whole watch, and a stopping program may go on serving its open connections.
+The container's own node aborts them in the container's namespace. That covers every path to it:
+Envoy, the kernel's translation on any port, and its own address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+from time import monotonic
+
+import structlog
+
+from reconciler.errors import MillError
+from reconciler.fsm.allocation_index import find_allocs_of_services, select_by_status
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation
+from reconciler.net.netns import NodeNetworkLayout
+from reconciler.net.tcp_sockets import (
+    TcpConnection,
+    abort_tcp_connections,
+    list_listening_ports,
+    list_tcp_connections,
+)
+
+log = structlog.get_logger()
+
+GRACE_PERIOD_S = 1.0
+"""A standby's connections get this long to reach a pause between two calls. A stopping program
+gets this long to react to its signal.
+"""
+MIN_PAUSE_S = 0.01
+"""A shorter pause may be within a response, such as between its headers and its body."""
+MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.05, 10.0
+"""Polling slows down but never ends, because a node whose agent is down may still send new
+connections to the container.
+"""
+
+
+class ReplacedConnectionCloser:
+    """Closes the incoming connections of this node's replaced containers."""
+
+    def __init__(self, layout: NodeNetworkLayout) -> None:
+        self._layout = layout
+        self._state = State()
+        self._has_new_state = asyncio.Event()
+
+    def update(self, state: State) -> None:
+        """Record the state that the edge serves."""
+        self._state = state
+        self._has_new_state.set()
+
+    async def run(self) -> None:
+        """Watch each container for as long as it counts as replaced, until cancelled."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self._has_new_state.wait()
+                self._has_new_state.clear()
+                replaced = self._find_replaced_allocs()
+                for alloc_id in tasks.keys() - replaced.keys():
+                    tasks.pop(alloc_id).cancel()
+                for alloc_id in replaced.keys() - tasks.keys():
+                    if spec := self._state.spec_of_alloc(replaced[alloc_id]):
+                        tasks[alloc_id] = group.create_task(
+                            self._close_connections(replaced[alloc_id], spec.stop_timeout_ms / 1000)
+                        )
+
+    def _find_replaced_allocs(self) -> dict[str, Allocation]:
+        allocs = self._state.allocations
+        watched = {
+            change.service
+            for deploy in self._state.deploys_in_post_deploy_watch()
+            for change in deploy.changes
+        }
+        prefix = self._layout.subnet.removesuffix("0/24")
+        return {
+            alloc.id: alloc
+            for alloc in chain(
+                select_by_status(allocs, {"stopping"}), find_allocs_of_services(allocs, watched)
+            )
+            if (alloc.standby or alloc.status == "stopping") and alloc.address.startswith(prefix)
+        }
+
+    async def _close_connections(self, alloc: Allocation, stop_timeout_s: float) -> None:
+        """Close each connection that is still used for new calls, between two of them. Nothing
+        else ends the other connections of a standby, so those are closed too.
+        """
+        await asyncio.sleep(stop_timeout_s + (0 if alloc.standby else GRACE_PERIOD_S))
+        deadline, must_close_all = monotonic(), alloc.standby
+        while True:
+            overdue_s = monotonic() - deadline
+            if must_close_all and overdue_s >= GRACE_PERIOD_S:
+                must_close_all = False
+                await self._abort(alloc, lambda _: True)
+            else:
+                await self._abort(alloc, partial(_has_answered_call, within_s=overdue_s))
+            await asyncio.sleep(min(MIN_POLL_INTERVAL_S + overdue_s / 10, MAX_POLL_INTERVAL_S))
+
+    async def _abort(self, alloc: Allocation, selects: Callable[[TcpConnection], bool]) -> None:
+        path = self._layout.container_netns_path(alloc.id)
+        try:
+            count = await asyncio.to_thread(_abort_incoming_connections, path, alloc, selects)
+        except (MillError, OSError) as error:
+            if alloc.standby:  # the namespace of a stopping container may be gone
+                log.warning("connections_not_ended", alloc=alloc.id, reason=str(error))
+        else:
+            if count:
+                log.info("connections_ended", alloc=alloc.id, count=count)
+
+
+def _has_answered_call(connection: TcpConnection, within_s: float) -> bool:
+    """Return True if a server's connection has recently got a request, and has responded."""
+    return (
+        connection.sent_ago_s <= connection.received_ago_s <= within_s
+        and connection.idle_s >= MIN_PAUSE_S
+    )
+
+
+def _abort_incoming_connections(
+    netns_path: str, alloc: Allocation, selects: Callable[[TcpConnection], bool]
+) -> int:
+    """Abort the selected connections that others have opened to a container, and count them."""
+    ports = {alloc.port, *list_listening_ports(netns_path)}  # it may have closed its listener
+    connections = [
+        connection
+        for connection in list_tcp_connections(netns_path)
+        if connection.local[0] == alloc.address != connection.peer[0]
+        and connection.local[1] in ports
+        and selects(connection)
+    ]
+    if connections:
+        abort_tcp_connections(netns_path, connections)
+    return len(connections)
