@@ -1,7 +1,8 @@
 """Decide which traffic to a service's address the kernel forwards. Pure.
 
 That is every port on which Envoy does not listen, and Envoy's TCP ports while it could neither try
-another replica nor make a connection wait.
+another replica nor make a connection wait. The ports of a service without a replica are refused,
+unless a deploy is holding its connections.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ def _build_rules(
     table: EdgeRoutingTable,
     avoided_networks: frozenset[str],
 ) -> ServiceNat:
+    proxied = _find_proxied_ports(table)
     if not can_receive_traffic_on_any_port(state):
-        return ServiceNat()
+        return ServiceNat(proxied=proxied)
     workers: dict[str, list[UpstreamEndpoint]] = defaultdict(list)
     for alloc in allocs:
         if alloc.port is None and (endpoint := allocation_endpoint_on_port(state, alloc, 0)):
@@ -69,36 +71,56 @@ def _build_rules(
         addresses = tuple(endpoint.ip for endpoint in cluster.endpoints if not endpoint.draining)
         if addresses and (service := state.services.get(cluster.service)):
             backends[service.vip] = addresses
-    if not backends:
-        return ServiceNat()
-    proxied: set[tuple[str, str, int]] = {(item.ip, "tcp", item.port) for item in table.addresses}
-    proxied.update((port.vip, port.protocol, port.target_port) for port in table.ports)
-    bypassed = _find_bypassed_ports(table, avoided_networks)
+    bypassed = _find_bypassed_ports(state, table, avoided_networks)
     return ServiceNat(
-        backends,
-        frozenset(entry for entry in proxied if entry[0] in backends),
-        frozenset(entry for entry in bypassed if entry[0] in backends),
+        backends, proxied, frozenset(entry for entry in bypassed if entry[0] in backends)
+    )
+
+
+def _find_proxied_ports(table: EdgeRoutingTable) -> frozenset[tuple[str, str, int]]:
+    """Return the addresses and ports at which Envoy has a replica, or a deploy holds traffic."""
+    services = {
+        cluster.service
+        for cluster in table.clusters
+        if cluster.held or any(not endpoint.draining for endpoint in cluster.endpoints)
+    }
+    return frozenset(
+        chain(
+            ((item.ip, "tcp", item.port) for item in table.addresses if item.service in services),
+            (
+                (port.vip, port.protocol, port.target_port)
+                for port in table.ports
+                if port.vip and port.service in services
+            ),
+        )
     )
 
 
 def _find_bypassed_ports(
-    table: EdgeRoutingTable, avoided_networks: frozenset[str]
+    state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str]
 ) -> set[tuple[str, int]]:
-    """Return the service addresses and TCP ports for which Envoy would only copy bytes.
+    """Return the service addresses and TCP ports for which Envoy would only copy bytes, or would
+    accept a connection that perhaps no replica takes.
 
     A deploy by itself is no reason to use Envoy: the connection pools that its containers open
     would stay there for as long as they run.
     """
     avoided = [IPv4Network(network) for network in avoided_networks]
-    only_endpoints = {}
+
+    def is_responsive(endpoint: UpstreamEndpoint) -> bool:
+        alloc = state.allocations.get(endpoint.alloc)
+        return (
+            alloc is not None
+            and alloc.status == "healthy"
+            and not any(IPv4Address(endpoint.ip) in network for network in avoided)
+        )
+
+    container_ports = {}
     for cluster in table.clusters:
         serving = [endpoint for endpoint in cluster.endpoints if not endpoint.draining]
-        if (
-            len(serving) == 1
-            and not cluster.held
-            and not any(IPv4Address(serving[0].ip) in network for network in avoided)
-        ):
-            only_endpoints[cluster.service] = serving[0]
+        has_choice = len(serving) > 1 and any(map(is_responsive, serving))
+        if serving and not has_choice and not cluster.held:
+            container_ports[cluster.service] = {endpoint.port for endpoint in serving}
     # Envoy adds the PROXY header, and maps the port while a deploy changes it.
     rewritten = {
         (port.vip, port.target_port)
@@ -108,13 +130,11 @@ def _find_bypassed_ports(
     candidates = {
         (port.vip, port.target_port)
         for port in table.ports
-        if port.protocol == "tcp" and port.service in only_endpoints
+        if port.protocol == "tcp" and port.service in container_ports
     }
     for address in table.addresses:
-        if endpoint := only_endpoints.get(address.service):
-            (candidates if endpoint.port == address.port else rewritten).add(
-                (address.ip, address.port)
-            )
+        if ports := container_ports.get(address.service):
+            (candidates if ports == {address.port} else rewritten).add((address.ip, address.port))
     return candidates - rewritten
 
 
@@ -183,7 +203,7 @@ class IncrementalServiceNat:
             )
             old = self._rules.pop(name, ServiceNat())
             new = _build_rules(self._state, allocs[name], table, self._avoided_networks)
-            if new.backends:
+            if new.backends or new.proxied:
                 self._rules[name] = new
             if old != new:
                 removed.append(old)

@@ -33,8 +33,8 @@ class ServiceNatController:
     """Keeps a node's NAT rules for services up to date.
 
     A failure is a `warning`: Envoy still serves the declared ports, so deploys must continue. It
-    is also an `error` of the edge only if outdated rules bypass Envoy. `on_change` is called if the
-    warning changes.
+    is also an `error` of the edge only if outdated rules bypass Envoy or refuse its ports.
+    `on_change` is called if the warning changes.
     """
 
     def __init__(self, layout: NodeNetworkLayout, on_change: Callable[[], None]) -> None:
@@ -44,6 +44,7 @@ class ServiceNatController:
         self._desired = ServiceNat()
         self._applied: ServiceNat | None = None  # an earlier process may have left rules
         self._last_loaded = ServiceNat()  # a failed transaction leaves these rules in place
+        self._has_loaded = False
         self._connections = BypassConnectionTracker(layout)
         self._replaced = ReplacedConnectionCloser(layout)
         self._inputs: tuple[State, frozenset[str]] | None = None
@@ -53,11 +54,12 @@ class ServiceNatController:
 
     @property
     def error(self) -> str:
-        """The reason why connections still bypass Envoy although they should not, or ""."""
+        """The reason why connections do not reach Envoy although they should, or ""."""
         loaded, desired = self._last_loaded, self._desired
         if self.warning and not (
             loaded.bypassed <= desired.bypassed
             and loaded.bypass_backends <= desired.bypass_backends
+            and (desired.proxied <= loaded.proxied or not self._has_loaded)
         ):
             return self.warning
         return ""
@@ -129,11 +131,12 @@ class ServiceNatController:
                     loaded, self._applied = self._applied, None
                     await ensure_service_nat(self._layout, desired, loaded)
                     self._applied = self._last_loaded = desired
+                    self._has_loaded = True
             except (MillError, OSError) as error:
                 warning = (
                     f"cannot forward the undeclared ports of services: {error}; check that the "
                     "kernel supports nftables NAT "
-                    "(`modprobe -a nft_nat nft_numgen nft_ct nft_limit`)"
+                    "(`modprobe -a nft_nat nft_numgen nft_ct nft_limit nft_reject_ipv4`)"
                 )
         if warning != self.warning:
             if warning:

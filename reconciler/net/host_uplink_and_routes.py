@@ -17,6 +17,8 @@ UDP from the peers.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
 import os
 import re
 import select
@@ -368,6 +370,29 @@ async def ensure_network_policy(
     )
 
 
+async def admit_probes_to_loaded_policy(layout: NodeNetworkLayout) -> None:
+    """Let private containers answer health checks under the rules of an older version.
+
+    Those rules are replaced only once the node has the cluster's state, and probes start earlier.
+    """
+    rule = f"{NETWORK_POLICY_TABLE} between {_build_probe_reply_rule(layout)}"
+    with contextlib.suppress(NetworkSetupError):  # without private networks, there is no table
+        await run_network_command(
+            "nsenter",
+            f"--net={layout.node_netns_path}",
+            "nft",
+            "-f",
+            "-",
+            lines=(f"insert rule bridge {rule}", f"insert rule ip {rule}"),
+        )
+
+
+def _build_probe_reply_rule(layout: NodeNetworkLayout) -> str:
+    """Return the rule that accepts packets to the probe address of any node."""
+    network = ipaddress.IPv4Network(layout.addresses.container_network)
+    return f"ip daddr & {network.netmask + 255} == {network.network_address} accept"
+
+
 def build_network_policy_rules(
     layout: NodeNetworkLayout, networks: Mapping[str, tuple[str, ...]]
 ) -> list[str]:
@@ -407,6 +432,7 @@ def build_network_policy_rules(
         table = f"{family} {NETWORK_POLICY_TABLE}"
         lines += [f"add table {table}", f"add chain {table} refuse", f"add chain {table} between"]
         lines += [f"add rule {table} refuse {rule}" for rule in reject_rules]
+        lines.append(f"add rule {table} between {_build_probe_reply_rule(layout)}")
         for number, members in enumerate(networks.values()):
             set_name = f"n{number}"
             lines += [

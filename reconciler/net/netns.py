@@ -483,6 +483,11 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
         return self.addresses.node_subnet_address(self.number, 1)
 
     @property
+    def probe_address(self) -> str:
+        """Return the source address of health checks: the subnet's first, which no client has."""
+        return self.addresses.node_subnet_address(self.number, 0)
+
+    @property
     def overlay_address(self) -> str:
         """Return the node's IP address in the network between nodes, through which peers route to
         it.

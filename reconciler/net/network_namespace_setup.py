@@ -16,6 +16,7 @@ Every function is idempotent, and can be repeated after a crash at any point.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,6 +27,7 @@ from reconciler.net.firewall_rules import remove_firewall_rules
 from reconciler.net.netns import (
     DevClusterHubOverlay,
     DeviceMissingError,
+    NetworkSetupError,
     NodeNetworkLayout,
     TunnelOverlay,
     check_node_number,
@@ -34,6 +36,7 @@ from reconciler.net.netns import (
     mac_from_ipv4,
     run_ip_commands,
 )
+from reconciler.net.port_reuse import enable_port_reuse
 
 
 async def ensure_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
@@ -61,8 +64,11 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
         f"link add {layout.bridge_name} address {mac_from_ipv4(layout.gateway)} type bridge",
         f"link set {layout.bridge_name} addrgenmode none up",
         f"addr replace {layout.gateway}/24 dev {layout.bridge_name}",
+        # As the second address of its subnet, only a socket that binds it has it as its source.
+        f"addr replace {layout.probe_address}/24 dev {layout.bridge_name}",
         f"route replace local {layout.addresses.service_network} dev lo",
     )
+    await _update_running_containers(layout)
     match layout.overlay:
         case DevClusterHubOverlay():
             await ensure_dev_hub_bridge(layout)
@@ -128,6 +134,7 @@ async def ensure_container_network(layout: NodeNetworkLayout, alloc: str, addres
 
     def create_and_connect() -> None:
         netns.create_namespace(layout.container_netns(alloc))
+        enable_port_reuse(layout.container_netns(alloc))
         container_veth.connect_container(layout, alloc, address)
 
     await asyncio.to_thread(create_and_connect)
@@ -234,6 +241,21 @@ def _create_node_namespace(layout: NodeNetworkLayout) -> None:
         ("net/bridge/bridge-nf-call-ip6tables", 0),
     ):
         netns.write_sysctl(layout.node_netns, setting, value)
+    enable_port_reuse(layout.node_netns)
+
+
+async def _update_running_containers(layout: NodeNetworkLayout) -> None:
+    """Give the containers that an older version has started what a new one gets."""
+    allocs = await list_container_networks(layout)
+
+    def tune_namespaces() -> None:
+        for alloc in allocs:
+            with contextlib.suppress(NetworkSetupError):  # a boot leaves files without a namespace
+                enable_port_reuse(layout.container_netns(alloc))
+
+    if allocs:
+        await asyncio.to_thread(tune_namespaces)
+        await host_uplink_and_routes.admit_probes_to_loaded_policy(layout)
 
 
 async def _ensure_veth(

@@ -7,13 +7,18 @@ probe. So the probes that start in one iteration of the event loop share one swi
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
-from reconciler.net.netns import create_sockets_in_namespace
+from reconciler.net.netns import NodeNetworkLayout, create_sockets_in_namespace
 
 MAX_BATCH_SOCKETS = 32
 """A batch fails as a whole, so it must need only a few of the remaining file descriptors."""
+
+_IP_BIND_ADDRESS_NO_PORT = 24  # ip(7); Python has no constant for it
+_KERNEL_VERSION = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 
 _SOCKET_THREAD = ThreadPoolExecutor(1, "probe")
 """In the loop's shared pool, a probe would queue behind log reads and other slow jobs."""
@@ -21,6 +26,25 @@ _SOCKET_THREAD = ThreadPoolExecutor(1, "probe")
 _Waiters = list[asyncio.Future[socket.socket]]
 _waiters: dict[tuple[asyncio.AbstractEventLoop, str], _Waiters] = {}
 """The requests of the current iteration, by event loop and namespace."""
+
+
+async def open_health_check_socket(layout: NodeNetworkLayout) -> socket.socket:
+    """Create a non-blocking TCP socket that reaches any container from an address of no client.
+
+    Servers such as MariaDB block an address that connects too often without logging in. Raises
+    OSError or `NetworkSetupError`.
+    """
+    # Older kernels take a subnet's first address for a broadcast address. The node's own
+    # containers see no client at its overlay address.
+    source = layout.probe_address if _KERNEL_VERSION >= (5, 14) else layout.overlay_address
+    sock = await open_probe_socket(layout.node_netns_path)
+    try:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind((source, 0))
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 async def open_probe_socket(netns_path: str) -> socket.socket:

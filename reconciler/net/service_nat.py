@@ -1,5 +1,6 @@
 """Forward traffic for a service's virtual IP to its containers with nftables DNAT, on ports that
-Envoy does not proxy, and on those that bypass it while a service has one replica.
+Envoy does not proxy, and on those that bypass it while a service has one replica. Refuse the
+connections that no replica can take.
 
 The rules are in the node's namespace. Translated packets pass its forward hook with the
 allocation's address as their destination, so the rules of private networks (see `uplink`) apply to
@@ -15,7 +16,7 @@ import socket
 import struct
 from collections.abc import Iterable
 from functools import cached_property
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from operator import itemgetter
 
 import msgspec
@@ -23,7 +24,7 @@ import msgspec
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.nat_cache_removal import remove_nat_cache
-from reconciler.net.netns import NodeNetworkLayout, run_network_command, write_sysctl
+from reconciler.net.netns import NodeNetworkLayout, read_sysctl, run_network_command, write_sysctl
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
 _TABLE_NAME = "services"
@@ -34,20 +35,25 @@ _PROTOCOL_NUMBERS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 BYPASS_SOURCE_PORTS = "1024-32767"
 """Connections that bypass Envoy come from the node's address, as Envoy's do, so that a service's
-access rules see no difference. These ports are below the ephemeral range, which Envoy uses.
+access rules see no difference. These ports are below the ephemeral range, which Envoy uses. A
+port is reused soon after its connection has closed; see `port_reuse`.
 """
-BYPASS_RATE_LIMIT = "1000/second burst 2000 packets"
-"""New connections beyond this go to Envoy, so that closed ones use up neither those ports nor the
-conntrack table of a small machine.
+MAX_BYPASS_RATE = 10_000
+"""New connections a second. Further ones go to Envoy, so that closed ones, with a burst of as many
+again, hold at most two thirds of those ports.
 """
-REFUSAL_TIMEOUT_S = 3
-"""How long a service's connections go to Envoy after its replica refused one. The refused client
-repeats its SYN after a second.
+SMALL_CONNTRACK_TABLE = 8192
+"""The kernel's limit of entries on a machine with 1 GB of memory."""
+_CONNTRACK_ENTRIES_PER_RATE = 8
+"""On a small machine, the rate is lower, so that closed connections hold at most a quarter of the
+table. A full table drops new connections.
 """
 _TCP_TIMEOUTS_S = {
-    # Each connection to Envoy leaves an entry for its SYN.
-    "syn_sent": 10,
-    "time_wait": 5,
+    # Each connection to Envoy leaves an entry for its SYN. A repeated SYN creates a new one.
+    "syn_sent": 3,
+    # Enough to repeat a lost FIN twice.
+    "time_wait": 1,
+    "close": 1,
     # A client may close its side and then wait for the response; the default is a minute.
     "close_wait": 3600,
 }
@@ -64,9 +70,9 @@ class ServiceNat(msgspec.Struct, frozen=True, dict=True):
     """The DNAT configuration with which a node maps services' virtual IPs to container addresses.
 
     `backends`: the allocation addresses behind each service address; never empty. `proxied`: the
-    (service address, protocol, port) triples on which Envoy listens, which are not translated.
-    `bypassed`: the (service address, TCP port) pairs among them that are translated nevertheless,
-    to the service's only backend. Envoy still gets the connections that the backend refuses.
+    (service address, protocol, port) triples that Envoy serves, which are not translated.
+    `bypassed`: the (service address, TCP port) pairs among them that are translated nevertheless.
+    Any other TCP connection to an address without backends is refused, even if Envoy listens.
     """
 
     backends: dict[str, tuple[str, ...]] = {}
@@ -76,8 +82,8 @@ class ServiceNat(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def bypass_backends(self) -> frozenset[str]:
         """The allocation addresses that get connections which bypass Envoy."""
-        first = itemgetter(0)
-        return frozenset(map(first, map(self.backends.__getitem__, map(first, self.bypassed))))
+        vips = map(itemgetter(0), self.bypassed)
+        return frozenset(chain.from_iterable(map(self.backends.__getitem__, vips)))
 
     def without(self, other: ServiceNat) -> ServiceNat:
         """Return the entries that `other` lacks, or in which it has other backends."""
@@ -120,13 +126,16 @@ async def ensure_service_nat(
                 _encode_elements(nat.without(loaded)),
             )
             return
+    limit = await asyncio.to_thread(
+        read_sysctl, layout.node_netns, "net/netfilter/nf_conntrack_max"
+    )
     await run_network_command(
         "nsenter",
         f"--net={layout.node_netns_path}",
         "nft",
         "-f",
         "-",
-        lines=tuple(build_service_nat_rules(layout, nat)),
+        lines=tuple(build_service_nat_rules(layout, nat, limit or SMALL_CONNTRACK_TABLE)),
     )
     await asyncio.to_thread(_write_sysctls, layout)
     await remove_nat_cache(layout)
@@ -168,22 +177,29 @@ async def delete_stale_udp_flows(layout: NodeNetworkLayout, nat: ServiceNat) -> 
     await asyncio.to_thread(delete_udp_flows, layout.node_netns_path, is_stale)
 
 
-def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[str]:
+def build_service_nat_rules(
+    layout: NodeNetworkLayout, nat: ServiceNat, conntrack_limit: int = SMALL_CONNTRACK_TABLE
+) -> list[str]:
     """Return the nftables commands that replace the DNAT table from service IPs to containers.
 
     Services are map elements, and share one chain per replica count. So neither the time to load
     the table nor the time per connection grows much with their number.
     """
     lines = [f"add table {NAT_TABLE}", f"delete table {NAT_TABLE}"]
-    node_addresses = f"{layout.gateway}, {layout.overlay_address}"
+    node_addresses = f"{layout.gateway}, {layout.probe_address}, {layout.overlay_address}"
+    nodes = layout.addresses.overlay_network
+    rate = min(MAX_BYPASS_RATE, conntrack_limit // _CONNTRACK_ENTRIES_PER_RATE)
     is_syn = "tcp flags & (syn | ack) == syn"
     chains = {
         # Envoy's connections are not tracked: a busy node would fill the conntrack table. TCP to a
         # service's address is looked up, because it may belong to a connection that bypasses Envoy.
         "untracked_in": (
             "type filter hook prerouting priority raw",
-            # Every forwarded packet passes the first rule, which the kernel evaluates inline. It
-            # matches the ports below the ephemeral range.
+            # Connections from other nodes are translated only there.
+            f"ip saddr {nodes} ip protocol tcp notrack accept",
+            f"ip daddr {nodes} ip daddr != {layout.overlay_address} ip protocol tcp notrack accept",
+            # Forwarded packets pass only the rules up to here, which the kernel evaluates inline.
+            # This one matches the ports below the ephemeral range.
             "ip protocol tcp tcp dport & 0x8000 == 0 accept",
             "icmp type destination-unreachable icmp code frag-needed accept",
             f"ip daddr {{ {node_addresses} }} notrack",
@@ -200,19 +216,19 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
         ),
         "translate": (
             "type nat hook prerouting priority dstnat",
-            f"{is_syn} ip daddr . tcp dport @bypassed ip daddr != @refused "
-            f"limit rate {BYPASS_RATE_LIMIT} ct mark set {BYPASS_MARK} goto choose_1",
+            f"{is_syn} ip daddr . tcp dport @bypassed limit rate {rate}/second burst {rate} "
+            f"packets ct mark set {BYPASS_MARK} ip daddr vmap @replicas",
             "ip daddr . meta l4proto . th dport @proxied accept",
             # Only on SYN, so that connections to a listener that Envoy is draining stay with it.
             f"{is_syn} ip daddr vmap @replicas",
             "meta l4proto udp ip daddr vmap @replicas",
         ),
-        # A container can crash before any node knows. Hide its refusal from the client, whose next
-        # SYN then reaches Envoy. Conntrack has already deleted the entry, which makes it `dying`.
-        "fall_back": (
-            "type filter hook forward priority filter",
-            f"ip protocol tcp tcp flags & rst == rst ct mark {BYPASS_MARK} ct direction reply "
-            "ct status & (dying | assured) == dying update @refused { ct original ip daddr } drop",
+        # Envoy keeps its listener for the open connections, and would accept before it finds that
+        # the service has no replica.
+        "refuse": (
+            "type filter hook input priority filter",
+            f"ip daddr {layout.addresses.service_network} {is_syn} "
+            "ip daddr . meta l4proto . th dport != @proxied reject with tcp reset",
         ),
         "hairpin": (
             "type nat hook postrouting priority srcnat",
@@ -230,8 +246,6 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
         f"add table {NAT_TABLE}",
         f"add set {NAT_TABLE} proxied {{ type ipv4_addr . inet_proto . inet_service; }}",
         f"add set {NAT_TABLE} bypassed {{ type ipv4_addr . inet_service; }}",
-        f"add set {NAT_TABLE} refused {{ type ipv4_addr; flags dynamic, timeout; "
-        f"timeout {REFUSAL_TIMEOUT_S}s; }}",
         f"add set {NAT_TABLE} served {{ type ipv4_addr; }}",
         f"add map {NAT_TABLE} replicas {{ type ipv4_addr : verdict; }}",
         f"add map {NAT_TABLE} backends {{ type ipv4_addr . mark : ipv4_addr; }}",

@@ -69,9 +69,33 @@ def test_port_bypasses_envoy_only_while_one_replica_serves() -> None:
     assert nat_for(state).bypass_backends == {"10.77.2.3"}
     assert not nat_for(with_alloc(state, "b", "app", "10.77.1.4")).bypassed
     table = build_edge_routing_table(state)
-    assert not build_service_nat(state, table, frozenset({"10.77.2.0/24"})).bypassed
     held = replace(table, clusters=(replace(table.clusters[0], held=True),))
     assert not build_service_nat(state, held).bypassed
+
+
+def test_port_without_a_replica_reaches_envoy_only_while_a_deploy_holds_it() -> None:
+    spec = replace(service_spec("app"), listens=(ListenPortSpec(protocol="tcp", port=2222, to=22),))
+    state = with_live_service(State(), spec, VIP)
+    state = with_alloc(state, "old", "app", "10.77.1.2", 80, "stopping", live=False)
+    assert nat_for(state) == ServiceNat()
+    table = build_edge_routing_table(state)
+    held = replace(table, clusters=(replace(table.clusters[0], held=True),))
+    ports = frozenset({(VIP, "tcp", 80), (VIP, "tcp", 22)})
+    assert build_service_nat(state, held) == ServiceNat(proxied=ports)
+
+
+def test_envoy_does_not_accept_for_replicas_that_are_all_unhealthy_or_silent() -> None:
+    state = with_live_service(State(), service_spec("app"), VIP)
+    state = with_alloc(with_alloc(state, "a", "app", "10.77.2.2"), "b", "app", "10.77.2.3")
+    table = build_edge_routing_table(state)
+    assert not build_service_nat(state, table).bypassed
+    assert build_service_nat(state, table, frozenset({"10.77.2.0/24"})).bypassed == {(VIP, 80)}
+    failing = {
+        name: replace(alloc, status="running", started_ms=1, healthy_ms=2)
+        for name, alloc in state.allocations.items()
+    }
+    nat = nat_for(replace(state, allocations=failing))
+    assert nat.bypass_backends == {"10.77.2.2", "10.77.2.3"}
 
 
 def test_port_stays_with_envoy_if_envoy_changes_the_connection() -> None:

@@ -136,7 +136,7 @@ async def test_service_sees_the_callers_node_and_private_networks_hold(
     assert_refused(scene.stack, scene.containers.paths[CALLER], TCP)
 
 
-async def test_refused_connection_reaches_the_proxy_but_a_reset_reaches_the_client(
+async def test_reset_and_refusal_of_the_only_replica_reach_the_client(
     scene: BypassNetwork,
 ) -> None:
     await load(scene.containers, BYPASSED)
@@ -147,7 +147,21 @@ async def test_refused_connection_reaches_the_proxy_but_a_reset_reaches_the_clie
     await assert_reset(client)
     assert_round_trip(scene.connect(), scene.server)
     scene.server.close()
-    assert_round_trip(scene.connect(), scene.proxy)
+    with pytest.raises(ConnectionRefusedError):
+        scene.connect()
+
+
+async def test_service_without_a_replica_refuses_but_keeps_open_connections(
+    scene: BypassNetwork,
+) -> None:
+    held = ServiceNat(proxied=PROXIED.proxied)
+    await ensure_service_nat(scene.layout, held)
+    waiting = scene.connect(), scene.stack.enter_context(scene.proxy.accept()[0])
+    await ensure_service_nat(scene.layout, ServiceNat(), held)
+    for netns in (scene.containers.paths[CALLER], scene.layout.node_netns_path):
+        with pytest.raises(ConnectionRefusedError):
+            connect(scene.stack, netns, TCP)
+    assert_connected(*waiting)
 
 
 async def test_connections_keep_their_path_when_the_rules_change(scene: BypassNetwork) -> None:
@@ -201,7 +215,7 @@ async def test_draining_replica_is_busy_until_its_connection_closes(scene: Bypas
     await apply(controller, "healthy")
     client, accepted = scene.connect_to_replica()
     await apply(controller, "stopping")
-    assert_round_trip(scene.connect(), scene.proxy)
+    assert_refused(scene.stack, scene.containers.paths[CALLER], TCP)
     assert await controller.select_busy({BACKEND, CALLER}) == {BACKEND}
     controller = scene.start_controller()
     await apply(controller, "stopping")

@@ -8,6 +8,7 @@ import os
 import posixpath
 import re
 import shutil
+import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Set
 from functools import partial
 from pathlib import Path
@@ -81,7 +82,7 @@ from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.language.spec import ExtraHostsEntry
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout
-from reconciler.net.probe_sockets import open_probe_socket
+from reconciler.net.probe_sockets import open_health_check_socket, open_probe_socket
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.containment import contain
 from reconciler.util.processes import process_age_s
@@ -423,11 +424,11 @@ class NodeContainerRuntime:
 
         Probes run from the node's network namespace, or from the container's if it has no address.
         """
-        netns_path = (
-            self._layout.node_netns_path
-            if request.address
-            else self._layout.container_netns_path(request.alloc)
-        )
+
+        async def make_socket() -> socket.socket:
+            if request.address:
+                return await open_health_check_socket(self._layout)
+            return await open_probe_socket(self._layout.container_netns_path(request.alloc))
 
         async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
             try:
@@ -448,7 +449,7 @@ class NodeContainerRuntime:
         return ProbeTarget(
             request.address or LOOPBACK,
             request.port,
-            lambda: open_probe_socket(netns_path),
+            make_socket,
             run,
             listeners,
             was_oom_killed=lambda: count_oom_kills(cgroup) > 0,

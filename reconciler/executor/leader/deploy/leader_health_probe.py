@@ -11,7 +11,8 @@ from reconciler.executor.leader.container_start_request import build_health_prob
 from reconciler.executor.leader.deploy.stage_context import ConfirmHealth
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import ServiceSpec
-from reconciler.net.probe_sockets import open_probe_socket
+from reconciler.net.netns import NodeNetworkLayout
+from reconciler.net.probe_sockets import open_health_check_socket
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 CONNECT_TIMEOUT_S = 2.0
@@ -31,12 +32,9 @@ async def skip_leader_health_probe(_alloc: Allocation, _spec: ServiceSpec) -> st
     return ""
 
 
-def make_leader_health_probe(netns_path: str) -> ConfirmHealth:
-    """Return a health confirmer that probes from this network namespace, which can reach all
-    allocations.
-    """
-
-    make_socket = partial(open_probe_socket, netns_path)
+def make_leader_health_probe(layout: NodeNetworkLayout) -> ConfirmHealth:
+    """Return a health confirmer that probes from this node, which can reach all allocations."""
+    make_socket = partial(open_health_check_socket, layout)
 
     async def confirm(alloc: Allocation, spec: ServiceSpec) -> str:
         match spec.health.kind:
