@@ -1,6 +1,6 @@
 /* The server and the client of `bench.service_names`.
  *
- *   round_trip            serve on port 5000
+ *   round_trip            serve on port 5000; any other request closes the connection
  *   round_trip ADDRESS    print the mean round trip in seconds, and a download's bytes per second
  */
 #include <arpa/inet.h>
@@ -11,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { PORT = 5000, QUERIES = 3000, RESPONSE_BYTES = 100, DOWNLOAD_BYTES = 200 << 20 };
+enum { PORT = 5000, QUERIES = 1000, RESPONSE_BYTES = 100, DOWNLOAD_BYTES = 50 << 20 };
 enum { QUERY = 'q', DOWNLOAD = 'd' };
 
 static char block[1 << 16];
