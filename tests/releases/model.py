@@ -420,7 +420,9 @@ class World:
         self.update(source, watched=None, undone=facts.undone - {before})
         # A commit that took over a watched hotfix or rollback is undone with it.
         if watch.origin.kind == "git" or (watch.hold and watch.hold.commit) or was_taken_over:
-            self.update(source, commit=commit)
+            self.update(
+                source, commit=commit, approved=facts.approved - ({facts.commit} - {commit})
+            )
         if watch.origin.kind == "rollback":
             text = self._find_announcement(f"d-{index}")
             _require("is running again" in text, 4, "an undone rollback is not reported")
@@ -435,7 +437,7 @@ class World:
             self.update(
                 source,
                 undone=self.facts[source].undone | ({failed} - {self.commits[commit].version}),
-                approved=facts.approved - lost,
+                approved=self.facts[source].approved - lost,
             )
             _require(
                 watch.origin.commit[:7] in self._find_announcement(f"d-{index}"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.errors import Conflict
 from tests.releases.model import BrokenPromiseError, create_world, explore
 from tests.releases.mutants import MUTANTS
 
@@ -66,9 +67,19 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
         "push change; rollback prod; push revert; push readme; fail-watch prod; rollback prod",
         "push change; pass-watch staging; push change; approve prod; pass-watch prod; "
         "push readme; approve prod",
+        f"{RELEASE}; rollback prod; push revert; pass-watch staging; approve prod; fail-watch prod",
     ],
 )
 async def test_order_from_a_deeper_search_keeps_the_promises(events: str) -> None:
     world = await create_world(is_gated="staging" in events)
     for event in events.split("; "):
         await world.run_event(event)
+
+
+@pytest.mark.parametrize("end", ["fail-watch prod", "rollback prod"])
+async def test_rollback_skips_a_version_that_was_rolled_back_as_a_revert(end: str) -> None:
+    world = await create_world(is_gated=False)
+    for event in ("push change", "push change", "rollback prod", "push revert", "resume prod", end):
+        await world.run_event(event)
+    with pytest.raises(Conflict, match="no earlier commit"):
+        await world.run_event("rollback prod")

@@ -30,8 +30,8 @@ ServiceVersion = tuple[str, WorkloadVersion]
 def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
     """Yield the releases that repeated rollbacks of a source would go to, in that order.
 
-    Releases that were rolled back are skipped, also if only one of their services was, and so are
-    those that differ in nothing.
+    Releases that were rolled back are skipped, also if only one of their services was, or a later
+    commit with the same version. So are those that differ in nothing.
     """
     current = history.live
     rolled_back = _find_versions_rolled_back_singly(history)
@@ -42,9 +42,30 @@ def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
             and deploy_number(release.id) < deploy_number(current.id)
             and current.differs_from_earlier(release)
             and not _list_services_with_versions(release, rolled_back)
+            and not _was_rolled_back_under_later_commit(history, release)
         ):
             yield release
             current = release
+
+
+def _was_rolled_back_under_later_commit(history: ReleaseHistory, release: Release) -> bool:
+    """Return True if a later commit, such as a revert, deployed the version of `release` again and
+    was rolled back, and no user has returned to that version since.
+    """
+    returns = [
+        deploy_number(item.deploy.id)
+        for item in history.rollbacks
+        if item.target is not None and not item.target.differs_from_earlier(release)
+    ]
+    return any(
+        later.state == "rolled_back"
+        and deploy_number(later.id) > deploy_number(release.id)
+        and deploy_number(later.rolled_back_by) > max(returns, default=0)
+        # A commit that was only undone with another deploy's watch has not failed itself.
+        and (later.deploy.reverted_by or not later.is_reverted)
+        and not later.differs_from_earlier(release)
+        for later in history.releases.values()
+    )
 
 
 def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list[str]:
