@@ -289,6 +289,7 @@ def _finish_rollback(
     if (
         not started
         and not deploys[0].get("tasks")
+        and not deploys[0].get("secrets")  # Each later start and run gets the earlier value.
         and not any(kind == "scale" for _, kind, _ in source.actions)
     ):
         world.report("2-rollback-effect", f"{deploys[0]['id']} succeeded, but started no container")
