@@ -16,6 +16,7 @@ import msgspec
 from reconciler.errors import Unprocessable, redact_url
 from reconciler.fsm.state_records import HOSTED_URL_SCHEME, hosted_repository_name
 from reconciler.net import external_http
+from reconciler.util.host_names import is_usable_host
 
 MAX_URL_CHARS = 2048
 MAX_BRANCH_BYTES = 255
@@ -180,7 +181,7 @@ def _parse_http_url(url: str, scheme: str) -> GitLocation:
         )
     if ":" in host:
         host = f"[{_normalize_ipv6(host, url)}]"
-    elif not _HOST_RE.fullmatch(host):
+    elif not _is_valid_host(host):
         raise InvalidGitLocationError(
             f"the URL {redact_url(url)} has no valid host",
             hint="use a git URL such as https://git.example.com/team/app.git",
@@ -198,6 +199,10 @@ def _parse_http_url(url: str, scheme: str) -> GitLocation:
     # One slash: `//elsewhere/x`, joined to the origin, would name another host.
     path = "/" + parts.path.lstrip("/")
     return GitLocation("http", f"{scheme}://{host}{'' if port is None else f':{port}'}", path, user)
+
+
+def _is_valid_host(host: str) -> bool:
+    return _HOST_RE.fullmatch(host) is not None and is_usable_host(host)
 
 
 def _is_public_user(user: str, host: str, path: str) -> bool:
@@ -239,7 +244,7 @@ def _make_ssh_location(user: str, host: str, port: int | None, path: str, url: s
     """Validate the parts of an ssh address. They end up on a command line, so none may start with a
     dash.
     """
-    if not _SSH_USER_RE.fullmatch(user) or not _HOST_RE.fullmatch(host):
+    if not _SSH_USER_RE.fullmatch(user) or not _is_valid_host(host):
         raise InvalidGitLocationError(
             f"the URL {redact_url(url)} has no valid user or host",
             hint="use a URL such as git@git.example.com:team/app.git",

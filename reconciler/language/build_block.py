@@ -253,13 +253,13 @@ _MAX_IMAGE_CHARS = 512
 
 def is_image_reference(reference: str) -> bool:
     """Return True if the text is a valid image reference."""
-    match = _IMAGE_REFERENCE_RE.fullmatch(reference)
-    return (
-        match is not None
-        and len(reference) <= _MAX_IMAGE_CHARS
-        and len(match["repository"]) <= MAX_REPOSITORY_CHARS
-        and _parse_registry(reference) is not None
-    )
+    match, registry = _IMAGE_REFERENCE_RE.fullmatch(reference), _parse_registry(reference)
+    if match is None or registry is None or len(reference) > _MAX_IMAGE_CHARS:
+        return False
+    repository = match["repository"]
+    if not registry and match["registry"] != "localhost":
+        repository = f"{match['registry'] or 'library'}/{repository}"
+    return len(repository) <= MAX_REPOSITORY_CHARS and repository == repository.lower()
 
 
 def _parse_registry(reference: str) -> str | None:

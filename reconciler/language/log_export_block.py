@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 import msgspec
@@ -41,6 +40,7 @@ from reconciler.language.value_parsers import (
     read_string,
     read_string_list,
 )
+from reconciler.util.host_names import is_usable_host
 
 MAX_LOG_EXPORTS = 5
 """Every node reads and encodes its logs once for each export."""
@@ -70,10 +70,9 @@ def _read_url(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     try:
         url = urlsplit(text)
         host, port = (url.hostname or "").rstrip("."), url.port
-        _check_host(host)
     except ValueError:
         host = ""
-    if not (host and _URL_RE.fullmatch(text)):
+    if not (host and is_usable_host(host) and _URL_RE.fullmatch(text)):
         raise InvalidValueError(
             value.start, "must be an http:// or https:// URL", f"for example: {_EXAMPLE_URL}"
         )
@@ -85,17 +84,6 @@ def _read_url(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
         )
     authority = (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
     return url._replace(netloc=authority, path=url.path or DEFAULT_PATH).geturl()
-
-
-def _check_host(host: str) -> None:
-    """Raise ValueError for a host that the HTTP client or the resolver would reject."""
-    host.encode("idna")
-    if re.fullmatch(r"[0-9]+(?:\.[0-9]+){3}|.*:.*", host):
-        ip_address(host)
-    elif host.startswith("xn--"):
-        import idna  # imported lazily: 300 KB of tables that few manifests need
-
-        idna.decode(host)
 
 
 def _read_service_patterns(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from ipaddress import IPv4Network
 from urllib.parse import urlsplit
 
 from reconciler.errors import Malformed
+from reconciler.util.host_names import is_usable_host
 
 PRIVATE_NETWORKS = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
@@ -181,5 +182,6 @@ def is_valid_registry_address(registry: str) -> bool:
     except ValueError:
         return False
     hostname = parts.hostname or ""
-    labels = ["ipv6"] if ":" in hostname else hostname.split(".")
-    return port != 0 and len(hostname) <= 253 and all(0 < len(label) <= 63 for label in labels)
+    return (
+        port != 0 and len(hostname) <= 253 and all(hostname.split(".")) and is_usable_host(hostname)
+    )

@@ -15,17 +15,21 @@ from pathlib import Path
 import dns.message
 import httpx
 import pytest
+import urllib3
 
 from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import ZoneResolver
 from reconciler.executor.agent.health_probes import _encode_request
 from reconciler.fsm.state import State
+from reconciler.git.repository_url import InvalidGitLocationError, parse_location
 from reconciler.git.sources.deploy_windows import is_window_open
 from reconciler.language import cron
 from reconciler.language.backups import parse_backup_location
+from reconciler.language.build_block import is_image_reference
 from reconciler.language.value_parsers import InvalidValueError
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.service_nat import ServiceNat, build_service_nat_rules
+from reconciler.oci.image import ImageRef
 from reconciler.plan.tasks import load_time_zone, next_due_time_ms
 from tests.edge.states import with_live_service
 from tests.language.manifests import read_texts
@@ -142,6 +146,42 @@ def test_accepted_log_export_url_is_a_valid_request() -> None:
             assert request.url.host.encode("idna"), spec.url  # as the resolver encodes it
             accepted += 1
     assert accepted > 40
+
+
+def random_host(rng: random.Random) -> str:
+    name = random_text(rng, [*"ab19._-", "xn--"], 80)
+    return rng.choice([name, name, "[::1]", "[:::]", "999.1.1.1", "localhost"])
+
+
+def test_accepted_image_reference_names_a_valid_registry_request() -> None:
+    rng, accepted = random.Random(63), 0
+    for _ in range(2000 * EXAMPLE_MULTIPLIER):
+        registry = rng.choice(["", f"{random_host(rng)}/", f"{random_host(rng)}:65535/", "Team/"])
+        name = random_text(rng, [*"aaab1", *"._-/", "__"], 250)
+        suffix = rng.choice(["", ":_", ":V-1.", f"@sha256:{'0' * 64}", f":1@sha512:{'f' * 128}"])
+        if is_image_reference(reference := registry + name + suffix):
+            image = ImageRef.parse(reference)
+            request = httpx.Request("GET", f"{image.base_url}/v2/{image.repository}/tags/list")
+            assert request.url.host.encode("idna"), reference
+            accepted += 1
+    assert accepted > 100
+
+
+def test_accepted_git_url_is_a_valid_request() -> None:
+    rng, accepted = random.Random(63), 0
+    for _ in range(1000 * EXAMPLE_MULTIPLIER):
+        origin = rng.choice(["https://", "ssh://git@"]) + random_host(rng)
+        url = f"{origin}{rng.choice(['', ':65535'])}/{random_text(rng, URL_PARTS, 6)}"
+        try:
+            location = parse_location(url)
+        except InvalidGitLocationError:
+            continue
+        assert location.host.encode("idna"), url  # as the resolver encodes it
+        if location.kind == "http":  # git is read with urllib3, and the forge with httpx
+            assert urllib3.util.parse_url(location.origin + location.path).host, url
+            assert httpx.Request("GET", location.origin + location.path).url.host, url
+        accepted += 1
+    assert accepted > 100
 
 
 @pytest.mark.containers
