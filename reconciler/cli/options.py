@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import copy
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -363,7 +364,8 @@ def _parse_networks(
     networks = set()
     for text in " ".join(values).replace(",", " ").split():
         try:
-            interface = ip_interface(text)
+            # Envoy ignores an IPv6 zone, and rejects two networks that differ in nothing else.
+            interface = ip_interface(re.sub(r"%[^/]*", "", text))
         except ValueError as error:
             raise Malformed(
                 f"invalid --trusted-proxy value {text[:60]!r}",

@@ -6,7 +6,9 @@ import random
 import subprocess
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
+import click
 import httpx
 import pytest
 from cryptography import x509
@@ -14,6 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
+from reconciler.cli.options import trusted_proxies_option
 from reconciler.edge.envoy.validation import find_rejected, validate_certificates, validate_routes
 from reconciler.edge.routing_table import EdgeRoutingTable, PathRoute, build_edge_routing_table
 from reconciler.fsm.state import State
@@ -24,7 +27,7 @@ from reconciler.pki.basic_auth import MAX_LOGINS, parse_basic_auth_logins
 from reconciler.pki.certificates import CertificateError
 from reconciler.pki.pem import parse_host_certificate
 from tests.edge.backends import EchoBackend
-from tests.edge.conftest import EnvoyHarness
+from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
 from tests.edge.hosts import FakePublicCa, serial_number
 from tests.edge.nodes import HOST, EdgeNode
 from tests.edge.states import (
@@ -118,6 +121,17 @@ async def test_envoy_serves_the_largest_value_of_every_route_attribute(
     assert (await harness.get("moved.test", "/" + "a/" * 512)).status_code == 308
     assert len((await harness.get("paused.test")).content) == MAX_PAGE_BYTES
     assert (await harness.get(LONGEST_HOST, LONGEST_PATH.upper() + "/a")).status_code == 403
+
+
+async def test_envoy_accepts_every_form_of_a_trusted_proxy(tmp_path: Path) -> None:
+    texts = (
+        "0.0.0.0/0 ::/0 10.0.0.0/8 10.0.0.5 10.0.0.5/32 10.0.0.0/255.0.0.0 10.1.2.3/9 0.0.0.0",
+        "::1 0::1 ::ffff:10.0.0.5 ::ffff:0:0/96 fe80::1 fe80::1%a fe80::1%b fe80::%a/64 fe80::/64",
+    )
+    command = click.command()(trusted_proxies_option()(lambda trusted: trusted))
+    trusted = command.main([f"--trusted-proxy={text}" for text in texts], standalone_mode=False)
+    async with start_envoy_harness(tmp_path, new_ingress(trusted)) as harness:
+        assert (await harness.get("unknown.test")).status_code == 404
 
 
 def make_random_route(rng: random.Random) -> str:
