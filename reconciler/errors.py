@@ -89,3 +89,9 @@ def redact_url(url: str) -> str:
         return f"{prefix}***"
     address, question_mark, _ = rest.partition("?")
     return f"{prefix}{'***@' if at else ''}{address}{'?***' if question_mark else ''}"
+
+
+def reports_full_disk(message: str) -> bool:
+    """Return True if an error says that a disk is full, in the system's words or in mill's."""
+    phrases = ("no space left", "enospc", "disk is full", "not enough disk")
+    return any(phrase in message.lower() for phrase in phrases)

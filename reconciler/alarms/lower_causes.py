@@ -15,6 +15,7 @@ from reconciler.alarms.alarm import Alarm, find_root_cause
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.resource_rules import disk_alarm_part, list_file_systems
 from reconciler.alarms.user_impact import find_failed_deploy
+from reconciler.errors import reports_full_disk
 from reconciler.executor.rpc import resource_usage as names
 from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.fsm.state import AllocOrRun, State
@@ -22,7 +23,6 @@ from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec, Workload, referenced_service_names
 
-_NO_SPACE_RE = re.compile(r"no space left|ENOSPC|disk is full|not enough disk", re.IGNORECASE)
 _WORKLOAD_KINDS = (AlarmKind.SERVICE, AlarmKind.RESTARTS, AlarmKind.ERRORS, AlarmKind.TASK)
 _ADVICE = "fix its cause first"
 
@@ -80,14 +80,14 @@ class _CauseFinder:
             spec = state.task_specs.get(task.spec_hash) if task else state.live_spec(subject)
             if spec is not None:
                 yield from self._iter_workload_causes(alarm, spec)
-        elif alarm.kind == AlarmKind.LOG and _NO_SPACE_RE.search(alarm.what):
+        elif alarm.kind == AlarmKind.LOG and reports_full_disk(alarm.what):
             yield self._full.get((subject, names.HOLDS_RAFT_LOG), "")
         elif alarm.kind == AlarmKind.VOLUME and subject in state.volumes:
             yield self._find_full_volume(subject)
         elif self._full:
             deploy = find_failed_deploy(state, alarm)
             failure = deploy and deploy.failure
-            if any(map(_NO_SPACE_RE.search, (alarm.what, *(failure.logs if failure else ())))):
+            if any(map(reports_full_disk, (alarm.what, *(failure.logs if failure else ())))):
                 yield from self._iter_full_disks_for(alarm, failure.node if failure else "")
 
     def _iter_workload_causes(self, alarm: Alarm, spec: Workload) -> Iterator[str]:

@@ -261,6 +261,7 @@ class NodeServer:
             config.name,
             self.ledger,
             lambda: bool(self.replica.disk_failure_reason),
+            self.resources.list_largest_containers,
         )
         self.images: ClusterImageRegistry | None = None
         self.exec_sessions: ExecSessionManager | None = None
@@ -440,7 +441,13 @@ class NodeServer:
         return [
             SupervisedLoop("disk cleanup", self.cleanup.run, in_drill=True),
             SupervisedLoop("resources", partial(self.resources.run, client), in_drill=True),
-            SupervisedLoop("disk reserve", self.disk_reserves.run, in_drill=True),
+            SupervisedLoop(
+                "disk reserve",
+                partial(
+                    self.disk_reserves.run, supervisor, self._control_containers(supervisor).pause
+                ),
+                in_drill=True,
+            ),
             SupervisedLoop(
                 "log timestamps",
                 partial(correct_log_timestamps, ledger, self.logs, self.clock),
@@ -823,7 +830,8 @@ class NodeServer:
             handlers=handlers,
             unleased_interval_s=UNLEASED_HEARTBEAT_INTERVAL_S,
         )
-        self.volumes.discard_incomplete_copies()
+        with contain("cleanup of", "incomplete-copies"):
+            self.volumes.discard_incomplete_copies()
         await supervisor.adopt_existing_containers(group)
         local, identity = self.config.local_peer, self.identity_store.identity
         await agent.start(
@@ -880,6 +888,12 @@ class NodeServer:
         )
         return self.cleanup
 
+    def _control_containers(self, supervisor: AllocSupervisor) -> BackupContainerController:
+        assert self.piped_commands is not None, "made with the runtime"
+        return BackupContainerController(
+            supervisor, self.piped_commands, f"/mill-{self.config.tag}"
+        )
+
     def _create_backup_jobs(
         self, runtime: NodeContainerRuntime, supervisor: AllocSupervisor
     ) -> BackupJobRunner:
@@ -888,7 +902,8 @@ class NodeServer:
         restoring = VolumeRestorer(
             runtime, self.piped_commands, volumes, supervisor.protect_temporary_container
         )
-        restoring.clear_staging()
+        with contain("cleanup of", "unfinished-restores"):
+            restoring.clear_staging()
         assert self.images is not None, "made with the runtime"
         images = ImageBackups(
             self.images.store,
@@ -896,7 +911,7 @@ class NodeServer:
             self.data / "restic/images",
         )
         self.backup_jobs = BackupJobRunner(
-            BackupContainerController(supervisor, self.piped_commands, f"/mill-{self.config.tag}"),
+            self._control_containers(supervisor),
             restoring,
             volumes,
             self.data / "restic",

@@ -36,6 +36,14 @@ def faulty_site(
         site.print_logs()
 
 
+@pytest.fixture(autouse=True)
+def _remove_faults(faults: Path) -> Iterator[None]:
+    """Keep the faults of a failed test out of the next one."""
+    yield
+    for path in faults.iterdir():
+        path.unlink()
+
+
 def restart_agent(site: Site) -> None:
     os.kill(site.pid("node-1"), signal.SIGKILL)
     wait_for(lambda: site.run("dev", "start", "node-1")[0] == 0)

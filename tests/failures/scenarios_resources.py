@@ -44,14 +44,13 @@ def test_container_that_fills_the_disk_is_named_and_can_be_restarted(
     image, disk = tmp_path / "image", tmp_path / "disk"
     subprocess.run(["mkfs.ext4", "-q", "-m0", "-N", "12000", image, "3G"], check=True)
     with mounted(disk, "-o", "loop", image), Site(disk, registry, 1).running() as site:
+        image.unlink()  # The loop device keeps it until the file system is unmounted.
         site.deploy(shell_workload("chatty", IDLE) + shell_workload("quiet", IDLE, HEALTH))
         run_in(site, "chatty", f"$B fallocate -l {shutil.disk_usage(disk).free - (200 << 20)} /log")
         assert site.wait_for_alarm("disk:node-1", "container chatty-")["severity"] == "soon"
 
-        append = (
-            "$B fallocate -l 190000000 /more; while :; do $B head -c 30000000 /dev/zero >> /log"
-        )
-        run_in(site, "chatty", f"({append}; $B sleep 1; done) > /dev/null 2>&1 &")
+        append = "$B fallocate -l 190000000 /more; while :; do $B cat /dev/zero >> /log"
+        run_in(site, "chatty", f"({append}; $B usleep 20000; done) > /dev/null 2>&1 &")
         alarm = site.wait_for_alarm("disk:node-1", "is full")
         assert (alarm["severity"], "/log" in alarm["what"]) == ("now", True)
         assert "works" in run_in(site, "quiet", "echo works")
@@ -63,7 +62,6 @@ def test_container_that_fills_the_disk_is_named_and_can_be_restarted(
         site.follow_advice(alarm)
         site.wait_for_no_alarms()
         assert site.events("unhealthy", "quiet") == []
-    image.unlink()
 
 
 @covers("the file system of the volumes is full")

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from reconciler.errors import reports_full_disk
 from reconciler.executor.agent.container_runtime_interface import (
     ContainerExit,
     ContainerRuntime,
@@ -310,6 +311,10 @@ class AllocSupervisor:
         finally:
             self._pause_counts.update(paused)
 
+    def is_wanted(self, alloc: str) -> bool:
+        """Return True if this node has the allocation, and has not been asked to stop it."""
+        return alloc in self._actors and self._actors[alloc].request is not None
+
     def is_paused(self, alloc: str) -> bool:
         """Return True if the agent has deliberately paused this allocation."""
         return self._pause_counts[alloc] % 2 == 1
@@ -399,8 +404,8 @@ class AllocSupervisor:
 
 # -- allocation actors -----------------------------------------------------------------------------
 
-MAX_FULL_DISK_ATTEMPTS = 8
-"""The program that filled the disk may take the freed space before a start does."""
+MAX_FULL_DISK_ATTEMPTS, FULL_DISK_RETRY_DELAY_S = 8, 0.25
+"""The program that filled the disk may take the freed space, until the node has paused it."""
 TAIL_LINES = 20
 """The number of log lines that a failed deploy shows."""
 TAIL_REPORT_INTERVAL_MS = 1_000
@@ -594,6 +599,7 @@ class AllocRunner(msgspec.Struct):
             except ContainerStartError as error:
                 if request.once or not _can_retry_on_full_disk(error, attempt, self.make_room):
                     raise
+            await asyncio.sleep(FULL_DISK_RETRY_DELAY_S)
 
     def _report_start_failure(
         self, request: StartRequest, reason: str, *, node_fault: bool
@@ -795,8 +801,7 @@ class AllocRunner(msgspec.Struct):
 
 def _can_retry_on_full_disk(error: Exception, attempt: int, make_room: Callable[[], bool]) -> bool:
     """Return True if a start ran out of disk space, and has been given some."""
-    is_full = "no space left on device" in str(error).lower()
-    return is_full and attempt < MAX_FULL_DISK_ATTEMPTS and make_room()
+    return reports_full_disk(str(error)) and attempt < MAX_FULL_DISK_ATTEMPTS and make_room()
 
 
 async def _wait_forever() -> None:

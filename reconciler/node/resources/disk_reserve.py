@@ -1,7 +1,8 @@
 """Set disk space aside, so that a container that has filled the disk can still be replaced.
 
-The reserve is released in small parts, and only while the node needs them, because the program that
-filled the disk usually keeps writing and takes whatever is free.
+The program that filled the disk usually keeps writing, and takes whatever is free. The reserve is
+therefore released in small parts and only while the node needs them, and that program's container
+is paused while a deploy replaces it.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import errno
 import os
 import tempfile
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.storage.disk_usage import is_low_on_space
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import StateSource
@@ -96,8 +99,14 @@ def _part_bytes(status: os.statvfs_result) -> int:
     return max(status.f_frsize, min(share, MAX_PART_BYTES))
 
 
+PauseContainers = Callable[[tuple[str, ...]], AbstractAsyncContextManager[None]]
+
+
 class NodeDiskReserves:
-    """Keeps a reserve on each file system of a node's `directories`, and releases it as needed."""
+    """Keeps a reserve on each file system of a node's `directories`, and releases it as needed.
+
+    `list_largest_containers` returns the containers that are the largest user of a file system.
+    """
 
     def __init__(
         self,
@@ -105,7 +114,9 @@ class NodeDiskReserves:
         node: str,
         source: StateSource,
         is_log_closed: Callable[[], bool],
+        list_largest_containers: Callable[[], Sequence[str]],
     ) -> None:
+        self._list_largest_containers = list_largest_containers
         self._node, self._source, self._is_log_closed = node, source, is_log_closed
         self._directories = directories
         self._reserves: list[DiskReserve] = []
@@ -122,7 +133,7 @@ class NodeDiskReserves:
         except OSError:  # The disk filled up before it had a reserve.
             return False
 
-    async def run(self) -> None:
+    async def run(self, supervisor: AllocSupervisor, pause: PauseContainers) -> None:
         """Refill the reserves while there is space, and release them while there is none."""
         by_device = {path.stat().st_dev: path for path in reversed(self._directories)}
         self._reserves = [
@@ -137,10 +148,44 @@ class NodeDiskReserves:
                     with contextlib.suppress(OSError):  # Something else has taken the space.
                         await asyncio.to_thread(reserve.refill)
                 await sleep_until_next_tick(CHECK_INTERVAL_S)
+            elif writers := self._list_replaced_writers(supervisor):
+                async with pause(writers):
+                    while self._list_replaced_writers(supervisor) == writers:
+                        await asyncio.to_thread(self.make_room)
+                        await asyncio.sleep(FULL_CHECK_INTERVAL_S)
             elif await asyncio.to_thread(self.make_room):
                 await asyncio.sleep(FULL_CHECK_INTERVAL_S)
             else:
                 await completes_within(CHECK_INTERVAL_S, self._source.wait_for_change(state))
+
+    def _list_replaced_writers(self, supervisor: AllocSupervisor) -> tuple[str, ...]:
+        """Return the containers that have filled a disk, from the start of the deploy that replaces
+        them until they get their stop signal.
+        """
+        if not any(reserve.is_tight(RAFT_LOG_PARTS) for reserve in self._reserves):
+            return ()
+        state = self._source.state
+        return tuple(
+            alloc
+            for alloc in self._list_largest_containers()
+            if supervisor.is_wanted(alloc) and _is_being_replaced(state, alloc)
+        )
+
+
+def _is_being_replaced(state: State, alloc_id: str) -> bool:
+    alloc = state.allocations.get(alloc_id)
+    if alloc is None or alloc.status == "stopping":
+        return alloc is not None
+    deploy = state.running_deploy_for_workload(alloc.service)
+    if deploy is None or deploy.failure or deploy.id == alloc.deploy:
+        return False
+    change = deploy.find_service_change(alloc.service)
+    return (
+        change is not None
+        and all(slot.keep != alloc_id for slot in change.slots)
+        # Builds, pulls and migrations may take minutes, and the container serves meanwhile.
+        and any(new.deploy == deploy.id for new in state.active_allocs_of_service(alloc.service))
+    )
 
 
 def _decide_release(state: State, node: str, *, is_log_closed: bool) -> tuple[int, int]:

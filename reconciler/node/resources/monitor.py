@@ -96,6 +96,11 @@ class ResourceMonitor:
             memory_users=self._memory_users,
         )
 
+    def list_largest_containers(self) -> list[str]:
+        """Return the containers that are the largest user of a file system that is running out."""
+        largest = (users[0] for users in self._users.values() if users)
+        return [user.name for user in largest if user.kind == names.USER_CONTAINER]
+
     async def run(self, client: ContainerdClient) -> None:
         """Update the report until cancelled."""
         try:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.backups import BackupContainerController
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.containerd.client import format_start_error
 from reconciler.executor.rpc.messages import StartRequest
 from tests.executor.agent.test_drift import run_supervisor, start_request
 from tests.executor.world import MemoryRuntime
@@ -22,7 +25,8 @@ class FullDiskRuntime(MemoryRuntime):
     async def start(self, request: StartRequest) -> tuple[str, ...]:
         if self.failures:
             self.failures -= 1
-            raise ContainerStartError("mkdir: no space left on device", node_fault=True)
+            error = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            raise ContainerStartError(format_start_error(error), node_fault=True)
         return await super().start(request)
 
 
