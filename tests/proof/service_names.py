@@ -1,20 +1,25 @@
-"""Call a service with one replica by its name through everything that can happen to it, on three
-machines with WireGuard: `make soak PARTS=service-names`.
+"""Call a service by its name through everything that can happen to it, and with many short
+connections, on three machines with WireGuard: `make soak PARTS=service-names`.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
 from reconciler.net.bypass_connections import list_bypass_connections
+from reconciler.net.netns import create_socket_in_namespace, run_in_namespace
 from tests.end_to_end.service_callers import ServiceCaller, send_request
 from tests.machines.cluster import LabCluster, LabClusterFactory
 from tests.machines.conftest import images, make_machines
+from tests.net.test_callers_apart import count_repeated_syns
 
 __all__ = ["images", "make_machines"]
 
@@ -25,13 +30,16 @@ service "db" {
   env { %s }
 }
 service "caller" {
-  image = "REG/api:v1"; port = 8080; cpu = 0.1; memory = "64M"; network = "shop"; replicas = 3
+  image = "REG/api:v1"; port = 8080; cpu = 0.1; memory = "64M"; network = "shop"; replicas = 6
 }
 """
+DECLARED_PORT, UNDECLARED_PORT = 3000, 9001
+CONNECTIONS_PER_CALLER = 1500
+"""With two callers, about 140 translated ports come up twice."""
 
 
 class ServiceNameCluster:
-    """A cluster with the service `db`, and a caller on each machine."""
+    """A cluster with the service `db`, and two callers on each machine."""
 
     def __init__(self, machines: LabCluster) -> None:
         self.machines = machines
@@ -41,10 +49,11 @@ class ServiceNameCluster:
             number: machines.installation(number).load_config().network_layout
             for number in (1, 2, 3)
         }
-        self.callers = {
-            number: ServiceCaller.resolve(self.layouts[number], alloc, "db.mill", 3000)
-            for alloc, number in self.find_replicas("caller").items()
-        }
+        self.neighbors: dict[int, list[ServiceCaller]] = {number: [] for number in self.layouts}
+        for alloc, number in self.find_replicas("caller").items():
+            caller = ServiceCaller.resolve(self.layouts[number], alloc, "db.mill", DECLARED_PORT)
+            self.neighbors[number].append(caller)
+        self.callers = {number: first for number, (first, _) in self.neighbors.items()}
 
     def find_replicas(self, service: str, via: int = 1) -> dict[str, int]:
         """Return the machine of each healthy allocation of a service."""
@@ -80,6 +89,83 @@ class ServiceNameCluster:
         print(step, counts, flush=True)
         assert all(set(results) == {200} for results in counts), step
 
+    def is_refused_everywhere(self) -> bool:
+        return all("Refused" in str(caller.call()) for caller in self.callers.values())
+
+    @contextmanager
+    def serve_undeclared_port(self) -> Iterator[None]:
+        """Answer connections in each replica's namespace, and close them first."""
+
+        def serve(server: socket.socket) -> None:
+            with suppress(OSError):
+                while True:
+                    with server.accept()[0] as connection:
+                        connection.recv(100)
+                        connection.send(b"HTTP/1.1 200 OK")
+
+        with ThreadPoolExecutor() as threads, ExitStack() as stack:
+            for alloc, number in self.find_replicas("db").items():
+                netns = self.layouts[number].container_netns_path(alloc)
+                server = create_socket_in_namespace(netns, socket.AF_INET, socket.SOCK_STREAM)
+                stack.enter_context(server).setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                server.bind(("", UNDECLARED_PORT))
+                server.listen()
+                stack.callback(server.shutdown, socket.SHUT_RDWR)
+                threads.submit(serve, server)
+            yield
+
+    def assert_no_stall(self, number: int, port: int, *, server_closes: bool = True) -> None:
+        """Connect without a pause from a machine's callers. A stall is a repeated SYN."""
+        callers = self.neighbors[number]
+        request = b"GET / HTTP/1.1\r\n%s\r\n" % (b"Connection: close\r\n" * server_closes)
+
+        def call_repeatedly() -> None:
+            for _ in range(CONNECTIONS_PER_CALLER):
+                with socket.create_connection((callers[0].address, port), 60) as sock:
+                    sock.send(request)
+                    assert sock.recv(4096).startswith(b"HTTP/1.1 200")
+                    while server_closes and sock.recv(4096):
+                        pass
+
+        paths = [self.layouts[number].node_netns_path, *(caller.netns for caller in callers)]
+        before = sum(map(count_repeated_syns, paths))
+        for caller in callers:
+            run_in_namespace(Path(caller.netns), call_repeatedly)
+        assert sum(map(count_repeated_syns, paths)) == before, (number, port)
+
+
+def test_short_connections_do_not_stall_and_ports_close_with_the_last_replica(
+    make_machines: LabClusterFactory,
+) -> None:
+    scene = ServiceNameCluster(machines := make_machines(3))
+    scene.wait_for_bypass()
+    (host,) = scene.find_replicas("db").values()
+    for replicas in (1, 2):
+        machines.mill(1, "scale", f"db={replicas}")
+        with scene.serve_undeclared_port():
+            for number in (host, host % 3 + 1):
+                for port in (DECLARED_PORT, UNDECLARED_PORT):
+                    scene.assert_no_stall(number, port)
+
+    # Envoy closes first if its client does. It must then reuse its own ports.
+    port_range = Path("/proc/sys/net/ipv4/ip_local_port_range")
+    node = Path(scene.layouts[host].node_netns_path)
+    run_in_namespace(node, lambda: port_range.write_text("40000 41000"))
+    scene.assert_no_stall(host, DECLARED_PORT, server_closes=False)
+
+    def crash_and_find_refusal() -> bool:
+        for number in scene.layouts:
+            for alloc, pid in machines.containers(number).items():
+                if alloc.startswith("db-"):
+                    with suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
+        return scene.is_refused_everywhere()
+
+    machines.wait_until(crash_and_find_refusal)
+    machines.wait_until(lambda: all(caller.call() == 200 for caller in scene.callers.values()))
+    machines.mill(1, "scale", "db=0")
+    machines.wait_until(scene.is_refused_everywhere)
+
 
 def test_calls_by_name_survive_changes_and_end_when_the_node_fails(
     make_machines: LabClusterFactory,
@@ -108,7 +194,6 @@ def test_calls_by_name_survive_changes_and_end_when_the_node_fails(
 
     ((alloc, host),) = scene.find_replicas("db").items()
     os.kill(machines.containers(host)[alloc], signal.SIGKILL)
-    assert not any("Refused" in str(caller.call()) for caller in scene.callers.values())
     scene.wait_for_bypass()
 
     others = sorted(scene.callers.keys() - {host})
