@@ -35,6 +35,8 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 POLL_INTERVAL_S = 0.25
+LAST_STEP_POLL_INTERVAL_S = 0.05
+"""The interval once only the new cluster's first backup remains, which takes under a second."""
 LEADER_TIMEOUT_S = 120.0
 """How long the cluster may be without a leader, or out of reach, before the command gives up."""
 MAX_NODES = 64
@@ -172,7 +174,8 @@ async def _follow(
             if item.detail and printed.get((item.kind, item.name)) != line:
                 printed[item.kind, item.name] = line
                 print_notice(settings, line)
-        await asyncio.sleep(POLL_INTERVAL_S)
+        pending = {item.kind for item in reply.value.items if item.status == "pending"}
+        await asyncio.sleep(LAST_STEP_POLL_INTERVAL_S if pending == {"backup"} else POLL_INTERVAL_S)
         reply = await _retry_without_leader(settings, lambda: send_call_with(client, ShowRebuild()))
     return reply
 

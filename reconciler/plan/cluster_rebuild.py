@@ -198,8 +198,11 @@ def _assess_checks(
                 data_ms=0 if last.error or has_check else max(verified, default=0),
             )
         elif restore.finished_ms:
+            node = state.nodes.get(state.volumes[name].node)
+            is_down = node is not None and node.status == "down"
+            cause = f", because the volume's node {node.name} is down" if node and is_down else ""
             yield RebuildItem(
-                "check", name, "waiting", "it has not run", f"mill volume verify {name}"
+                "check", name, "waiting", f"it has not run{cause}", f"mill volume verify {name}"
             )
         else:
             is_running = job is not None and job.kind == "verify"

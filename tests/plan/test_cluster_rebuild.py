@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from msgspec.structs import replace
 
+from reconciler.errors import Conflict
+from reconciler.executor.leader.cluster_rebuild import RebuildController
 from reconciler.fsm import commands as c
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.language.spec import ServiceSpec, VolumeBackupSpec
 from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, is_recovered
+from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import GIB, PlanningCluster, make_service
 from tests.plan.test_volume_recovery import begin_restore, database, restored, running, volume
+from tests.support.fake_replica import memory_ledger
 
 HOUR_MS = 3_600_000
 
@@ -85,3 +91,28 @@ def test_drill_starts_no_privileged_service_and_fails_if_its_backup_does_not_ver
     cluster.submit(c.BeginBackupJob(job="v", kind="verify", volume="db", node="node-1"))
     cluster.submit(c.EndBackupJob(volume="db", job="v", error="no backup found"))
     assert statuses(cluster)["check db"] == "failed"
+
+
+async def test_drill_ends_and_names_the_node_if_a_check_cannot_start() -> None:
+    checked = volume("db", backup=VolumeBackupSpec(check=("test",)))
+    cluster = rebuild(database("db", replicas=0, volumes=(checked,)), drill=True)
+    begin_restore(cluster, "db")
+    cluster.submit(c.ActivateRestoredVolume("db", "r"))
+    cluster.submit(c.EndBackupJob(volume="db", job="r"))
+    cluster.submit(c.SetNodeStatus("node-1", "down"))
+    ledger, replica = memory_ledger()
+    replica.machine.state = replace(cluster.state, index=0)
+
+    async def refuse(name: str) -> None:
+        raise Conflict(f"volume {name} is on node-1, which is down")
+
+    controller = RebuildController(ledger, refuse, check_start_timeout_s=0.1)
+    with FailureTracker(ledger.clock).track("rebuild"):
+        loop = asyncio.create_task(controller.run())
+    try:
+        assert await ledger.wait_until_or_timeout(60, lambda state: bool(state.restore.finished_ms))
+    finally:
+        loop.cancel()
+    *_, check = items = assess_rebuild(ledger.state, ledger.state.time_ms)
+    assert check.detail == "it has not run, because the volume's node node-1 is down"
+    assert not is_complete(items)

@@ -5,8 +5,12 @@ Several clusters may share a store. Each has its own lineage, and deletes no oth
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import hashlib
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from datetime import UTC, datetime
 
 import structlog
 
@@ -36,6 +40,8 @@ REPLACES_TAG_PREFIX = "replaces="
 """The prefix of the tag `replaces=MS@LINEAGE`. It records that the cluster which wrote the backup
 replaced the cluster LINEAGE at the time MS, in milliseconds since the epoch.
 """
+DIGEST_TAG_PREFIX = "sha256="
+"""The prefix of the tag that identifies a backup's content, from 0.11.0 on."""
 
 
 async def back_up_cluster(
@@ -47,7 +53,7 @@ async def back_up_cluster(
         yield data
 
     lineage_tag = snapshot_lineage_tag(request.line)
-    tags: tuple[str, ...] = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG)
+    tags: tuple[str, ...] = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG, _digest_tag([data]))
     tags += snapshot_tags_for_images(request.images)
     if request.replaces:
         tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
@@ -56,7 +62,12 @@ async def back_up_cluster(
     except restic.StoreLockedError:  # A power cut during the last pruning has left its lock.
         await restic.remove_stale_locks(repository)
         summary = await restic.back_up_stream(repository, source(), tags)
-    own = [item for item in await restic.list_snapshots(repository) if lineage_tag in item.tags]
+    listed = (
+        [ResticSnapshot(summary.snapshot_id, summary.snapshot_id, datetime.now(UTC), tags)]
+        if request.is_first
+        else await restic.list_snapshots(repository)
+    )
+    own = [item for item in listed if lineage_tag in item.tags]
     expired = find_expired_cluster_backups(own, summary.snapshot_id)
     try:
         await restic.delete_snapshots(repository, expired)
@@ -92,24 +103,24 @@ async def fetch_cluster_backup(
     id_prefix: str,
     publish: Callable[[BackupJobReport], None],
 ) -> BackupJobReport:
-    """Publish a cluster backup in chunks, and return a report that identifies it."""
+    """Publish a cluster backup in chunks, and return a report that identifies it.
+
+    Each start of restic derives a key, which is slow by design. So the store's newest backup, which
+    is nearly always the one to restore, is read while the backups are listed.
+    """
+    newest = asyncio.create_task(_read_newest_backup(repository))
     try:
-        listed = await restic.list_snapshots(repository, require_all=True)
-        is_listing_complete = True
-    except restic.DamagedSnapshotError:
-        if not id_prefix:
-            raise
-        listed, is_listing_complete = await restic.list_snapshots(repository), False
-    snapshots = filter_complete_snapshots(listed)
-    snapshot = select_cluster_backup(snapshots, cluster, id_prefix)
+        snapshots, is_listing_complete = await _list_backups(repository, id_prefix)
+        snapshot = select_cluster_backup(snapshots, cluster, id_prefix)
+        chunks = await newest if snapshot is snapshots[-1] else []
+    finally:
+        newest.cancel()
+        await asyncio.gather(newest, return_exceptions=True)
     lineage = get_snapshot_lineage(snapshot)
     siblings = [item for item in snapshots if get_snapshot_lineage(item) == lineage]
-
-    async def consume(chunk: bytes) -> None:
-        publish(BackupJobReport(data=chunk))
-
     try:
-        await restic.restore_stream(repository, snapshot.id, consume)
+        if _digest_tag(chunks) not in snapshot.tags:
+            chunks = await _read_backup(repository, snapshot.id)
     except restic.BackupStoreError as error:
         others = _describe_backups([item for item in siblings if item is not snapshot])
         raise restic.BackupStoreError(
@@ -118,6 +129,8 @@ async def fetch_cluster_backup(
             if others
             else "the store may be damaged: examine it with restic check",
         ) from error
+    for chunk in chunks:
+        publish(BackupJobReport(data=chunk))
     return BackupJobReport(
         done=True,
         snapshot=snapshot.short_id,
@@ -126,6 +139,39 @@ async def fetch_cluster_backup(
         and snapshot is siblings[-1]
         and lineage not in _find_replaced_lineages(snapshots),
     )
+
+
+async def _list_backups(
+    repository: restic.ResticRepository, id_prefix: str
+) -> tuple[list[ResticSnapshot], bool]:
+    """Return the backups, and whether all are readable. They must be, unless the user chose one."""
+    try:
+        listed = await restic.list_snapshots(repository, require_all=True)
+    except restic.DamagedSnapshotError:
+        if not id_prefix:
+            raise
+        return filter_complete_snapshots(await restic.list_snapshots(repository)), False
+    return filter_complete_snapshots(listed), True
+
+
+async def _read_backup(repository: restic.ResticRepository, snapshot: str) -> list[bytes]:
+    chunks: list[bytes] = []
+
+    async def consume(chunk: bytes) -> None:
+        chunks.append(chunk)
+
+    await restic.restore_stream(repository, snapshot, consume)
+    return chunks
+
+
+async def _read_newest_backup(repository: restic.ResticRepository) -> list[bytes]:
+    with contextlib.suppress(restic.BackupStoreError):  # reading it by its id reports the error
+        return await _read_backup(repository, "latest")
+    return []
+
+
+def _digest_tag(chunks: Sequence[bytes]) -> str:
+    return DIGEST_TAG_PREFIX + hashlib.sha256(b"".join(chunks)).hexdigest()
 
 
 def select_cluster_backup(

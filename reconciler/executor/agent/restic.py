@@ -346,7 +346,7 @@ async def restore_directory(
 async def restore_stream(
     repository: ResticRepository, snapshot: str, consume: Callable[[bytes], Awaitable[object]]
 ) -> None:
-    """Pass the content of a stream snapshot to `consume` in chunks."""
+    """Pass the content of a stream snapshot, which may be `latest`, to `consume` in chunks."""
     await _run_read_only(repository, "dump", snapshot, _DUMP_PATH, consume=consume)
 
 

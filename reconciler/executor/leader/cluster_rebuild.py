@@ -6,7 +6,6 @@ leader carries on.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -22,6 +21,8 @@ from reconciler.util.containment import contain
 POLL_INTERVAL_S = 0.25
 SETTLE_TIME_S = 3.0
 """An obstacle must last this long to end a rebuild: it may be the gap between two restores."""
+CHECK_START_TIMEOUT_S = 120.0
+"""How long a drill tries to start a check, which allows the volume's node to reboot."""
 
 
 class RebuildController(msgspec.Struct):
@@ -29,6 +30,7 @@ class RebuildController(msgspec.Struct):
 
     ledger: Ledger
     verify: Callable[[str], Awaitable[object]]
+    check_start_timeout_s: float = CHECK_START_TIMEOUT_S
 
     async def run(self) -> None:
         while True:
@@ -51,10 +53,22 @@ class RebuildController(msgspec.Struct):
                 pending_at = clock.monotonic()
             elif is_complete(items) or clock.monotonic() - pending_at >= SETTLE_TIME_S:
                 return
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._wait_for_job_change()
+
+    async def _wait_for_job_change(self) -> None:
+        """Wait for one poll interval, or until a restore or a check starts or ends."""
+        seen = self.ledger.state.backups
+        await self.ledger.wait_until_or_timeout(
+            POLL_INTERVAL_S, lambda state: state.backups is not seen
+        )
 
     async def _run_checks(self) -> None:
-        """Run a drill's checks one at a time, since each needs room for a copy of its volume."""
+        """Run a drill's checks one at a time, since each needs room for a copy of its volume.
+
+        Give up on those that cannot start in time; the report says why they have not run.
+        """
+        clock = self.ledger.clock
+        busy_at = clock.monotonic()
         while pending := [
             i.name for i in self._assess() if (i.kind, i.status) == ("check", "pending")
         ]:
@@ -62,10 +76,19 @@ class RebuildController(msgspec.Struct):
                 name: self.ledger.state.backups.get(name, VolumeBackups()).job for name in pending
             }
             idle = [name for name, job in jobs.items() if job is None]
-            if idle and not any(job and job.kind == "verify" for job in jobs.values()):
-                with contain("check of volume", idle[0]):
-                    await self.verify(idle[0])
-            await asyncio.sleep(POLL_INTERVAL_S)
+            if not idle or any(job and job.kind == "verify" for job in jobs.values()):
+                busy_at = clock.monotonic()
+            elif clock.monotonic() - busy_at > self.check_start_timeout_s:
+                return
+            else:
+                await self._start_one_check(idle)
+            await self._wait_for_job_change()
+
+    async def _start_one_check(self, volumes: list[str]) -> None:
+        for name in volumes:
+            with contain("check of volume", name):
+                await self.verify(name)
+                return
 
 
 def explain_unreadable_backup(problem_type: str, message: str, location: str) -> MillError:

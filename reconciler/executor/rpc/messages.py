@@ -608,6 +608,7 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
 
     Its passphrase is the store's password. `images`: the digests of the images that it needs.
     `replaces`: the lineage of the cluster from which this one took over at `replaced_ms`.
+    `is_first`: the cluster has no earlier backups, so none can expire.
     """
 
     term: int
@@ -617,6 +618,7 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     images: tuple[str, ...] = added_in_format(5, ())
     replaces: str = added_in_format(10, "")
     replaced_ms: int = added_in_format(10, 0)
+    is_first: bool = added_in_format(1, False)
 
 
 class FetchClusterBackupRequest(VersionedStruct, frozen=True, tag="fetch", since=3, kw_only=True):

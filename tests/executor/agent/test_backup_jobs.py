@@ -285,6 +285,23 @@ async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) ->
     assert data == b"all of the cluster under a password of a store"
 
 
+async def test_fetch_returns_the_chosen_backup_even_if_restic_takes_another_for_the_newest(
+    node: BackupTestNode,
+) -> None:
+    config = node.backup_location("cluster")
+    request = ClusterBackupRequest(term=1, job="one", place=config, line="c", is_first=True)
+    backup = await node.run_job(request)
+    assert [snapshot.id for snapshot in backup.snapshots] == [backup.snapshot]
+
+    async def stray() -> AsyncIterator[bytes]:
+        yield b"written by hand"
+
+    repository = restic.ResticRepository(str(node.store / "cluster"), node.state_dir, PASSWORD_TEXT)
+    await restic.back_up_stream(repository, stray(), ())
+    reports = node.jobs.stream_reports(FetchClusterBackupRequest(term=1, job="two", place=config))
+    assert b"".join([report.data async for report in reports]).startswith(b"all of the cluster")
+
+
 async def test_fetch_from_shared_store_requires_cluster_name(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
     await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))

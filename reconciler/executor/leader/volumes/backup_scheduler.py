@@ -555,6 +555,7 @@ def build_backup_job_request(
             images=images_to_back_up(state),
             replaces=state.restore.lineage if state.restore and state.restore.finished_ms else "",
             replaced_ms=state.restore.finished_ms if state.restore else 0,
+            is_first=backups.last is None,
         )
     if volume == IMAGES_BACKUP_KEY:
         return image_job_request(
