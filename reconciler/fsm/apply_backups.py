@@ -36,6 +36,10 @@ MAX_SNAPSHOTS = 400
 """The maximum number of snapshots recorded per volume, which exceeds the limit of `keep`. The store
 may hold older ones.
 """
+NEW_VOLUME_RESTORE_FORMAT = 11
+"""The first format version in which a restored cluster asks the store before it starts any volume
+empty.
+"""
 
 
 def set_backup_store(state: State, command: c.SetBackupStore) -> State:
@@ -169,6 +173,17 @@ def find_volume_copy(state: State, volume: str, directory: str) -> InactiveVolum
     )
 
 
+def find_deploy_blocking_restore(state: State, volume: str) -> str:
+    """Return the id of a running deploy under which a volume's data must not change, or "".
+
+    A deploy that has not created the volume yet may be waiting for that data.
+    """
+    record = state.volumes.get(volume)
+    if not (record and record.node) and state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT):
+        return ""
+    return deploy_using_volumes(state, [volume])
+
+
 def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) -> State:
     """Replace a volume's directory with the restored one, and stop the allocations that use the
     volume.
@@ -195,7 +210,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
             f"to {record.node} during the restore",
             "restore it again",
         )
-    blocking_deploy = deploy_using_volumes(state, [record.name])
+    blocking_deploy = find_deploy_blocking_restore(state, record.name)
     if blocking_deploy:
         raise CommandRejectedError(
             f"cannot replace the volume's data with the restored copy: deploy {blocking_deploy} is "
@@ -277,6 +292,7 @@ def restore_lineages(state: State, volume: str) -> tuple[str, ...]:
         cluster_backup_lineage_id(state),
         backups.line,
         *backups.previous_lines,
+        f"{state.restore.cluster}-" if state.restore and state.restore.cluster else "",
         f"{state.cluster}-",
     )
     return tuple(dict.fromkeys(filter(None, lineages)))

@@ -1156,8 +1156,8 @@ class VolumeRecovery(ImmutableRecord, frozen=True, kw_only=True):
     - `restored`: it has the data of the backup `snapshot`, which was taken at `taken_ms`.
     - `empty`: the store has no backup of it.
 
-    `node`: the node that it was on. `had_data`: false if no container is known to have used it.
-    `request`, `by`: the id and the user of the request that asked for the restore.
+    `node`: the node that it was on. `had_data`: false if no container is known to have used it, or
+    it needs no backup. `request`, `by`: the id and the user of the request for the restore.
     """
 
     status: VolumeRecoveryStatus

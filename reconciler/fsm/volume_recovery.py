@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from reconciler.fsm.apply_backups import restore_lineages
+from reconciler.fsm.apply_backups import NEW_VOLUME_RESTORE_FORMAT, restore_lineages
 from reconciler.fsm.apply_volumes import keep_volume_directory_as_old_copy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -70,6 +70,9 @@ def hold_restored_volumes(
     `cluster` wrote the backup. `saved` are its volumes, or None before format 10. With
     `is_automatic`, the leader restores them without a further request. Without a store, nothing is
     held.
+
+    A volume that needs no backup may have one that the cluster backup does not record. So it is
+    held only until the leader has asked the store, which needs no request.
     """
     mounts = _mounts_by_volume(state)
     recorded = {
@@ -92,7 +95,9 @@ def hold_restored_volumes(
             and not all(mount.needs_backup for _, mount in uses)
             and name not in recorded
         )
-        if state.store is None or is_disposable:
+        if state.store is None or (
+            is_disposable and not state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT)
+        ):
             continue
         before = (saved or {}).get(name) or _describe_from_manifest(
             name, uses, had_data=saved is None
@@ -104,10 +109,10 @@ def hold_restored_volumes(
             environment=before.environment,
             project=before.project,
             recovery=VolumeRecovery(
-                status="requested" if is_automatic else "held",
+                status="requested" if is_automatic or is_disposable else "held",
                 since_ms=state.time_ms,
                 node=before.node,
-                had_data=before.filled,
+                had_data=before.filled and not is_disposable,
             ),
         )
     return replace(state, volumes=volumes, backups=all_backups)

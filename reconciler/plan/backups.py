@@ -33,12 +33,13 @@ NO_STORE_HINT = "set one with: mill volume store LOCATION"
 
 class VolumeBackupPolicy(NamedTuple):
     """The backup settings of a volume, together with the volume and the running service that
-    declares it.
+    declares it. `deploy` is set if the service does not run with the volume until that deploy ends.
     """
 
     service: str
     volume: Volume
     backup: VolumeBackupSpec
+    deploy: str = ""
 
     @property
     def restore_method(self) -> RestoreMethod:
@@ -61,6 +62,18 @@ def find_backup_policy(state: State, name: str) -> VolumeBackupPolicy | None:
     return next(
         (policy for policy in policies if policy.volume.backup), policies[0] if policies else None
     )
+
+
+def find_backup_policy_in_deploys(state: State, name: str) -> VolumeBackupPolicy | None:
+    """Return the backup policy that a running deploy declares for a volume, if one does."""
+    policies = (
+        VolumeBackupPolicy(change.service, volume, volume.backup, deploy.id)
+        for deploy in state.running_deploys()
+        for change in deploy.changes
+        for volume in persistent_volumes(state.specs.get(change.spec_hash))
+        if volume.name == name and volume.backup
+    )
+    return next(policies, None)
 
 
 def unhealthy_services_using_volume(state: State, volume: str) -> list[str]:

@@ -50,7 +50,11 @@ def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
     """Return every item of the cluster's rebuild, in the order in which they come back."""
     restore = state.restore
     assert restore is not None, "only a restored cluster is assessed"
-    outcomes = {outcome.volume: outcome for outcome in list_volume_outcomes(state)}
+    outcomes = {
+        outcome.volume: outcome
+        for outcome in list_volume_outcomes(state)
+        if not _has_nothing_to_test(state, outcome)
+    }
     images = {item.name: item for item in _assess_images(state)}
     volumes = {name: _assess_volume(state, outcome) for name, outcome in outcomes.items()}
     is_data_pending = any(i.status == "pending" for i in (*images.values(), *volumes.values()))
@@ -105,6 +109,17 @@ def _is_untestable(state: State, service: str) -> bool:
     """Return True if a drill has no node for the service."""
     spec = state.live_spec(service)
     return state.drill and spec is not None and state.eligible_nodes(spec) == frozenset()
+
+
+def _has_nothing_to_test(state: State, outcome: VolumeOutcome) -> bool:
+    """Return True if a drill cannot run a volume's service, and expects no backup of it either."""
+    recovery = state.volumes[outcome.volume].recovery
+    return (
+        recovery is not None
+        and not recovery.had_data
+        and not state.backups.get(outcome.volume, VolumeBackups()).snapshots
+        and any(_is_untestable(state, service) for service in outcome.services)
+    )
 
 
 def _assess_volume(state: State, outcome: VolumeOutcome) -> RebuildItem:

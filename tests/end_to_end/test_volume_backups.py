@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -56,6 +57,8 @@ service "db" {
   }
 }
 """
+LATE_STACK = STACK[STACK.index('service "db"') :].replace('"db"', '"late"')
+"""A database that is deployed and backed up after the cluster's last backup."""
 
 
 def publish_shell(registry: str, tag: str = "v1", **run: object) -> None:
@@ -138,6 +141,12 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
 
         await eventually(is_backup_complete)
         assert (await client.store_password()).password == store_info.password
+        shutil.copytree(store / "cluster", tmp_path / "last cluster backup")
+        assert (await old_cluster.deploy(LATE_STACK))[-1][0] == "done"
+        (list_volume_dirs(old_cluster, "late")[0] / "rows").write_text("bob\n")
+        await run_volume_job(client, "backup", "late")
+    shutil.rmtree(store / "cluster")
+    (tmp_path / "last cluster backup").rename(store / "cluster")
 
     async with (
         run_cluster(tmp_path / "second", registry, nodes=1) as new_cluster,
@@ -171,3 +180,5 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         assert (list_volume_dirs(new_cluster, "files")[-1] / "photo").read_bytes() == b"of a cat"
         assert (list_volume_dirs(new_cluster, "db")[-1] / "rows").read_text() == "alice\n"
         assert (await client.secret("api.key")).value == "kept"
+        assert (await new_cluster.deploy(LATE_STACK))[-1][0] == "done"
+        assert (list_volume_dirs(new_cluster, "late")[-1] / "rows").read_text() == "bob\n"

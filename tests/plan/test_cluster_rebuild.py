@@ -116,3 +116,9 @@ async def test_drill_ends_and_names_the_node_if_a_check_cannot_start() -> None:
     *_, check = items = assess_rebuild(ledger.state, ledger.state.time_ms)
     assert check.detail == "it has not run, because the volume's node node-1 is down"
     assert not is_complete(items)
+
+
+def test_drill_verifies_no_backup_of_an_untested_volume_that_needs_none() -> None:
+    cache = volume("cache", needs_backup=False)
+    cluster = rebuild(make_service("cache", privileged=True, volumes=(cache,)), drill=True)
+    assert statuses(cluster) == {"service cache": "not tested"}

@@ -90,10 +90,9 @@ def rejection(cluster: PlanningCluster, command: c.AnyCommand) -> str:
 
 
 def test_held_volume_is_not_mounted_deployed_or_backed_up() -> None:
-    cache = make_service("cache", volumes=(volume("cache", needs_backup=False),))
-    cluster = restored(running(database("db"), cache).state, is_automatic=False)
+    cluster = restored(running(database("db")).state, is_automatic=False)
     assert statuses(cluster) == {"db": "held"}
-    assert (heal(cluster, "db"), heal(cluster, "cache")) == (None, "node-1")
+    assert heal(cluster, "db") is None
     assert find_requested_restores(cluster.state) == {}
     for command in (
         c.ScheduleAlloc(alloc="db-1", service="db", node="node-1", slot=0, revision=1),
@@ -110,6 +109,16 @@ def test_held_volume_is_not_mounted_deployed_or_backed_up() -> None:
     (outcome,) = list_volume_outcomes(cluster.state)
     assert (outcome.status, outcome.snapshot, outcome.data_ms) == ("restored", "aa", 7)
     assert heal(cluster, "db") == "node-1"
+
+
+def test_volume_that_needs_no_backup_starts_empty_only_once_the_store_has_none() -> None:
+    """A manual backup of it may be newer than the cluster's backup."""
+    cache = make_service("cache", volumes=(volume("cache", needs_backup=False),))
+    cluster = restored(running(cache).state, is_automatic=False)
+    assert heal(cluster, "cache") is None
+    begin_restore(cluster, "cache")
+    cluster.submit(c.EndBackupJob(volume="cache", job="r", error="none", no_backup=True))
+    assert (statuses(cluster), heal(cluster, "cache")) == ({}, "node-1")
 
 
 def test_unused_volume_is_held_but_nothing_is_without_a_store() -> None:

@@ -102,24 +102,34 @@ def task_run_start_request(state: State, run: TaskRun, term: int) -> StartReques
 
 
 def backup_verification_start_request(
-    state: State, service: str, node: str, term: int, job: str, volume: Volume, directory: str
+    state: State,
+    service: str,
+    node: str,
+    term: int,
+    job: str,
+    volume: Volume,
+    directory: str,
+    *,
+    deploy: str = "",
 ) -> StartRequest | None:
     """Return the request that starts an isolated copy of a service, to verify a backup.
 
     The copy has `directory` as its volume, no other data and no cluster network. Returns None if
-    the service is not live.
+    the service is not live. With `deploy`, it is a copy of the version that this deploy starts.
     """
-    revision, spec = state.live_revision(service), state.live_spec(service)
+    change = state.deploys[deploy].find_service_change(service) if deploy else None
+    revision = change or state.live_revision(service)
+    spec = state.specs.get(revision.spec_hash) if revision else None
     if spec is None or revision is None:
         return None
     alloc = Allocation(
         id=f"{service[:40]}-{job}",
         service=service,
-        revision=revision.number,
+        revision=change.to_revision if change else state.services[service].live,
         slot=0,
         node=node,
         address="",
-        deploy="",
+        deploy=deploy,
         image=spec.image,
         digest=revision.digest,
         port=spec.port,

@@ -72,6 +72,7 @@ class LeaderLoops(msgspec.Struct):
     query_responses: QueryNode | None = None
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
     failures: FailureTracker | None = None
+    restore_volumes: Callable[[DeployContext], Awaitable[None]] | None = None
 
     async def run(self, term: int) -> None:
         """Run all loops for `term` until cancelled."""
@@ -132,6 +133,7 @@ class LeaderLoops(msgspec.Struct):
                 self.confirm,
                 build,
                 self.probe_forward_auth,
+                self.restore_volumes,
             )
             while not self._is_deploy_finished(deploy):
                 with contain("deploy", deploy):

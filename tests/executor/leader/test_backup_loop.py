@@ -7,24 +7,30 @@ import itertools
 import os
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
+from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.requests import BackupJobProgress
+from reconciler.executor.rpc.messages import VolumeBackupRequest
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import volume_data_lineage_id
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.fsm.state_records import (
     STORE_PASSWORD_LABEL,
     BackupJobKind,
     BackupStore,
+    Deploy,
     EncryptedText,
     VolumeBackups,
 )
@@ -306,3 +312,46 @@ async def test_lost_volume_without_backup_starts_empty_and_reports_a_failure(
     assert (last.phase, "it starts empty" in last.reason) == ("failed", True)
     async with asyncio.timeout(TIMEOUT_S):
         await backup_harness.cluster.ledger.wait_until(lambda state: state.volumes["db"].filled)
+
+
+async def test_volume_that_is_newer_than_the_cluster_backup_gets_its_data_when_it_is_deployed(
+    backup_harness: BackupHarness,
+) -> None:
+    cluster, node = backup_harness.cluster, backup_harness.node
+    ledger = cluster.ledger
+    node.init_repositories("volumes/late")
+    lost = {"line": "lost-1", "keep": 7, "command": ("dump",), "folder": "late.1"}
+    place = node.backup_location("volumes/late")
+    backup = await node.run_job(VolumeBackupRequest(term=1, job="old", place=place, **lost))
+    origin = ClusterRestore(cluster="lost", finished_ms=1)
+    cluster.replica.machine.state = replace(ledger.state, restore=origin)
+    backup_harness.start_leader()
+    cluster.restore_volumes = partial(restore_new_volumes, backup_harness.operations)
+    await cluster.unlead()
+    cluster.lead()
+
+    async def deploy(name: str) -> Deploy:
+        settings = VolumeBackupSpec(command=("dump",), restore_file="rows")
+        volume = Volume(name=name, path="/data", size_bytes=1_000_000, backup=settings)
+        spec = slow_start_service(name, volumes=(volume,))
+        return await cluster.has_ended(await cluster.deploy(spec), TIMEOUT_S)
+
+    def read_rows() -> str:
+        return (node.volumes / ledger.state.volumes["late"].folder / "rows").read_text()
+
+    data = node.store / "volumes/late/data"
+    for broken in (node.store, data):  # the lookup fails, and then the restore
+        broken.rename(broken.with_name("away"))
+        failed = await deploy("late")
+        assert "volume late" in failed.failure.reason
+        assert failed.failure.outside, "so a source tries again"
+        assert not list(ledger.state.allocs_of_deploy(failed.id))
+        broken.with_name("away").rename(broken)
+    deployed = await deploy("late")
+    assert (deployed.outcome, read_rows()[:4]) == ("deployed", "rows")
+    assert backup.snapshot in deployed.warnings[0]
+    assert (await deploy("new")).outcome == "deployed", "the store has no backup of it"
+    await cluster.has_ended(await cluster.deploy(remove=("late",)))
+    await ledger.propose_command(c.DeleteVolume("late"))
+    assert (await deploy("late")).outcome == "deployed"
+    assert not read_rows().startswith("rows"), "a deleted volume does not come back"

@@ -124,6 +124,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await self._review_built_images()
             if self.ctx.is_cancelled_or_ended:
                 return
+            if self.ctx.restore_volumes is not None:
+                await self.ctx.restore_volumes(self.ctx)
             await self._announce_and_schedule()
             if self.ctx.replica_slots_to_start():
                 await self._wait_for_agents()

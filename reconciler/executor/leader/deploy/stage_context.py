@@ -65,7 +65,8 @@ class DeployContext(msgspec.Struct, frozen=True):
     and the agent connections.
 
     `new_id` generates an allocation id. `confirm` probes, from the leader, an allocation that its
-    agent reports as healthy. `build` builds the images that the deploy lacks.
+    agent reports as healthy. `build` builds the images that the deploy lacks. `restore_volumes`
+    restores the data that its new volumes had in a lost cluster.
     """
 
     ledger: Ledger
@@ -75,6 +76,7 @@ class DeployContext(msgspec.Struct, frozen=True):
     confirm: ConfirmHealth
     build: Callable[[DeployContext], Awaitable[None]]
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
+    restore_volumes: Callable[[DeployContext], Awaitable[None]] | None = None
     _proposal_slots: asyncio.Semaphore = msgspec.field(
         default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_PROPOSALS)
     )

@@ -27,9 +27,15 @@ from reconciler.executor.rpc.messages import (
     BackupJobReport,
     FetchClusterBackupRequest,
     OpenBackupStoreRequest,
+    VolumeRestoreRequest,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import find_volume_copy, is_volume_held
+from reconciler.fsm.apply_backups import (
+    cluster_backup_lineage_id,
+    find_volume_copy,
+    is_volume_held,
+    restore_lineages,
+)
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.fsm.state_records import (
@@ -186,6 +192,27 @@ class BackupOperations(msgspec.Struct, frozen=True):
         started = _find_job(self.ledger.state.backups[volume], job)
         assert started is not None, "it was applied"
         return started
+
+    async def find_newest_backup(self, volume: str, location: str, secret: str) -> BackupJobReport:
+        """Ask the store for a volume's newest backup. Raises MillError if the store fails.
+
+        The report has `no_backup` if none is of this cluster or its predecessors; its `snapshot`
+        may then be another cluster's.
+        """
+        state = self.ledger.state
+        request = VolumeRestoreRequest(
+            term=self.ledger.raft_term,
+            job=self.make_request_id(""),
+            place=backup_repository_config(state, volume, location, secret),
+            into="",
+            lines=restore_lineages(state, volume),
+            owner=cluster_backup_lineage_id(state),
+            only_find=True,
+        )
+        *_, report = [item async for item in self.jobs.stream_job_reports(self.local_node, request)]
+        if report.error and not report.no_backup:
+            raise Unprocessable(report.error)
+        return report
 
     def make_request_id(self, request: str) -> str:
         """Return a short id that is the same for each retry of a request, or random without one."""

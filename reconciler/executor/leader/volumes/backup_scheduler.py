@@ -40,13 +40,14 @@ from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import (
     cluster_backup_lineage_id,
+    find_deploy_blocking_restore,
     find_volume_copy,
     is_volume_held,
     restore_lineages,
     restored_lineage_id,
     volume_data_lineage_id,
 )
-from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
+from reconciler.fsm.apply_volumes import containers_using_volumes
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -68,6 +69,7 @@ from reconciler.plan.backups import (
     backup_schedule_start_ms,
     find_backup_location,
     find_backup_policy,
+    find_backup_policy_in_deploys,
     missing_image_hints,
     scheduled_backup_policies,
     services_awaiting_image_restore,
@@ -315,10 +317,10 @@ class BackupLoop(msgspec.Struct):
         self, volume: str, job: BackupJob, report: BackupJobReport
     ) -> BackupJobReport:
         """Switch the volume to the restored data, once no deploy is changing its users."""
-        if deploy_using_volumes(self.ledger.state, [volume]):
+        if find_deploy_blocking_restore(self.ledger.state, volume):
             self.job_progress[job.id] = "waiting for the deploy that changes its service"
         await self.ledger.wait_until_or_timeout(
-            JOB_WAIT_TIMEOUT_S, lambda current: not deploy_using_volumes(current, [volume])
+            JOB_WAIT_TIMEOUT_S, lambda current: not find_deploy_blocking_restore(current, volume)
         )
         try:
             await self.ledger.propose_command(
@@ -639,6 +641,7 @@ def _build_restore_request(
     # password. A new preview has no service yet, and borrows the one of the original volume.
     loaded_as = job.like if job.preview else volume
     config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
+    config = config or find_backup_policy_in_deploys(state, loaded_as)
     if config is not None and config.service in services_awaiting_image_restore(state):
         raise ImageRestorePendingError(
             f"the image of {config.service} must be restored from backup first"
@@ -655,7 +658,14 @@ def _build_restore_request(
         file=restore_settings.file,
         check=config.backup.check if config and job.kind == "verify" else (),
         trial=backup_verification_start_request(
-            state, config.service, job.node, term, job.id, config.volume, job.folder
+            state,
+            config.service,
+            job.node,
+            term,
+            job.id,
+            config.volume,
+            job.folder,
+            deploy=config.deploy,
         )
         if config
         else None,

@@ -19,11 +19,8 @@ from reconciler.executor.leader.volumes.backup_operations import (
     BackupOperations,
     describe_finished_job,
 )
-from reconciler.executor.leader.volumes.backup_scheduler import backup_repository_config
 from reconciler.executor.requests import BackupJobProgress
-from reconciler.executor.rpc.messages import VolumeRestoreRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import cluster_backup_lineage_id, restore_lineages
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, VolumeBackups, VolumeRecord, VolumeRecovery
 from reconciler.plan.backups import (
@@ -155,25 +152,13 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
 
         Raises an error if the store fails, or if it is unclear whose backups it has.
         """
-        state = self.backups.ledger.state
-        request = VolumeRestoreRequest(
-            term=self.backups.ledger.raft_term,
-            job=self.backups.make_request_id(""),
-            place=backup_repository_config(state, volume, *find_backup_location(state, volume)),
-            into="",
-            lines=restore_lineages(state, volume),
-            owner=cluster_backup_lineage_id(state),
-            only_find=True,
-        )
-        reports = self.backups.jobs.stream_job_reports(self.backups.local_node, request)
-        *_, report = [report async for report in reports]
+        location = find_backup_location(self.backups.ledger.state, volume)
+        report = await self.backups.find_newest_backup(volume, *location)
         if report.no_backup and report.snapshot:
             raise Unprocessable(
                 "the store has only another cluster's backups of it",
                 hint=f"to use the newest, run: mill volume restore {volume}",
             )
-        if report.error and not report.no_backup:
-            raise Unprocessable(report.error)
         return not report.no_backup
 
     async def _follow(self, jobs: dict[str, str]) -> AsyncIterator[BackupJobProgress]:

@@ -1,0 +1,145 @@
+"""The step of a deploy that gives a new volume the data which a lost cluster had in it.
+
+A volume that was created after the lost cluster's last backup is unknown to the restored cluster,
+and so is not held. The store still has its backups. They are restored when a deploy declares the
+volume again, because only the manifest says where they are, and how a dump is loaded.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from reconciler.errors import MillError, Unprocessable
+from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_backups import NEW_VOLUME_RESTORE_FORMAT, is_volume_held
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure, VolumeBackups, persistent_volumes
+from reconciler.language.spec import VolumeBackupSpec, Workload
+from reconciler.plan.volumes import allowed_nodes_for_workload
+
+
+class _NewVolume(NamedTuple):
+    """A volume that a deploy would create empty on `node`. `workload` is the first that uses it."""
+
+    name: str
+    workload: str
+    node: str
+    backup: VolumeBackupSpec | None
+
+
+async def restore_new_volumes(backups: BackupOperations, ctx: DeployContext) -> None:
+    """Restore each volume that the deploy would create empty, if the store has newer data of it
+    than the restored cluster knows of.
+
+    Raises DeployFailedError if the store cannot tell, or the restore fails.
+    """
+    state = ctx.ledger.state
+    if state.restore is None or state.store is None:
+        return
+    if not state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT):
+        return
+    for volume in _list_new_volumes(state, ctx.current_deploy_record):
+        try:
+            await _restore_if_backed_up(backups, ctx, volume)
+        except MillError as error:
+            reason = (
+                f"volume {volume.name} must not start empty, because the backup store may have its "
+                f"data from {state.restore.cluster}: {error.what}; repair the store and deploy "
+                "again, or give the volume another name"
+            )
+            raise DeployFailedError(
+                DeployFailure(reason=reason, service=volume.workload, outside=True)
+            ) from error
+
+
+def _list_new_volumes(state: State, deploy: Deploy) -> list[_NewVolume]:
+    placed: list[tuple[Workload | None, str]] = [
+        (state.specs.get(change.spec_hash), change.slots[0].node)
+        for change in deploy.changes
+        if change.action in ("create", "update") and change.slots
+    ]
+    placed += [
+        (state.task_specs.get(change.spec_hash), change.node)
+        for change in deploy.tasks
+        if change.action in ("create", "update")
+    ]
+    new: dict[str, _NewVolume] = {}
+    for spec, planned_node in placed:
+        if spec is None or spec.guise is not None:
+            continue
+        mounts = persistent_volumes(spec)
+        shared_nodes = (new[mount.name].node for mount in mounts if mount.name in new)
+        node = next(shared_nodes, "") or planned_node or _choose_node(state, spec)
+        for mount in mounts:
+            is_new = not _has_data(state, mount.name) and not is_volume_held(state, mount.name)
+            if is_new and (mount.name not in new or mount.backup):
+                new[mount.name] = _NewVolume(mount.name, spec.name, node, mount.backup)
+    return list(new.values())
+
+
+def _choose_node(state: State, task: Workload) -> str:
+    """Return a node for the volumes of a task that the deploy does not run."""
+    allowed = allowed_nodes_for_workload(state, task)
+    return min(
+        state.nodes,
+        key=lambda name: (
+            allowed is not None and name not in allowed,
+            not state.nodes[name].is_schedulable,
+            name,
+        ),
+    )
+
+
+def _has_data(state: State, volume: str) -> bool:
+    return volume in state.volumes and bool(state.volumes[volume].node)
+
+
+async def _restore_if_backed_up(
+    backups: BackupOperations, ctx: DeployContext, volume: _NewVolume
+) -> None:
+    ledger, name, settings = ctx.ledger, volume.name, volume.backup or VolumeBackupSpec()
+
+    def is_settled(state: State) -> bool:
+        return _has_data(state, name) or state.backups.get(name, VolumeBackups()).job is None
+
+    # An earlier deploy or leader may have started the restore.
+    if _has_data(await ledger.wait_until(is_settled), name):
+        return
+    report = await backups.find_newest_backup(name, settings.to, settings.secret)
+    if report.no_backup or _was_discarded(ledger.state, name, report.snapshot):
+        return
+    warning = (
+        f"volume {name} is newer than the cluster backup that was restored, and starts with the "
+        f"data of its backup {report.snapshot}"
+    )
+    await ctx.try_propose_command(c.WarnDeploy(ctx.deploy_id, warning, keep=True))
+    await ledger.propose_command(
+        c.BeginBackupJob(
+            job=backups.make_request_id(""),
+            kind="restore",
+            volume=name,
+            node=volume.node,
+            snapshot=report.snapshot,
+            location=settings.to,
+            secret=settings.secret,
+        )
+    )
+    state = await ledger.wait_until(is_settled)
+    if not _has_data(state, name):
+        last = state.backups[name].last
+        raise Unprocessable(last.error if last else "the restore was abandoned")
+
+
+def _was_discarded(state: State, volume: str, snapshot: str) -> bool:
+    """Return True if a user deleted or forgot the volume after this backup of it was recorded."""
+    backups = state.backups.get(volume, VolumeBackups())
+    last = backups.last
+    # A restore that fails at its last step has recorded the backups too.
+    has_restore_failed = last is not None and (last.kind, last.snapshot, last.swapped) == (
+        "restore",
+        snapshot,
+        False,
+    )
+    return not has_restore_failed and any(item.id == snapshot for item in backups.snapshots)
