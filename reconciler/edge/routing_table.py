@@ -525,13 +525,13 @@ def private_network_members(state: State) -> PrivateNetworks:
         if spec is not None and spec.network:
             addresses[spec.network].append(service.vip)
     for holder in state.active_allocs_and_runs():
-        name = _network_name(state, holder)
+        name = network_of_container(state, holder)
         if name:
             addresses[name].append(holder.address)
     return {name: tuple(sorted(addresses[name])) for name in sorted(addresses)}
 
 
-def _network_name(state: State, holder: AllocOrRun) -> str:
+def network_of_container(state: State, holder: AllocOrRun) -> str:
     """Return the name of a container's private network.
 
     A container that was kept through a deploy uses the service's live spec.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import chain, compress, filterfalse, repeat
-from operator import attrgetter, is_not
+from operator import is_not
 from typing import TypeVar
 
 from reconciler.fsm.state import State
@@ -41,27 +41,3 @@ def find_changed_services(before: State, after: State) -> set[str]:
         )
         for record in records
     }
-
-
-class SpecFieldCheck:
-    """Checks whether any service or task uses one of the given settings, such as `network`.
-
-    The result is cached until the stored specs change.
-    """
-
-    def __init__(self, *fields: str) -> None:
-        self._fields = fields
-        self._tables: tuple[Mapping[str, object], ...] = ({}, {})
-        self._result = False
-
-    def is_any_field_set(self, state: State) -> bool:
-        """Return True if a stored spec of a service or task sets one of the fields."""
-        tables = state.specs, state.task_specs
-        if any(map(is_not, tables, self._tables)):
-            self._tables = tables
-            self._result = any(
-                any(map(attrgetter(field), specs.values()))
-                for specs in self._tables
-                for field in self._fields
-            )
-        return self._result

@@ -23,12 +23,12 @@ from reconciler.edge.peer_reachability import (
     PeerReachabilityMonitor,
     TcpConnectionCounter,
 )
-from reconciler.edge.routing_table import PrivateNetworks, private_network_members
+from reconciler.edge.private_networks import IncrementalPrivateNetworks
+from reconciler.edge.routing_table import PrivateNetworks
 from reconciler.errors import MillError
 from reconciler.executor.rpc.messages import MachineFault, TunnelStatusReport
 from reconciler.fsm.apply_nodes import hash_node_public_keys, node_public_key
 from reconciler.fsm.state import State
-from reconciler.fsm.state_differences import SpecFieldCheck
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.firewall import BlockingFirewall, find_firewall_blocking_inbound_ports
@@ -96,15 +96,14 @@ class NetworkPolicyController:
         The first pass always writes them, because an earlier process may have left others.
         """
         applied: PrivateNetworks | None = None if shutil.which("nft") else {}
-        state, network_check = ledger.state, SpecFieldCheck("network")
+        state, members = ledger.state, IncrementalPrivateNetworks()
         while True:
-            desired = (
-                private_network_members(state) if network_check.is_any_field_set(state) else {}
-            )
-            error = ""
+            desired, error = members.update(state), ""
             if desired != applied and state.cluster:
                 try:
-                    await ensure_network_policy(self._layout, desired)
+                    await ensure_network_policy(
+                        self._layout, desired, None if self.error else applied
+                    )
                     applied = desired
                 except (MillError, OSError) as failed:
                     error = f"cannot isolate private networks from each other: {failed}"

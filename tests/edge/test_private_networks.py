@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.edge.private_networks import IncrementalPrivateNetworks
 from reconciler.edge.routing_table import private_network_members
+from tests.edge.test_incremental_config import _initial_state, _random_change
 from tests.fsm import test_tasks as tasks
 from tests.fsm.machine import make_cluster, make_service
 
@@ -47,3 +54,22 @@ def test_task_run_joins_network_of_its_task() -> None:
     assert not tasks.start_run(machine, migrate, "migrate-aaaaaa")
     address = machine.state.runs["migrate-aaaaaa"].address
     assert private_network_members(machine.state) == {"shop": (address,)}
+    assert IncrementalPrivateNetworks().update(machine.state) == {"shop": (address,)}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_incremental_members_match_full_computation(seed: int) -> None:
+    rng, members, state = random.Random(seed), IncrementalPrivateNetworks(), _initial_state()
+    has_had_members = False
+    for number in range(300):
+        state = _random_change(rng, state, number)
+        if rng.random() < 0.1:
+            key = rng.choice(sorted(state.specs))
+            moved = replace(state.specs[key], network=rng.choice(("", "shop", "lab")))
+            state = replace(state, specs=state.specs | {key: moved})
+        if rng.random() < 0.7:  # a slow node skips states
+            networks = members.update(state)
+            assert list(networks.items()) == list(private_network_members(state).items())
+            assert members.update(replace(state, index=state.index + 1)) is networks
+            has_had_members |= bool(networks)
+    assert has_had_members

@@ -31,6 +31,7 @@ SHOP_ON_NODE_1, SHOP_ON_NODE_2, DEFAULT_ON_NODE_1, DEFAULT_ON_NODE_2 = (
 )
 SHOP_SERVICE_ADDRESS, DEFAULT_SERVICE_ADDRESS = "10.97.0.1", "10.97.0.2"
 NETWORKS = {"lab": ("10.77.1.9",), "shop": (SHOP_ON_NODE_1, SHOP_ON_NODE_2, SHOP_SERVICE_ADDRESS)}
+EARLIER_NETWORKS = {"lab": (SHOP_ON_NODE_2,), "shop": (SHOP_ON_NODE_1, DEFAULT_ON_NODE_1)}
 
 
 class ListeningContainers:
@@ -106,7 +107,9 @@ async def test_containers_reach_only_their_own_network(containers: ListeningCont
     }
     shop, node = {SHOP_ON_NODE_1, SHOP_ON_NODE_2, SHOP_SERVICE_ADDRESS}, containers.layouts[0]
     for layout in containers.layouts:
-        await ensure_network_policy(layout, NETWORKS)
+        # The first call finds no tables to update, and the second changes only their members.
+        await ensure_network_policy(layout, EARLIER_NETWORKS, NETWORKS)
+        await ensure_network_policy(layout, NETWORKS, EARLIER_NETWORKS)
     for address, path in containers.paths.items():
         expected = shop if address in shop else all_addresses - shop
         assert await containers.reachable_addresses(path, *all_addresses) == expected, address
