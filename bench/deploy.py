@@ -59,17 +59,24 @@ class DeployTimer:
         self._registry = registry
         self._round = 0
 
+    @property
+    def client(self) -> Client:
+        return self._client
+
+    def format_manifest(self, workloads: Sequence[Workload], project: str = "") -> str:
+        """Return a manifest with a new version of every workload."""
+        self._round += 1
+        blocks = [_service_block(workload, self._registry, self._round) for workload in workloads]
+        return "\n".join([f'project = "{project}"', *blocks] if project else blocks)
+
     async def deploy(
-        self, workloads: Sequence[Workload], *, migrating: bool = False
+        self, workloads: Sequence[Workload], *, migrating: bool = False, project: str = ""
     ) -> dict[str, float]:
         """Deploy a new version of every workload and return the seconds per phase and milestone.
 
         With `migrating`, the deploy first runs a task that exits immediately.
         """
-        self._round += 1
-        text = "\n".join(
-            _service_block(workload, self._registry, self._round) for workload in workloads
-        )
+        text = self.format_manifest(workloads, project)
         if migrating:
             text += (
                 f'\ntask "migrate" {{ image = "{self._registry}/{workloads[0].image}"; '
