@@ -86,23 +86,34 @@ def main() -> int:
     parser.add_argument(
         "--resume", action="store_true", help="skip the benchmarks that the last run completed"
     )
-    resume = parser.parse_args().resume
+    parser.add_argument(
+        "names",
+        nargs="*",
+        metavar="NAME",
+        help="run only these benchmarks, and keep the last run's figures of the others",
+    )
+    options = parser.parse_args()
+    if unknown := sorted(set(options.names) - set(BENCHMARKS)):
+        parser.error(f"no benchmark {unknown[0]}; choose from: {', '.join(BENCHMARKS)}")
     code = describe_code()
     results = ROOT / "build" / "bench" / code
-    if not resume:
+    if not (options.resume or options.names):
         shutil.rmtree(results, ignore_errors=True)
     results.mkdir(parents=True, exist_ok=True)
+    for name in options.names:
+        (results / f"{name}.jsonl").unlink(missing_ok=True)
     nonzero_exits = set()
     for number, name in enumerate(BENCHMARKS, start=1):
-        if not (results / f"{name}.jsonl").exists():
+        if name in (options.names or BENCHMARKS) and not (results / f"{name}.jsonl").exists():
             print(f"\n== {name} ({number} of {len(BENCHMARKS)})", flush=True)
             if run_benchmark(name, results):
                 nonzero_exits.add(name)
     figures = {name: load_figures(results / f"{name}.jsonl") for name in BENCHMARKS}
     if failed := [name for name, published in figures.items() if not published]:
         print(
-            f"error: the pages are unchanged, because these benchmarks failed: {', '.join(failed)}"
-            "\nhint: fix the errors above, then run: python -m bench --resume",
+            "error: the pages are unchanged, because these benchmarks have no figures for this "
+            f"code: {', '.join(failed)}\n"
+            "hint: fix any errors above, then run: python -m bench --resume",
             file=sys.stderr,
         )
         return 1

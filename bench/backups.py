@@ -43,21 +43,18 @@ def time_restic_backup(node: BackupTestNode, round_: int) -> float:
     return time.monotonic() - started_at
 
 
-async def time_mill_backup(
-    node: BackupTestNode, round_: int, volume_users: tuple[str, ...]
-) -> float:
+async def time_mill_backup(node: BackupTestNode, round_: int) -> float:
     """Return the seconds that the agent's complete backup job takes."""
     started_at = time.monotonic()
-    kind = "used" if volume_users else "idle"
     result = await node.run_job(
         VolumeBackupRequest(
             term=1,
-            job=f"{kind}-{round_}",
-            place=node.backup_location(f"{kind}-{round_}"),
+            job=f"mill-{round_}",
+            place=node.backup_location(f"mill-{round_}"),
             folder="db.1",
             line="one",
             keep=7,
-            holders=volume_users,
+            holders=("db-aaaaaa",),
         )
     )
     assert not result.error, result.error
@@ -73,15 +70,11 @@ async def main() -> None:
             (node.volumes / f"db.1/{number}").write_bytes(os.urandom(FILE_BYTES))
         durations: dict[str, list[float]] = {
             "restic by hand": [],
-            "mill, volume at rest": [],
             "mill, volume in use": [],
         }
         for round_ in range(ROUNDS):
             durations["restic by hand"].append(time_restic_backup(node, round_))
-            durations["mill, volume at rest"].append(await time_mill_backup(node, round_, ()))
-            durations["mill, volume in use"].append(
-                await time_mill_backup(node, round_, ("db-aaaaaa",))
-            )
+            durations["mill, volume in use"].append(await time_mill_backup(node, round_))
         baseline_s = statistics.median(durations["restic by hand"])
         for name, seconds in durations.items():
             median_s = statistics.median(seconds)

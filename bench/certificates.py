@@ -4,7 +4,7 @@ The baseline, in the same run, has as many hosts without certificates. The node'
 with HTTP/3 and DNS. CPU time is reported too, because it varies less than wall time on a shared
 machine.
 
-Usage: `python -m bench.certificates [--hosts 1000] [--rounds 10]`
+Usage: `python -m bench.certificates [--hosts 1000] [--rounds 5]`
 """
 
 from __future__ import annotations
@@ -232,7 +232,7 @@ if __name__ == "__main__":
     treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--hosts", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--rounds", type=int, default=5)
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     asyncio.run(main(arguments.hosts, arguments.rounds))

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import statistics
 import tempfile
 import time
@@ -39,8 +38,7 @@ TARGET_RATIO = 1.3
 MILESTONES = ("healthy", "routed", "done")
 LARGE_DEPLOY_SERVICES = 20
 """Deploys with at least this many services are repeated less often."""
-MAX_SWARM_SERVICES_PER_CORE = 15
-"""Swarm starts a process for each probe. On two slow cores, 50 services did not become healthy."""
+PROBE_INTERVAL_S = 1.0
 FIRST_DEPLOYS_PER_ROUND = 5
 """A round counts the median. One pair is so short that its ratio varies from 1.0 to 1.5."""
 TEARDOWN_PAUSE_S = 6.0
@@ -235,14 +233,11 @@ async def run_round(
     _add_samples(samples["mill update behind a task"], {"done": migrated["done"]})
     await mill.remove_services()
     if peer is not None:
-        for interval_s in (1.0, 0.1):
-            name = f"swarm {interval_s:g} s"
-            _add_samples(
-                samples[name], {"done": await peer.time_create(BASE_WORKLOADS, interval_s)}
-            )
-            healthy, completed = await peer.time_update(BASE_WORKLOADS, interval_s)
-            _add_samples(samples[f"{name} update"], {"healthy": healthy, "done": completed})
-            await peer.remove(BASE_WORKLOADS)
+        created = await peer.time_create(BASE_WORKLOADS, PROBE_INTERVAL_S)
+        _add_samples(samples["swarm"], {"done": created})
+        healthy, completed = await peer.time_update(BASE_WORKLOADS, PROBE_INTERVAL_S)
+        _add_samples(samples["swarm update"], {"healthy": healthy, "done": completed})
+        await peer.remove(BASE_WORKLOADS)
     for size in sizes:
         if size >= LARGE_DEPLOY_SERVICES and number % 2:
             continue  # half as many runs
@@ -252,12 +247,6 @@ async def run_round(
             samples[f"floor {size}"],
             {"done": await ctr.time_until_ready(registry, small_workloads(size))},
         )
-        if peer is not None and size <= MAX_SWARM_SERVICES_PER_CORE * len(os.sched_getaffinity(0)):
-            _add_samples(
-                samples[f"swarm {size}"],
-                {"done": await peer.time_create(small_workloads(size), 1.0)},
-            )
-            await peer.remove(small_workloads(size))
     print(f"round {number + 1} done", flush=True)
 
 
@@ -303,36 +292,15 @@ def print_report(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> None
         samples, "update behind a task / update", "mill update behind a task", "mill update", "done"
     )
     _print_ratio(samples, "first deploy / floor", "mill seed", "floor seed", "done")
-    for interval in ("1 s", "0.1 s"):
-        peer = f"swarm {interval}"
-        _print_ratio(samples, f"first deploy / Swarm, probes {interval}", "mill seed", peer, "done")
-        _print_ratio(
-            samples,
-            f"update to healthy / Swarm, probes {interval}",
-            "mill update",
-            f"{peer} update",
-            "healthy",
-        )
-        _print_ratio(
-            samples,
-            f"update with settle to routed / Swarm to healthy, probes {interval}",
-            "mill update",
-            f"{peer} update",
-            "routed",
-            "healthy",
-        )
-        _print_ratio(
-            samples,
-            f"update to done / Swarm to completed, probes {interval}",
-            "mill update",
-            f"{peer} update",
-            "done",
-        )
+    _print_ratio(samples, "first deploy / Swarm", "mill seed", "swarm", "done")
+    for title, row, swarm_row in (
+        ("update to healthy / Swarm", "healthy", "healthy"),
+        ("update with settle to routed / Swarm to healthy", "routed", "healthy"),
+        ("update to done / Swarm to completed", "done", "done"),
+    ):
+        _print_ratio(samples, title, "mill update", "swarm update", row, swarm_row)
     for size in sizes:
         _print_ratio(samples, f"{size} services / floor", f"mill {size}", f"floor {size}", "done")
-        _print_ratio(
-            samples, f"{size} services / Swarm, probes 1 s", f"mill {size}", f"swarm {size}", "done"
-        )
     for size in sizes[1:]:
         first, current = (statistics.median(samples[f"mill {n}"]["done"]) for n in (sizes[0], size))
         print(
@@ -373,7 +341,7 @@ def publish_figures(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> N
             update["done"],
         )
     )
-    if swarm_s := samples["swarm 1 s"].get("done"):
+    if swarm_s := samples["swarm"].get("done"):
         publish(
             for_readme(
                 compare_durations(
@@ -389,7 +357,7 @@ def publish_figures(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> N
                 "an update until its new routes serve, including 1 s of `bake`",
                 update["routed"],
                 "Swarm, `start-first`, until healthy",
-                samples["swarm 1 s update"]["healthy"],
+                samples["swarm update"]["healthy"],
             )
         )
 

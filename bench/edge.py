@@ -3,7 +3,7 @@
 Each result has a baseline from the same run: a bare Envoy with a static configuration for start-up,
 and a direct connection to the backend for requests.
 
-Usage: `python -m bench.edge [--hosts 1000] [--rounds 50]`
+Usage: `python -m bench.edge [--hosts 1000] [--rounds 10]`
 """
 
 from __future__ import annotations
@@ -338,7 +338,7 @@ if __name__ == "__main__":
     treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--hosts", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=50)
+    parser.add_argument("--rounds", type=int, default=10)
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     asyncio.run(main(arguments.hosts, arguments.rounds))

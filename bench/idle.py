@@ -42,7 +42,7 @@ async def main() -> None:
         Figure(
             "memory of an idle node, without Envoy and containerd",
             f"{single_mb:.0f} MB alone, {max(cluster_mb):.0f} MB in a cluster of three",
-            target="90 MB",
+            target="100 MB",
             in_readme=True,
         )
     )

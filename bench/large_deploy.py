@@ -25,7 +25,7 @@ from tests.executor.world import service, world
 from tests.growth.history import rss_bytes
 
 SIZES = (100, 1_000)
-DEPLOY_TIMEOUT_S, IDLE_S = 3_600.0, 5.0
+DEPLOY_TIMEOUT_S, IDLE_S = 3_600.0, 2.0
 PASSING_HEALTH_CHECK = HealthCheckSpec(
     kind="command", command=("check",), interval_ms=10_000, deadline_ms=3_600_000
 )

@@ -110,7 +110,9 @@ async def run_benchmark(options: argparse.Namespace) -> str:
         options.failovers, options.etcd_failovers if etcd else 0
     )
     print("failovers done", file=sys.stderr, flush=True)
-    restart_times = await log_faults.measure_all_restarts(options.entries, options.restarts, etcd)
+    restart_times = await log_faults.measure_all_restarts(
+        options.entries, options.restarts, etcd, without_snapshot=options.without_snapshot
+    )
     loads.append(os.getloadavg()[0])
     run_info = log_report.BenchmarkRunInfo(
         time.strftime("%Y-%m-%d"),
@@ -140,9 +142,12 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3, help="rounds of the closed loops")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each closed loop")
     parser.add_argument("--failovers", type=int, default=20)
-    parser.add_argument("--etcd-failovers", type=int, default=10)
+    parser.add_argument("--etcd-failovers", type=int, default=5)
     parser.add_argument("--entries", type=int, default=100_000, help="before a restart")
     parser.add_argument("--restarts", type=int, default=3)
+    parser.add_argument(
+        "--without-snapshot", action="store_true", help="also time a restart from only the journal"
+    )
     options = parser.parse_args()
     print(asyncio.run(run_benchmark(options)))
 

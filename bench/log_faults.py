@@ -76,11 +76,12 @@ async def wait_for_replication(cluster: ConsensusCluster) -> None:
 
 
 async def measure_all_restarts(
-    entries: int, rounds: int, etcd: bool
+    entries: int, rounds: int, etcd: bool, *, without_snapshot: bool
 ) -> dict[str, dict[str, list[float]]]:
     """Return the restart times of each system, mill first."""
     results = {}
-    for name in ("mill, all from the journal", "mill, snapshot at 8 MiB", "etcd")[: 2 + etcd]:
+    names = ("mill, all from the journal", "mill, snapshot at 8 MiB", "etcd")
+    for name in names[0 if without_snapshot else 1 : 2 + etcd]:
         with tempfile.TemporaryDirectory() as directory:
             cluster: ConsensusCluster
             match name:

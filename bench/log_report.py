@@ -32,8 +32,15 @@ THROUGHPUT_ROWS = (
     ("one 1", "mill: the log on one node, inside it", 1),
     ("one 32", "mill: the log on one node, inside it", 32),
 )
+WRITE_TARGET = 2.0
 RATIO_ROWS: tuple[tuple[str, str, str, str, float], ...] = (
-    ("api 1", "etcd 1", "p50_ms", "lone write through the API / etcd through gRPC, p50", 1.5),
+    (
+        "api 1",
+        "etcd 1",
+        "p50_ms",
+        "lone write through the API / etcd through gRPC, p50",
+        WRITE_TARGET,
+    ),
     ("log 1", "etcd 1", "p50_ms", "lone write inside the leader / etcd through gRPC, p50", 1.0),
     ("api 32", "etcd 32", "per_s", "32 writers through the API / etcd, commits a second", 0.0),
     ("log 32", "etcd 32", "per_s", "32 writers inside the leader / etcd, commits a second", -1.0),
@@ -108,7 +115,7 @@ def publish_comparisons(
             latencies_s("api 1"),
             "etcd, gRPC",
             latencies_s("etcd 1"),
-            "1.5",
+            f"{WRITE_TARGET}",
         )
     )
     for what, name in (

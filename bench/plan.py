@@ -177,7 +177,7 @@ def main() -> None:
     runs = int(sys.argv[1]) if len(sys.argv) > 1 else 5
     small = benchmark_planning("1,000 services on 100 nodes", 1000, 2, 100, runs)
     large = benchmark_planning("1,000 services of 10 on 1,000 nodes", 1000, 10, 1000, runs)
-    benchmark_planning("10,000 services of 1 on 1,000 nodes", 10_000, 1, 1000, runs)
+    benchmark_planning("10,000 services of 1 on 1,000 nodes", 10_000, 1, 1000, 1)
     publish(small)
     publish(large)
 

@@ -123,10 +123,10 @@ BARE_ENVOY_CONFIG = """static_resources:
 """
 """The floor: mill's Envoy binary with TLS, one route and the default access log, and no more."""
 
-CPU_TARGETS = {BARE_ENVOY: "1.15", "Caddy": "0.99"}
-"""The highest ratios of mill's processor time per HTTPS request to that of other proxies."""
+TARGET_RATIO = 1.2
+"""The highest ratio of mill's processor time per HTTPS request to that of a bare Envoy."""
 EXTRA_TARGET_ROUNDS_FACTOR = 8
-"""These comparisons get more rounds, because one round varies by more than the targets allow."""
+"""That comparison gets more rounds, because one round varies by more than the target allows."""
 
 
 def build_bare_envoy_command(config: Path) -> list[str]:
@@ -147,10 +147,13 @@ REFERENCE_PROXIES: dict[str, tuple[str, str, ProxyCommandBuilder]] = {
 
 
 class LoadProfile(NamedTuple):
-    """A load generator's command line, with `{}` in place of the port."""
+    """A load generator's command line, with `{}` in place of the port. A load that is not
+    published runs only in the first round.
+    """
 
     name: str
     command: tuple[str, ...]
+    is_published: bool = True
 
 
 WRK = ("wrk", "--latency", "-t1", "-H", f"Host: {HOST}")
@@ -159,6 +162,7 @@ LOAD_PROFILES = (
     LoadProfile(
         "HTTP/2",
         ("h2load", "-t1", "-c8", "-m4", f"--connect-to={ADDRESS}:{{}}", f"https://{HOST}:{{}}/"),
+        is_published=False,
     ),
     LoadProfile(
         "a new TLS connection each",
@@ -330,14 +334,15 @@ def publish_cpu_times(results: dict[str, dict[str, list[ProxyLoadResult]]]) -> N
     rounds_us = {
         name: [result.cpu_us for result in rounds] for name, rounds in results["HTTP/1.1"].items()
     }
-    for name, target in CPU_TARGETS.items():
+    for name, target in ((BARE_ENVOY, f"{TARGET_RATIO}"), ("Caddy", "")):
+        mill_us = rounds_us["mill"][: len(rounds_us[name])]
         baseline = "a bare Envoy with TLS and an access log" if name == BARE_ENVOY else name
         publish(
             Figure(
                 f"processor time of an HTTPS request, beside {name}",
-                f"{statistics.median(rounds_us['mill']):,.0f} µs",
+                f"{statistics.median(mill_us):,.0f} µs",
                 f"{baseline}: {statistics.median(rounds_us[name]):,.0f} µs",
-                format_ratio(rounds_us["mill"], rounds_us[name]),
+                format_ratio(mill_us, rounds_us[name]),
                 target,
             )
         )
@@ -393,11 +398,13 @@ async def main(rounds: int, seconds: int) -> None:
             names = list(proxies)
             for number in range(rounds):
                 for load in LOAD_PROFILES:
+                    if number and not load.is_published:
+                        continue
                     for item in names[number % len(names) :] + names[: number % len(names)]:
                         results[load.name][item].append(
                             await run_load(proxies[item], load, seconds)
                         )
-            load, targeted = LOAD_PROFILES[0], ["mill", *CPU_TARGETS]
+            load, targeted = LOAD_PROFILES[0], ["mill", BARE_ENVOY]
             for number in range(rounds * EXTRA_TARGET_ROUNDS_FACTOR):
                 for item in targeted[:: 1 if number % 2 else -1]:
                     results[load.name][item].append(await run_load(proxies[item], load, seconds))

@@ -21,7 +21,7 @@ from bench.figures import Figure, publish
 from tests.executor.world import FAST_TIMINGS, ExecutorCluster, task, world
 
 TASKS = 1_000
-IDLE_S = 10.0
+IDLE_S = 2.0
 CLOCK_CHECK_INTERVAL_S = 0.5
 """Sixty times as often as usual, because the simulated clocks run so fast."""
 HOUR_MS = 3_600_000

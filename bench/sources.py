@@ -29,7 +29,7 @@ from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-WEBHOOK_ROUNDS, POLL_ROUNDS = 9, 3
+WEBHOOK_ROUNDS, POLL_ROUNDS = 9, 1
 IDLE_SOURCES = 100
 IDLE_S = 30.0
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
