@@ -22,6 +22,7 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.language.spec import ListenProtocol, ProxyProtocol, Route, ServiceSpec, Workload
 from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.plan.rollout_strategy import services_reverted_without_standby
 
 WEB_UI_SERVICE = "api:pages"
 """The pseudo-service for the node's own web UI. Real service names contain no colon."""
@@ -366,13 +367,14 @@ def services_with_extended_retries(state: State) -> frozenset[str]:
         for change in deploy.changes
         if change.watch_ms
     )
-    return watched | frozenset(
+    recreated = frozenset(
         change.service
         for deploy in state.running_deploys()
         if not deploy.committed
         for change in deploy.changes
         if change.batch and change.strategy == "recreate"
     )
+    return watched | recreated | _services_restarted_by_reverts(state)
 
 
 def services_whose_requests_wait_for_a_backend(state: State) -> frozenset[str]:
@@ -387,7 +389,16 @@ def services_whose_requests_wait_for_a_backend(state: State) -> frozenset[str]:
         for change in deploy.changes
     }
     switching |= {service for deploy in state.running_deploys() for service, _ in deploy.vacated}
+    switching |= _services_restarted_by_reverts(state)
     return services_with_extended_retries(state) & switching
+
+
+def _services_restarted_by_reverts(state: State) -> set[str]:
+    return {
+        service
+        for deploy in state.running_deploys()
+        for service in services_reverted_without_standby(state, deploy)
+    }
 
 
 def exclude_endpoints_in_networks(

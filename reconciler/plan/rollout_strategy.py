@@ -206,6 +206,20 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
     return sorted(allocs, key=lambda alloc: alloc.id)
 
 
+def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
+    """Return the services with a port that a revert leaves down until their previous version has
+    started again.
+    """
+    return {
+        change.service
+        for change in (deploy.changes if deploy.reverts else ())
+        if change.slots
+        and not any(slot.keep for slot in change.slots)
+        and (spec := state.specs.get(change.spec_hash))
+        and spec.port is not None
+    }
+
+
 def plan_deploy_revert(
     state: State, deploy: Deploy, healthy_ids: Collection[str]
 ) -> tuple[ServiceChange, ...]:

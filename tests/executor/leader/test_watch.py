@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployTrigger, ReplicaSlot, ServiceChange
@@ -16,11 +17,13 @@ from tests.executor.world import ExecutorCluster, service, virtual_time_world
 WEB = service("web", replicas=2, routes=(Route(host="web"),))
 
 
-async def deploy_watched_update(w: ExecutorCluster, watch_ms: int = 600_000) -> str:
+async def deploy_watched_update(
+    w: ExecutorCluster, watch_ms: int = 600_000, worker_port: int | None = None
+) -> str:
     """Deploy a watched update of `web` and a worker, and return the deploy ID."""
-    await w.has_ended(await w.deploy(WEB, service("worker", port=None)))
+    await w.has_ended(await w.deploy(WEB, service("worker", port=worker_port)))
     changes = []
-    for spec in (replace(WEB, user="7"), service("worker", port=None, user="7")):
+    for spec in (replace(WEB, user="7"), service("worker", port=worker_port, user="7")):
         key = spec_hash(spec)
         await w.ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
         changes.append(
@@ -75,6 +78,19 @@ async def test_crash_during_watch_reverts_all_services_in_one_entry(tmp_path: Pa
         assert w.ledger.state.watched == ""
         assert w.phases(revert_id)[0] == "started"
         assert w.phases(revert_id)[-1] == "done"
+
+
+async def test_revert_holds_connections_to_a_service_without_standby(tmp_path: Path) -> None:
+    def is_worker_back(state: State) -> bool:
+        (worker,) = (c for c in build_edge_routing_table(state).clusters if c.service == "worker")
+        assert worker.held or any(not endpoint.draining for endpoint in worker.endpoints)
+        return live_revisions(state, "worker") == [(3, "healthy")] and not worker.held
+
+    async with virtual_time_world(tmp_path) as w:
+        await deploy_watched_update(w, worker_port=5432)
+        for alloc in [a for a in w.ledger.state.active_allocs_of_service("web") if a.live]:
+            w.nodes[alloc.node].runtime.kill(alloc.id)
+        assert await w.ledger.wait_until_or_timeout(30, is_worker_back)
 
 
 async def test_watch_expires_and_stops_standby_allocations(tmp_path: Path) -> None:

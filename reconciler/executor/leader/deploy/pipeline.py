@@ -27,6 +27,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.rollback import list_migration_warnings
+from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
 
 log = structlog.get_logger()
@@ -35,6 +36,8 @@ EDGE_CONFIRM_TIMEOUT_S = 5.0
 """An edge that has not confirmed a commit within this time causes a warning."""
 RETIRE_TIMEOUT_S = 35.0
 """How long a deploy waits for old allocations to stop: 5 s of draining plus 30 s."""
+REVERT_HOLD_TIMEOUT_S = 12.0
+"""As long as one request can wait. It is short, because a fix cannot be deployed meanwhile."""
 ROLLBACK_TIMEOUT_S = 60.0
 """A rollback that makes no progress for this long ends as `rollback_failed`."""
 INVENTORY_TIMEOUT_S = 5.0
@@ -278,6 +281,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 await self.ctx.try_propose_command(confirm_routes)
             await self._run_post_deploy_tasks()
             await self._wait_for_old_allocs()
+            await self._wait_for_reverted_services()
         await self.ctx.try_propose_command(finish)
 
     async def _warn_about_forward_auth(self) -> None:
@@ -360,6 +364,23 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         if not await self.ctx.ledger.wait_until_or_timeout(RETIRE_TIMEOUT_S, all_ended):
             await self.ctx.try_propose_command(
                 c.WarnDeploy(self.ctx.deploy_id, "old instances are still stopping")
+            )
+
+    async def _wait_for_reverted_services(self) -> None:
+        """Wait for the services that a revert starts again, because their requests and connections
+        are held only while it runs.
+        """
+        ledger = self.ctx.ledger
+        if names := services_reverted_without_standby(ledger.state, self.ctx.current_deploy_record):
+            await ledger.wait_until_or_timeout(
+                REVERT_HOLD_TIMEOUT_S,
+                lambda state: all(
+                    any(
+                        a.live and a.status == "healthy"
+                        for a in state.active_allocs_of_service(name)
+                    )
+                    for name in names
+                ),
             )
 
     # -- rollback ----------------------------------------------------------------------------------
