@@ -27,7 +27,8 @@ PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsut
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
-SOAK_PACKAGES = haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
+CLIENT_PACKAGES := postgresql-15 mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
+SOAK_PACKAGES = $(CLIENT_PACKAGES) haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean

@@ -89,6 +89,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "recovery": [_pytest("", "tests/proof/recovery.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
+        "clients": [_pytest("", "-s", "tests/proof/real_clients/scenario.py")],
         "auth-services": [_pytest("", "tests/proof/auth_services.py")],
         "log-export": [_pytest("", "tests/proof/log_export.py")],
         "envoy-module": [

@@ -1,0 +1,1 @@
+"""Real clients and servers for `make soak PARTS=clients`."""
