@@ -49,6 +49,7 @@ BENCHMARKS = (
     "growth",
     "forward",
     "service_names",
+    "idle_pool",
 )
 """Ordered from pure functions to end-to-end scenarios."""
 
