@@ -7,9 +7,9 @@ executable is cached under `.venv` across test runs.
 
 from __future__ import annotations
 
+import fcntl
 import functools
 import hashlib
-import os
 import shutil
 import subprocess
 import tempfile
@@ -27,19 +27,20 @@ _COMMAND_TIMEOUT_S = 120
 
 @functools.cache
 def compile_server(arch: str = HOST_ARCH) -> bytes:
-    """Return the server executable, built with tcc and musl (84 KB) or else gcc and glibc (1 MB).
+    """Return the server executable, built with gcc and glibc (1 MB) or else tcc and musl (84 KB).
 
     Needs Debian's `tcc`, or `gcc` and `libc6-dev`; raises RuntimeError if neither works. For
     cross-compiling, Debian has `gcc-aarch64-linux-gnu` and `libc6-dev-arm64-cross`.
     """
     key = hashlib.sha256(SOURCE.read_bytes() + Path(__file__).read_bytes()).hexdigest()[:16]
     cached_path = IMAGE_CACHE_DIR / f"server-{arch}-{key}"
-    if not cached_path.exists():
-        program = _compile(arch)
-        IMAGE_CACHE_DIR.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=IMAGE_CACHE_DIR, delete=False) as temp_file:
-            temp_file.write(program)
-        os.replace(temp_file.name, cached_path)
+    IMAGE_CACHE_DIR.mkdir(parents=True, exist_ok=True)
+    with cached_path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several lanes need it at their start
+        if not cached_path.exists():
+            temp_path = cached_path.with_suffix(".new")
+            temp_path.write_bytes(_compile(arch))
+            temp_path.replace(cached_path)
     return cached_path.read_bytes()
 
 
@@ -47,7 +48,7 @@ def _compile(arch: str) -> bytes:
     if arch != HOST_ARCH:
         return compile_with_gcc(f"{_GCC_ARCH_NAMES[arch]}-linux-gnu-gcc")
     reasons = []
-    for compiler in (compile_with_tcc, compile_with_gcc):
+    for compiler in (compile_with_gcc, compile_with_tcc):  # tcc needs a download
         try:
             return compiler()
         except (OSError, subprocess.SubprocessError) as error:

@@ -96,6 +96,14 @@ static int echo(int connection) {
     return -1;
 }
 
+/* Increment a counter and return its previous value. tcc has no atomic builtins. */
+static long increment(long *counter) {
+    pthread_mutex_lock(&lock);
+    long previous = (*counter)++;
+    pthread_mutex_unlock(&lock);
+    return previous;
+}
+
 static int answer(int connection, char *request) {
     char method[16] = "", path[1024] = "", body[512], text[1024];
     if (sscanf(request, "%15s %1023s", method, path) != 2) return -1;
@@ -103,12 +111,12 @@ static int answer(int connection, char *request) {
     int failing = probe && !strcmp(setting("FAIL_HEALTH", "0"), "1");
     static long served;
     long percent = atol(setting("FAIL_PERCENT", "0"));
-    if (!probe && percent) failing = __sync_fetch_and_add(&served, 1) * percent % 100 < percent;
+    if (!probe && percent) failing = increment(&served) * percent % 100 < percent;
     int closing = stopping || strcasestr(request, "\r\nconnection: close") != NULL;
     if (!strcmp(path, "/end")) _exit(1);
     static long received;
     long limit = atol(setting("EXIT_AFTER_REQUESTS", "0"));
-    if (!probe && limit && __sync_fetch_and_add(&received, 1) >= limit) _exit(1);
+    if (!probe && limit && increment(&received) >= limit) _exit(1);
     if (!strcmp(path, "/long")) return answer_slowly(connection);
     if (strcasestr(request, "\r\nupgrade: websocket")) return echo(connection);
     int in_turn = !strcmp(setting("ONE_AT_A_TIME", "0"), "1");
