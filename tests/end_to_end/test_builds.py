@@ -78,7 +78,7 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
     await eventually(lambda: is_synced(repository.head()), 180.0)
     built = await list_build_nodes(cluster, other)
     assert built[-1] != victim
-    async with httpx.AsyncClient(trust_env=False) as client:
+    async with httpx.AsyncClient(trust_env=False, verify=False) as client:
         response = await client.get(
             f"http://127.0.0.1:{cluster.http_port(other)}/", headers={"host": "web.example.com"}
         )

@@ -22,6 +22,7 @@ import pytest
 from reconciler.util.processes import iter_command_lines
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 
@@ -54,17 +55,17 @@ class RemoteCli:
 
     async def run(self, *args: str, stdin_data: bytes = b"") -> tuple[int, bytes, str]:
         """Run a command and return its exit code, stdout and stderr."""
-        process = await self.start(*args)
+        process = await self._spawn(*forked_mill_argv(), *args)
         out, errors = await asyncio.wait_for(process.communicate(stdin_data), TIMEOUT_S)
         return process.returncode or 0, out, errors.decode()
 
     async def start(self, *args: str) -> asyncio.subprocess.Process:
         """Start a command with pipes for stdin, stdout and stderr."""
+        return await self._spawn(sys.executable, "-m", "reconciler.cli.main", *args)
+
+    async def _spawn(self, *argv: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "reconciler.cli.main",
-            *args,
+            *argv,
             env=self._env,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -118,7 +118,7 @@ async def test_connections_reach_the_container_through_a_follower(cluster: EndTo
         assert b"this token was revoked" in (await process.communicate())[1]
         assert process.returncode not in (0, None)
 
-    async with httpx.AsyncClient(trust_env=False) as http:
+    async with httpx.AsyncClient(trust_env=False, verify=False) as http:
         audit = await http.get(
             f"{address}/v1/audit", headers={"Authorization": f"Bearer {cluster.bootstrap.token}"}
         )

@@ -6,7 +6,6 @@ import asyncio
 import os
 import re
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +25,7 @@ from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -180,7 +180,7 @@ async def run_mill(cluster: EndToEndCluster, *arguments: str) -> str:
     """Run a `mill` command, and return its output and errors."""
     result = await asyncio.to_thread(
         subprocess.run,
-        [Path(sys.executable).with_name("mill"), *arguments],
+        [*forked_mill_argv(), *arguments],
         env=os.environ
         | {"MILL_ADDRESS": cluster.dev.api_url("node-1"), "MILL_TOKEN": cluster.bootstrap.token},
         stdin=subprocess.DEVNULL,

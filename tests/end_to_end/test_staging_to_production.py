@@ -112,7 +112,7 @@ class Team:
 
     async def expect_version(self, host: str, version: str) -> None:
         url = f"http://127.0.0.1:{self.cluster.http_port('node-2')}/"
-        async with httpx.AsyncClient(trust_env=False) as client:
+        async with httpx.AsyncClient(trust_env=False, verify=False) as client:
             response = await client.get(url, headers={"host": host})
         assert f" version={version} " in response.text
 
@@ -182,7 +182,7 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     assert "may be incomplete" not in plan
     gitea.call("PATCH", f"repos/{USER}/app", private=False)  # a token cannot open its pages
     links = re.findall(r"http://\S+/(?:commit|compare)/\S+", plan)
-    async with httpx.AsyncClient(trust_env=False) as browser:
+    async with httpx.AsyncClient(trust_env=False, verify=False) as browser:
         for link in links:
             assert "Release web 2" in (await browser.get(link)).text
     assert len(links) == 2

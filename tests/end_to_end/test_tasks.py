@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster
+from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 
@@ -34,7 +33,7 @@ def app_manifest(tag: str, command: str, timeout: str = "1m") -> str:
 async def run_mill(cluster: EndToEndCluster, *arguments: str) -> tuple[int | None, str, str]:
     """Run the CLI and return its exit code, stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
-        Path(sys.executable).with_name("mill"),
+        *forked_mill_argv(),
         *arguments,
         env=os.environ
         | {"MILL_ADDRESS": cluster.dev.api_url("node-2"), "MILL_TOKEN": cluster.bootstrap.token},

@@ -35,6 +35,7 @@ from tests.images.build import publish_demo_images
 from tests.images.compile import HOST_ARCH
 from tests.images.registry import local_registry
 from tests.machines.lab import Lab
+from tests.support.cli_fork_server import forked_mill_argv
 from tests.support.wait import NICE, poll_interval_s, raise_priority
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -60,6 +61,8 @@ class LabCluster:
     """The mill source tree of each machine that does not run this checkout."""
     agent_nice: int = NICE
     """The nice value of the agents that start from now on."""
+    fork_cli: bool = False
+    """If set, `run_mill` saves the CLI's start-up time with `tests.support.cli_fork_server`."""
 
     def data_dir(self, number: int) -> Path:
         """Return a node's data directory."""
@@ -95,7 +98,12 @@ class LabCluster:
         self, number: int, *args: str, stdin: str = "", timeout_s: float = 150.0
     ) -> subprocess.CompletedProcess[str]:
         """Run `mill ARGS` on a machine and wait for it to exit."""
-        argv = self.lab.machine(number).command([*self.env_prefix(number), *self.argv(*args)])
+        mill = self.argv(*args)
+        # These two commands execute themselves again to leave the mounts of `ip netns exec`.
+        may_exec = self.use_ip_netns_exec and not {"agent", "leave"}.isdisjoint(args)
+        if self.fork_cli and self.trees.get(number, ROOT) == ROOT and not may_exec:
+            mill = [*forked_mill_argv(), *args]
+        argv = self.lab.machine(number).command([*self.env_prefix(number), *mill])
         return subprocess.run(
             argv, capture_output=True, text=True, timeout=timeout_s, check=False, input=stdin
         )
@@ -403,7 +411,9 @@ LabClusterFactory = Callable[[int], LabCluster]
 
 
 @contextlib.contextmanager
-def lab_cluster(count: int, directory: Path, images: Path) -> Iterator[LabCluster]:
+def lab_cluster(
+    count: int, directory: Path, images: Path, *, fork_cli: bool = False
+) -> Iterator[LabCluster]:
     """Create `count` machines with a registry but no nodes. `images` is from
     `create_demo_registry`.
     """
@@ -419,7 +429,7 @@ def lab_cluster(count: int, directory: Path, images: Path) -> Iterator[LabCluste
                 ["docker-registry", "serve", str(config)],
                 directory / f"registry-{machine.number}.log",
             )
-        cluster = LabCluster(lab, directory, registry)
+        cluster = LabCluster(lab, directory, registry, fork_cli=fork_cli)
         try:
             yield cluster
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ import pytest
 from tests.end_to_end.seed import SMALL_MANIFEST, THREE_REPLICA_MANIFEST
 from tests.failures.rows import covers
 from tests.machines.cluster import LabCluster
+from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
 WRITE_LOOP_SCRIPT = (
@@ -171,7 +173,7 @@ def test_draining_the_leader_fails_no_write(machines: LabCluster) -> None:
     old = machines.leader()
     other = old % 3 + 1
     log = machines.directory / "writes.log"
-    mill = " ".join(machines.argv())
+    mill = shlex.join(forked_mill_argv())
     writers = [
         machines.lab.spawn(
             n, [*machines.env_prefix(n), "bash", "-c", WRITE_LOOP_SCRIPT.format(mill=mill)], log

@@ -86,7 +86,7 @@ class LearnerCluster:
 def learner_cluster(
     tmp_path_factory: pytest.TempPathFactory, images: Path
 ) -> Iterator[LearnerCluster]:
-    with lab_cluster(6, tmp_path_factory.mktemp("learner"), images) as machines:
+    with lab_cluster(6, tmp_path_factory.mktemp("learner"), images, fork_cli=True) as machines:
         machines.init(1)
         cluster = LearnerCluster(machines)
         cluster.grow(4)

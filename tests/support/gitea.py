@@ -69,6 +69,7 @@ class Gitea:
             headers={"authorization": f"token {self.token}"},
             timeout=30,
             trust_env=False,
+            verify=False,  # plain HTTP; loading the root certificates is slow
         )
         assert response.is_success, response.text
         return response.json()
@@ -163,7 +164,7 @@ def _wait_until_healthy(server: subprocess.Popen[bytes], url: str, log: Path) ->
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         with contextlib.suppress(httpx.TransportError):
-            if httpx.get(f"{url}/api/healthz", trust_env=False).is_success:
+            if httpx.get(f"{url}/api/healthz", trust_env=False, verify=False).is_success:
                 return
         with contextlib.suppress(subprocess.TimeoutExpired):
             server.wait(0.1)
