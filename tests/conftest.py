@@ -17,6 +17,7 @@ import pytest
 import structlog
 
 from tests.support.fake_forge import FakeForge, running_forge
+from tests.support.shared_clusters import run_shared_cluster_tests_last
 
 # Import hypothesis early. Otherwise its pytest plugin imports it at the very end, where Debian's
 # Python 3.11.2 was seen to fail parsing it ("AST constructor recursion depth mismatch").
@@ -44,7 +45,7 @@ structlog.configure(
 
 
 # The default of 700 spends a twentieth of the suite's time in the garbage collector.
-gc.set_threshold(20_000)
+gc.set_threshold(100_000)
 
 
 def pytest_collection_finish() -> None:
@@ -53,9 +54,10 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Install BuildKit if container tests were collected and the virtual environment predates that
-    dependency.
+    """Order the tests. Install BuildKit if container tests were collected and the virtual
+    environment predates that dependency.
     """
+    run_shared_cluster_tests_last(items)
     link = Path(sys.prefix) / "bin/buildkitd"
     if not link.exists() and any(item.get_closest_marker("containers") for item in items):
         subprocess.run(

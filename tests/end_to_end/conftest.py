@@ -25,6 +25,7 @@ from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.support.ports import free_base_port
+from tests.support.shared_clusters import is_shared_cluster_needed_later
 from tests.support.wait import raise_priority, wait_until
 
 
@@ -211,7 +212,7 @@ async def cluster(
         yield await shared_cluster.acquire()
         if request.session.testsfailed == failed:
             await shared_cluster.restore_all_nodes()
-            is_reusable = True
+            is_reusable = is_shared_cluster_needed_later(request.node)
         else:
             shared_cluster.print_node_logs()
     finally:

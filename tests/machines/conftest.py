@@ -16,6 +16,7 @@ from tests.machines.cluster import (
     create_demo_registry,
     lab_cluster,
 )
+from tests.support.shared_clusters import is_shared_cluster_needed_later
 
 
 @pytest.fixture(scope="session")
@@ -29,7 +30,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def make_machines(tmp_path: Path, images: Path) -> Iterator[LabClusterFactory]:
     """Provide a function that creates N machines, none of which is a node yet."""
     with ExitStack() as stack:
-        yield lambda count: stack.enter_context(lab_cluster(count, tmp_path, images))
+        yield lambda count: stack.enter_context(lab_cluster(count, tmp_path, images, fork_cli=True))
 
 
 class SharedCluster:
@@ -48,7 +49,7 @@ class SharedCluster:
         if self._machines is None:
             self._generation += 1
             machines = self._stack.enter_context(
-                lab_cluster(3, self._directory / str(self._generation), self._images)
+                lab_cluster(3, self._directory / str(self._generation), self._images, fork_cli=True)
             )
             self._machines = machines
             machines.form_cluster(3)
@@ -103,7 +104,7 @@ def machines(shared_cluster: SharedCluster, request: pytest.FixtureRequest) -> I
     restored = False
     try:
         yield shared_cluster.acquire()
-        if request.session.testsfailed == failed:
+        if request.session.testsfailed == failed and is_shared_cluster_needed_later(request.node):
             with suppress(AssertionError, MachineCommandError, TimeoutError):
                 restored = shared_cluster.try_restore()
     finally:
