@@ -60,12 +60,12 @@ def write_secrets_forever(run: str, key: str) -> None:
         time.sleep(REQUEST_INTERVAL_S)
 
 
-def request_ingress_forever(address: str) -> None:
+def request_ingress_forever(address: str, interval_s: str | float = REQUEST_INTERVAL_S) -> None:
     """Call the ingress in a loop, and print each response with its time."""
     while True:
         result = send_request(address, 80, "GET", "/", {"Host": "app.example.com"}, 10)
         print(f"{time.time():.3f}", result, flush=True)
-        time.sleep(REQUEST_INTERVAL_S)
+        time.sleep(float(interval_s))
 
 
 if __name__ == "__main__":

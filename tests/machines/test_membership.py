@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, SMALL_MANIFEST
 from tests.failures.rows import covers
+from tests.machines.callers import CLIENT_SCRIPT
 from tests.machines.cluster import LabCluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(500)]
@@ -24,20 +26,16 @@ def test_leader_leaves_under_load_without_failed_requests_or_leftovers(
     leader = machines.leader()
     via = leader % 3 + 1
     tag = machines.installation(leader).resource_name_tag
-    url = f"http://{machines.lab.machine(via).address}/"
+    address = machines.lab.machine(via).address
     load = machines.lab.spawn(
         via,
-        [
-            "bash",
-            "-c",
-            "while true; do curl -s -m 10 -o /dev/null -w '%{http_code}\\n' "
-            f"-H 'Host: app.example.com' {url}; sleep 0.05; done",
-        ],
+        [sys.executable, "-IS", str(CLIENT_SCRIPT), "visits", address, "0.05"],
         machines.directory / "load.log",
     )
     machines.mill(leader, "leave", "--data", str(machines.data_dir(leader)), timeout_s=300)
     load.send_signal(signal.SIGTERM)
-    codes = (machines.directory / "load.log").read_text().split()
+    lines = (machines.directory / "load.log").read_text().split("\n")[:-1]
+    codes = [line.split()[-1] for line in lines]
     assert len(codes) > 20
     assert set(codes) == {"200"}
     machines.agents.pop(leader).wait(30)

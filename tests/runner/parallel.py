@@ -10,6 +10,7 @@ than two tests failed, or if a lane aborted.
 
 from __future__ import annotations
 
+import compileall
 import json
 import math
 import os
@@ -391,6 +392,8 @@ def end_at_the_first_signal() -> None:
 if __name__ == "__main__":
     end_at_the_first_signal()
     try:
+        # In a fresh clone, the first lanes and their nodes would all compile the same modules.
+        compileall.compile_dir(ROOT / "reconciler", quiet=2, workers=0)
         code = run_and_store_timings(build_lanes(), sys.argv[1:])
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT

@@ -18,6 +18,10 @@ CONDA_PACKAGES = {
     "postgres": "postgresql=18",
     "rclone": "rclone=1",
 }
+SELF_CONTAINED_PROGRAMS = ("sops", "age-keygen", "gitea")
+"""The programs of `make test`. They are installed together and without dependencies, because each
+run of micromamba takes seconds to read the package index.
+"""
 INSTALL_TIMEOUT_S = 300
 
 
@@ -33,10 +37,14 @@ def require_program(name: str) -> Path:
 
 def require_conda_program(name: str) -> Path:
     """Return the path of conda-forge's build of a program, even if the PATH has another version."""
-    prefix = Path(sys.prefix) / "conda" / name
+    directory, packages = name, [CONDA_PACKAGES[name]]
+    if name in SELF_CONTAINED_PROGRAMS:
+        directory = "-".join(SELF_CONTAINED_PROGRAMS)
+        packages = ["--no-deps", *(CONDA_PACKAGES[other] for other in SELF_CONTAINED_PROGRAMS)]
+    prefix = Path(sys.prefix) / "conda" / directory
     program = prefix / "bin" / name
     prefix.parent.mkdir(exist_ok=True)
-    with (prefix.parent / f"{name}.lock").open("w") as lock:
+    with (prefix.parent / f"{directory}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not program.exists():
             micromamba = shutil.which("micromamba")
@@ -44,7 +52,7 @@ def require_conda_program(name: str) -> Path:
                 pytest.skip(f"{name} is not installed; install it, or install micromamba")
             create = [micromamba, "create", "--quiet", "--yes", "--prefix", str(prefix)]
             subprocess.run(
-                [*create, "--channel", "conda-forge", CONDA_PACKAGES[name]],
+                [*create, "--channel", "conda-forge", *packages],
                 check=True,
                 timeout=INSTALL_TIMEOUT_S,
             )
