@@ -18,9 +18,14 @@ def check_project_names(specs: Sequence[ServiceSpec], state: State, removed: Set
 
     Return a warning for each name that two services share already.
     """
-    if not any(spec.project for spec in specs):
+    projects = {spec.project.name for spec in specs if spec.project}
+    if not projects:
         return []
-    before = {name: spec for name in state.services if (spec := state.live_spec(name))}
+    before = {
+        name: spec
+        for name in state.services
+        if (spec := state.live_spec(name)) and spec.project and spec.project.name in projects
+    }
     after = {name: spec for name, spec in before.items() if name not in removed}
     users: dict[tuple[str, str], list[str]] = {}
     for service, spec in sorted((after | {spec.name: spec for spec in specs}).items()):

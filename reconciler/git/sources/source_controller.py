@@ -232,11 +232,14 @@ class SourceController:
         sources change.
         """
         tasks: dict[str, tuple[tuple[str, ...], asyncio.Task[None]]] = {}
+        sources: object = None
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
                     state = self._ledger.state
-                    desired = {name: _source_identity(s) for name, s in state.sources.items()}
+                    if state.sources is not sources:
+                        sources = state.sources
+                        desired = {name: _source_identity(s) for name, s in state.sources.items()}
                     for name in [n for n, (i, _) in tasks.items() if desired.get(n) != i]:
                         tasks.pop(name)[1].cancel()
                         self._poll_states.pop(name, None)

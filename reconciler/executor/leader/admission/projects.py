@@ -223,13 +223,15 @@ class _ProjectChecker:
         """Yield a problem for each secret that would lose its value, or get another stack's."""
         is_decrypted = self._request.owner != MANUAL_OWNER
         from_files = {block.name for block in self._original.secrets if block.sops_file}
-        foreign_users = self._map_foreign_secrets_to_users()
+        foreign_users: dict[str, str] = {}
         seen: set[str] = set()
         for spec in self._original.specs_in_source_order():
             for resource, field in referenced_resources(spec).items():
                 name = resource.name
                 if resource.kind != "secret" or name in seen:
                     continue
+                if not seen:  # only now, because it reads every workload of the cluster
+                    foreign_users = self._map_foreign_secrets_to_users()
                 seen.add(name)
                 position = self._original.field_position(spec.name, field)
                 stored = self._stored_secret(self._project.secret_name(name))
