@@ -1,4 +1,4 @@
-"""Keep a shared cluster up only while tests use it: three idle nodes take a tenth of a core."""
+"""Keep a shared cluster up only while tests use it, because idle nodes use processor time too."""
 
 from __future__ import annotations
 
