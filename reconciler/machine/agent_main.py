@@ -16,7 +16,7 @@ import structlog
 from reconciler.errors import Conflict, MillError, NotFound
 from reconciler.executor.containerd import containers
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.machine.installation import NodeInstallation, acquire_agent_lock_file
 from reconciler.machine.teardown import (
@@ -40,7 +40,7 @@ from reconciler.node.process_lifecycle import (
     run_node_until_stopped,
     set_up_node_process,
 )
-from reconciler.plan.deploy_plan import build_dependency_graph, group_by_dependency_level
+from reconciler.plan.dependency_order import group_allocs_by_dependency_level
 from reconciler.raft import disk_and_quorum_recovery
 from reconciler.raft.settings_and_members import RaftMember
 from reconciler.util.files import write_private_file
@@ -275,23 +275,16 @@ def plan_alloc_stop_order(state: State, node: str) -> list[dict[str, float]]:
 
     Each group maps an allocation id to its seconds from the stop signal to SIGKILL.
     """
-    local_allocs = [
-        alloc for alloc in state.active_allocs_on_node(node) if alloc.status not in ENDED_STATUSES
-    ]
-    specs = {
-        alloc.id: spec for alloc in local_allocs if (spec := state.spec_of_alloc(alloc)) is not None
-    }
-    levels = group_by_dependency_level(build_dependency_graph(specs.values()))
-    stop_waves = []
-    for level in reversed(levels):
-        wave = {
-            alloc.id: specs[alloc.id].stop_timeout_ms / 1000
-            for alloc in local_allocs
-            if alloc.id in specs and alloc.service in level
+    levels = group_allocs_by_dependency_level(state, state.active_allocs_on_node(node))
+    waves = (
+        {
+            alloc.id: spec.stop_timeout_ms / 1000
+            for alloc in level
+            if (spec := state.spec_of_alloc(alloc)) is not None
         }
-        if wave:
-            stop_waves.append(wave)
-    return stop_waves
+        for level in reversed(levels)
+    )
+    return list(filter(None, waves))
 
 
 def count_connections(pid: int, port: int) -> int:

@@ -31,14 +31,10 @@ from reconciler.executor.leader.lifecycle.heal_services import (
 from reconciler.executor.rpc.messages import AllocReport, StartRequest
 from reconciler.fsm.allocation_index import copy_allocations_with_update
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import (
-    PLANNED_EXIT_REASON,
-    Allocation,
-    AllocStatus,
-    persistent_volumes,
-)
+from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, AllocStatus
 from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.dependency_order import is_being_restored
 from reconciler.util.aligned_timers import TICK_S, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain, report_failure
@@ -85,8 +81,7 @@ def build_local_start_request(state: State, alloc: Allocation, term: int) -> Sta
         return None
     if not is_in_service(alloc) or has_unfinished_deploy(state, alloc):
         return None
-    backups = (state.backups.get(volume.name) for volume in persistent_volumes(spec))
-    if any(item and item.job and item.job.kind == "restore" for item in backups):
+    if is_being_restored(state, spec):
         return None
     return alloc_start_request(state, alloc, term)
 

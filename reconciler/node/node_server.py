@@ -42,6 +42,11 @@ from reconciler.executor.agent.backups import (
     VolumeRestorer,
 )
 from reconciler.executor.agent.container_runtime import NodeContainerRuntime, find_tmpfs_directory
+from reconciler.executor.agent.dependency_gate import (
+    HEALTHY_ALLOCS_RPC,
+    DependencyGate,
+    query_healthy_allocs,
+)
 from reconciler.executor.agent.drift_correction import DriftCorrector
 from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
@@ -799,8 +804,10 @@ class NodeServer:
             time.monotonic,
             sync_stop_mark=self.restart_records.sync_stop_mark,
             make_room=self.disk_reserves.make_room,
+            dependencies=self._create_dependency_gate(),
         )
         handlers: RpcHandlers = {
+            HEALTHY_ALLOCS_RPC: supervisor.list_healthy_allocs,
             **self.ca.rpc_handlers,
             BACKUP_JOB_RPC: self._create_backup_jobs(runtime, supervisor).stream_reports,
             **(
@@ -846,6 +853,16 @@ class NodeServer:
             self.config.name, handlers, agent.explain_stale_leader_rejection
         )
         return supervisor
+
+    def _create_dependency_gate(self) -> DependencyGate:
+        assert self.edge is not None, "created first"
+        edge, peers = self.edge, PeerClient(self.ledger, self.credentials)
+        return DependencyGate(
+            self.local_view,
+            lambda: edge.served_state,
+            partial(query_healthy_allocs, peers),
+            time.monotonic,
+        )
 
     async def _run_local_restarts(self, supervisor: AllocSupervisor) -> None:
         assert self.agent is not None, "started first"

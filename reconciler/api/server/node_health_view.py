@@ -82,6 +82,6 @@ class NodeHealthView(msgspec.Struct, frozen=True):
             probe_failures={
                 report.alloc: report.detail
                 for report in agent.allocs.values()
-                if report.phase == "running" and not report.healthy and report.detail
+                if report.phase in ("starting", "running") and not report.healthy and report.detail
             },
         )

@@ -21,6 +21,11 @@ from reconciler.executor.agent.container_runtime_interface import (
     ContainerStartError,
     ExistingContainer,
 )
+from reconciler.executor.agent.dependency_gate import (
+    DependencyGate,
+    HealthyAllocs,
+    HealthyAllocsQuery,
+)
 from reconciler.executor.agent.health_probes import (
     HealthTracker,
     ProbeResult,
@@ -72,7 +77,9 @@ class AllocSupervisor:
         lease_s: float = LEASE_DURATION_S,
         sync_stop_mark: Callable[[str], Awaitable[None]] | None = None,
         make_room: Callable[[], bool] = lambda: False,
+        dependencies: DependencyGate | None = None,
     ) -> None:
+        self._dependencies = dependencies
         self._make_room = make_room
         self._sync_stop_mark = sync_stop_mark
         self._restartable: set[str] = set()
@@ -260,6 +267,11 @@ class AllocSupervisor:
             else tuple(self._actors[a].report for a in sorted(self._actors))
         )
 
+    async def list_healthy_allocs(self, _query: HealthyAllocsQuery) -> HealthyAllocs:
+        """Return the allocations that pass their health check, for a dependent's node."""
+        running = (report for report in self.list_alloc_reports() if report.phase == "running")
+        return HealthyAllocs(tuple(report.alloc for report in running if report.healthy))
+
     def begin_shutdown(self) -> None:
         """Stop accepting requests and report all allocations as absent, so traffic moves elsewhere.
 
@@ -366,6 +378,7 @@ class AllocSupervisor:
             self._pause_counts,
             self._make_room,
             None if request is not None and request.once else self._sync_stop_mark,
+            self._dependencies,
         )
         self._actors[alloc] = actor
         return actor
@@ -439,6 +452,7 @@ class AllocRunner(msgspec.Struct):
     pause_counts: Counter[str]
     make_room: Callable[[], bool]
     sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
+    dependencies: DependencyGate | None = None
     local_restart_reason: str = ""
     is_restart_due: bool = False
     has_container: bool = False
@@ -526,6 +540,10 @@ class AllocRunner(msgspec.Struct):
         self.send_report(report)
 
     async def _start(self, request: StartRequest) -> None:
+        if request.depends_on and not await self._wait_unless_superseded(
+            self._wait_for_dependencies(request)
+        ):
+            return
         if request.alone and not await self._wait_until_exclusive(request):
             return
         if request.leased and not await self._wait_unless_superseded(self.lease.wait_until_held()):
@@ -536,6 +554,21 @@ class AllocRunner(msgspec.Struct):
             await self._start_now(request)
         finally:
             self.start_slots.release()
+
+    async def _wait_for_dependencies(self, request: StartRequest) -> None:
+        def report_wait(detail: str) -> None:
+            self._publish_report(
+                AllocReport(
+                    alloc=self.alloc, phase="starting", restarts=request.restarts, detail=detail
+                )
+            )
+
+        if self.dependencies is not None:
+            with contain("allocation", self.alloc):
+                if request.leased and self.running_incarnation >= 0:
+                    # Nothing would stop the unhealthy container if the lease expired meanwhile.
+                    await self.runtime.terminate(self.alloc, request.stop_timeout_ms / 1000)
+                await self.dependencies.wait(request, report_wait)
 
     async def _wait_until_exclusive(self, request: StartRequest) -> bool:
         """Wait until no other container of the service is on this node; an abandoned one may still

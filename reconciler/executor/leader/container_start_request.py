@@ -97,7 +97,12 @@ def task_run_start_request(state: State, run: TaskRun, term: int) -> StartReques
         state, run, spec, term, ProbeConfig(kind="running"), RUN_STOP_TIMEOUT_MS
     )
     return msgspec.structs.replace(
-        request, once=True, timeout_ms=spec.timeout_ms, terminal=run.terminal, piped=run.piped
+        request,
+        once=True,
+        timeout_ms=spec.timeout_ms,
+        terminal=run.terminal,
+        piped=run.piped,
+        depends_on=spec.depends_on if run.deploy or run.due_ms else (),  # a user does not wait
     )
 
 

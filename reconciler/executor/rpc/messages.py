@@ -179,6 +179,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     local_restarts: int = added_in_format(9, 0)
     drill: bool = added_in_format(10, False)
     """Start the container only once nothing outside the cluster can be reached from this node."""
+    depends_on: tuple[str, ...] = added_in_format(1, ())
+    """The services that the start waits for. An older agent ignores this, and starts at once."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
@@ -208,6 +210,7 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
 
     `healthy`: the health check's result; None before the first, and the last one if `exited`.
     `since_start_s`: the time from the start of this incarnation to the report of that result.
+    `detail`: the text of that result; if `starting`, the dependencies that the start waits for.
     `error`: why a start failed. `node_fault`: the start may succeed on another node.
     `tail`: the last log lines of an exited container.
     `timed_out`: it was stopped for running too long; if `absent`, the stop needed SIGKILL.

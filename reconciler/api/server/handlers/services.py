@@ -99,7 +99,7 @@ def _describe_waiting_reason(state: State, name: str) -> str:
 
 
 def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[str, str]:
-    """Return why each running allocation is unhealthy, by allocation ID, as reported to
+    """Return why each allocation is unhealthy or waits to start, by allocation ID, as reported to
     the leader.
     """
     return ChainMap(

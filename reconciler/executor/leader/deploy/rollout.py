@@ -333,7 +333,7 @@ class ContainerStartStage(msgspec.Struct):
                 )
                 continue
             if report is not None:
-                await self._warn_about_unpersisted_data(change, report)
+                await self._warn_about_report(change, report)
                 if await self._retry_early_exit(change, alloc, report):
                     marked_healthy = False
                     replicas.mark_failed(alloc.slot)
@@ -373,16 +373,17 @@ class ContainerStartStage(msgspec.Struct):
             next_report = self.ctx.agents.event_for_next_report_about(alloc_id)
             await wait_for_first_completed(batch.wait(), next_report.wait())
 
-    async def _warn_about_unpersisted_data(
-        self, change: ServiceChange, report: AllocReport
-    ) -> None:
-        """Warn once per deploy about data outside any volume. Planning misses it if the image was
-        just built.
+    async def _warn_about_report(self, change: ServiceChange, report: AllocReport) -> None:
+        """Warn once per deploy about a wait for a dependency, and about data outside any volume,
+        which planning misses if the image was just built.
         """
         state = self.ctx.ledger.state
-        for text in unpersisted_data_warnings(
-            self.ctx.get_service_spec(change), report.volumes, state
-        ):
+        texts = [
+            *unpersisted_data_warnings(self.ctx.get_service_spec(change), report.volumes, state)
+        ]
+        if report.phase == "starting" and report.detail:
+            texts.append(f"{change.service} is {report.detail}")
+        for text in texts:
             recorded = {
                 event.data.message
                 for event in state.deploy_events.get(self.ctx.deploy_id, ())
@@ -567,7 +568,8 @@ class _StartupDeadline(msgspec.Struct):
     def remaining_s(self, alloc: Allocation, report: AllocReport | None) -> float:
         """Return the seconds until the deadline, or infinity once the allocation is healthy."""
         now = self.ctx.ledger.clock.monotonic()
-        if self._waiting_since < 0:
+        awaits_dependency = report is not None and report.phase == "starting" and report.detail
+        if self._waiting_since < 0 or awaits_dependency:  # the agent limits that wait
             self._waiting_since, self._stalled_before_s = now, self.stalls.stalled_s
         stalled_s = self.stalls.stalled_s - self._stalled_before_s
         if self._passed and alloc.status == "healthy":

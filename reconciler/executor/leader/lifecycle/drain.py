@@ -21,6 +21,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.dependency_order import group_allocs_by_dependency_level
 from reconciler.plan.drain import (
     DrainMove,
     can_stop_old_alloc_early,
@@ -125,9 +126,11 @@ class DrainController(msgspec.Struct):
                     state, pair
                 ):
                     await self._retire(pair)
-        for alloc in next_allocs_to_move(state)[: max(0, MAX_CONCURRENT_MOVES - len(moves))]:
+        free_moves = MAX_CONCURRENT_MOVES - len(moves)
+        for alloc in _order_moves(state):
             with contain("allocation", alloc.id):
-                await self._schedule_replacement(alloc)
+                if free_moves > 0 and await self._start_move(alloc):
+                    free_moves -= 1
 
     # -- leadership ------------------------------------------------------------------------
 
@@ -185,26 +188,27 @@ class DrainController(msgspec.Struct):
             to=pair.survivor.node,
         )
 
-    async def _schedule_replacement(self, alloc: Allocation) -> None:
+    async def _start_move(self, alloc: Allocation) -> bool:
+        """Schedule an allocation's replacement, or stop it. Return False if it has to stay."""
         now = self.ledger.clock.monotonic()
         if now < self._capacity_retry_at.get(alloc.service, 0.0):
-            return
+            return False
         state = self.ledger.state
         spec = state.spec_of_alloc(alloc)
         if spec is not None and spec.per_node:
-            if not _has_movable_allocs(state, alloc.node):
-                # Stop it last: the node's other allocations may depend on it.
-                await self._stop(alloc)
-            return
+            if _has_movable_allocs(state, alloc.node):
+                return False  # stop it last: the node's other allocations may depend on it
+            await self._stop(alloc)
+            return True
         target = find_replacement_node(state, alloc)
         service = state.services.get(alloc.service)
         if not isinstance(target, str) or service is None:
             self._capacity_retry_at[alloc.service] = now + CAPACITY_RETRY_DELAY_S
-            return
+            return False
         self._capacity_retry_at.pop(alloc.service, None)
         if spec is not None and spec.forbids_concurrent_containers:
             await self._stop(alloc)  # healing then fills the vacant slot on another node
-            return
+            return True
         await self.ledger.propose_command(
             c.ScheduleAlloc(
                 alloc=self.new_id(alloc.service),
@@ -215,6 +219,7 @@ class DrainController(msgspec.Struct):
                 replaces=alloc.id,
             )
         )
+        return True
 
     async def _stop(self, alloc: Allocation) -> None:
         await self.ledger.propose_command(
@@ -225,6 +230,24 @@ class DrainController(msgspec.Struct):
                 reason="its node is being drained",
             )
         )
+
+
+def _order_moves(state: State) -> list[Allocation]:
+    """Return the next allocations to move, dependencies first: a replacement must not start just
+    before its dependency stops. A per-node allocation stays while another on its node needs it.
+    """
+
+    def is_needed_on_its_node(alloc: Allocation) -> bool:
+        spec = state.spec_of_alloc(alloc)
+        others = map(state.spec_of_alloc, state.active_allocs_on_node(alloc.node))
+        return (
+            spec is not None
+            and spec.per_node
+            and any(other and alloc.service in other.depends_on for other in others)
+        )
+
+    levels = group_allocs_by_dependency_level(state, next_allocs_to_move(state))
+    return [alloc for level in levels for alloc in level if not is_needed_on_its_node(alloc)]
 
 
 def _has_movable_allocs(state: State, node: str) -> bool:

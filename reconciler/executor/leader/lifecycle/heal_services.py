@@ -290,6 +290,8 @@ class AllocHealingController(msgspec.Struct):
         ):
             # Its node has replaced the container that was healthy.
             await self._set_status(alloc, "starting", report.local_restart_reason)
+        elif current == "coming" and report.detail and alloc.status in ("running", "healthy"):
+            await self._set_status(alloc, "starting", report.detail)
         elif current == "ended" or (
             current == "sick"
             and alloc.status == "running"

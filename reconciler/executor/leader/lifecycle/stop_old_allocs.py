@@ -27,6 +27,7 @@ from reconciler.fsm.allocation_index import (
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.dependency_order import MAX_STOP_WAIT_S, select_services_that_stop_later
 from reconciler.util.containment import contain
 
 log = structlog.get_logger()
@@ -99,6 +100,7 @@ class OldAllocShutdownController(msgspec.Struct):
         edges = self.agents.agents_serving_traffic()
         served_index = min((agent.edge_index for agent in edges), default=0)
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
+        still_needed = select_services_that_stop_later(self.ledger.state, stopping)
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
         for holder in stopping:
             with contain("allocation", holder.id):
@@ -108,6 +110,8 @@ class OldAllocShutdownController(msgspec.Struct):
                     continue  # an unreachable node becomes `down`, and its allocations `lost`
                 if holder.id in agent.removed_allocs:
                     removed.append((holder, agent))
+                elif holder.service in still_needed and now < until + MAX_STOP_WAIT_S:
+                    continue
                 elif (
                     not (isinstance(holder, Allocation) and holder.routed)
                     or (served_index >= index and holder.address not in busy_addresses)
