@@ -54,6 +54,7 @@ MONTHS_UNTIL_STEADY = MAX_CLUSTER_BACKUPS // CLUSTER_BACKUPS_PER_MONTH + KEPT_RE
 """The store is the last to reach its limit: it keeps the images of each revision in each cluster
 backup."""
 CERTIFICATE_LIFETIME = timedelta(days=90)
+PACK_DIRECTORY_RE = re.compile(r"/restic/cache\b|/store/.*/(data/[0-9a-f]{2}|index)$")
 
 MANIFEST = f"""service "web" {{
   image = "images.mill/web:vRELEASE"; port = 8080; replicas = REPLICAS
@@ -115,12 +116,17 @@ class ShiftedAuthority(AcmeProxy):
 
 
 class Sizes(NamedTuple):
-    """What a node uses at the end of a month, in KiB and in numbers of things."""
+    """What a node uses at the end of a month, in KiB and in numbers of things.
+
+    `packs` counts restic's data and index files and their cached copies, which pile up until restic
+    repacks them every few months. `files` counts all others, including the store's snapshots.
+    """
 
     memory: int
     state: int
     disk: int
     files: int
+    packs: int
     records: dict[str, int]
 
 
@@ -302,20 +308,22 @@ class AgeingCluster:
         """
         state = replace(self.read_state(), events=(), receipts=())
         status = Path(f"/proc/{self.cluster.pid('node-1')}/status").read_text()
-        blocks = files = 0
+        blocks = files = packs = 0
         for root in (self.cluster.dev.data_dir, self.work_dir / "store"):
             for directory, subdirectories, names in os.walk(root):
                 subdirectories[:] = set(subdirectories) - {"log", "audit", "reserve-node-1"}
+                has_packs = bool(PACK_DIRECTORY_RE.search(directory))
                 for name in names:  # restic creates up to 256 directories, over many years.
                     with contextlib.suppress(FileNotFoundError):
                         if not name.endswith(".log"):
                             blocks += os.lstat(Path(directory, name)).st_blocks
-                            files += 1
+                            files, packs = files + (not has_packs), packs + has_packs
         return Sizes(
             int(re.search(r"RssAnon:\s+(\d+)", status)[1]),
             len(encode_state_snapshot(state)) // 1024,
             blocks // 2,
             files,
+            packs,
             {name: len(value) for name, value in asdict(state).items() if isinstance(value, dict)},
         )
 
@@ -363,6 +371,9 @@ def check_growth(history: list[Sizes]) -> None:
         before, after = (pick(getattr(sizes, name) for sizes in part) for part in (early, late))
         print(f"{name}: {before} at first, {after} at last")
         assert after <= before * slack, f"{name} is still growing"
+    # Packs rise and fall by a tenth, so compare the latest minimum with the earliest maximum.
+    before, after = max(sizes.packs for sizes in early), min(sizes.packs for sizes in late)
+    assert after <= before * 1.05, "packs are still growing"
     for name in history[-1].records:
         before = max(sizes.records[name] for sizes in early)
         assert min(sizes.records[name] for sizes in late) <= before, f"{name} is still growing"
@@ -384,7 +395,8 @@ async def prove(node: AgeingCluster, months: int) -> None:
         history.append(sizes := node.measure())
         print(
             f"{day} after {time.monotonic() - started_s:.0f} s: memory {sizes.memory} KiB, "
-            f"state {sizes.state} KiB, disk {sizes.disk} KiB in {sizes.files} files",
+            f"state {sizes.state} KiB, disk {sizes.disk} KiB in {sizes.files} files "
+            f"and {sizes.packs} packs",
             flush=True,
         )
     print("records:", {name: count for name, count in sizes.records.items() if count})
