@@ -72,6 +72,25 @@ def describe_volume(directory: Path) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.containers
+async def test_finished_restore_survives_a_power_cut(node: BackupTestNode, tmp_path: Path) -> None:
+    image, after_cut = tmp_path / "image", tmp_path / "after-cut"
+    subprocess.run(["mkfs.ext4", "-q", image, "16M"], check=True)
+    subprocess.run(["mount", "-o", "loop", image, node.volumes], check=True)
+    try:
+        populate_volume(node.volumes / "db.1")
+        await node.back_up("b1")
+        assert not (await node.restore("r1")).error
+        shutil.copy(image, after_cut)  # only what has reached the disk
+    finally:
+        subprocess.run(["umount", "--lazy", node.volumes], check=True)
+    subprocess.run(["mount", "-o", "loop", after_cut, node.volumes], check=True)
+    try:
+        assert (node.volumes / "db.r1/base/table").read_text() == "rows"
+    finally:
+        subprocess.run(["umount", "--lazy", node.volumes], check=True)
+
+
 async def test_restore_preserves_owners_modes_and_xattrs(node: BackupTestNode) -> None:
     populate_volume(node.volumes / "db.1")
     backup = await node.back_up("one")
