@@ -7,6 +7,7 @@ keepalive, so a connection that mill leaves half open would hang for good.
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
@@ -145,11 +146,14 @@ class ClientScenario:
             self.machines.start_agent(number)
 
     @contextmanager
-    def measure(self, event: str, kind: Literal["deploy", "move", "outage"]) -> Iterator[None]:
+    def measure(
+        self, event: str, kind: Literal["deploy", "move", "boot", "outage"]
+    ) -> Iterator[None]:
         """Record each client's longest gap and failed calls, until all have recovered.
 
-        Clients return soon after their servers. Except in an outage, no gap comes near a database's
-        `stop_timeout`. A deploy holds new connections, so only one call on each open one fails.
+        Clients return soon after their servers. In a deploy or a move, no gap comes near a
+        database's `stop_timeout`. A deploy holds new connections, so only one call on each open one
+        fails. After a boot none does, because `depends_on` delays the clients.
         """
         self.wait_for_clients()
         began = time.monotonic()
@@ -158,7 +162,7 @@ class ClientScenario:
         unavailable_s = time.monotonic() - began
         self.wait_for_clients()
         max_gap_s = unavailable_s + MAX_RECONNECT_S
-        if kind != "outage":
+        if kind in ("deploy", "move"):
             max_gap_s = min(max_gap_s, DATABASE_STOP_TIMEOUT_S / 4)
         row = self.table[event] = []
         for client, connections in CONNECTIONS.items():
@@ -168,7 +172,8 @@ class ClientScenario:
             row.append(f"{gap_s:.1f} s, {len(errors)}")
             if errors:
                 print(f"{event}: {client}: first {errors[0]}; last {errors[-1]}")
-            if gap_s > max_gap_s or (kind == "deploy" and len(errors) > connections):
+            max_errors = {"deploy": connections, "boot": 0}.get(kind, math.inf)
+            if gap_s > max_gap_s or len(errors) > max_errors:
                 self.broken_promises.append(f"{event}: {client}: {row[-1]} failed")
         print(f"{event} ({unavailable_s:.0f} s): {row}", flush=True)
 
@@ -240,13 +245,10 @@ def test_real_clients_follow_their_servers(scenario: ClientScenario) -> None:
             )
         )
     scenario.cut_power("power cut of the follower", 2)
-    with scenario.measure("boot of both machines", "outage"):
+    with scenario.measure("boot of both machines", "boot"):
         scenario.power_off(1, 2)
         scenario.power_on(1, 2)
         scenario.wait_for_containers(1, "clients")
-    # `depends_on` has kept the clients from starting before their servers.
-    if failed := [c for client in CONNECTIONS for c in scenario.read_calls(client) if not c.is_ok]:
-        scenario.broken_promises.append(f"boot: {failed[0].detail}")
 
     scenario.deploy("v1", 1, 2)
     with scenario.measure("drain", "move"):
