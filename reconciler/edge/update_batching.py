@@ -63,7 +63,7 @@ def adds_only_services_that_are_starting(
     """Return True if `desired` only adds new services without endpoints, whose deploy is still
     starting containers and has nothing that waits for them.
 
-    Such a service has no DNS name yet. Updating Envoy later, while the containers become healthy,
+    Such a service has no callers yet. Updating Envoy later, while the containers become healthy,
     leaves the processors to their start.
     """
     new_services = {

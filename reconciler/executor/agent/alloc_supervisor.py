@@ -754,6 +754,8 @@ class AllocRunner(msgspec.Struct):
         tracker = HealthTracker(probe)
         detail, reported_ms = "", 0
         awaits_port = target.can_poll_port and probe.kind in ("http", "tcp")
+        if probe.kind == "command" and self.dependencies is not None:
+            await self.dependencies.wait_for_own_names(self.alloc)
         while True:
             since_ms = round((self.now() - self.started_at) * 1000)
             eager = tracker.healthy is None or since_ms < probe.eager_ms

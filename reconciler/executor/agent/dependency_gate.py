@@ -36,6 +36,7 @@ REPORT_DELAY_S = 2.0
 """A shorter wait is not reported. It may only be this node's log that is catching up."""
 EDGE_TIMEOUT_S, EDGE_POLL_INTERVAL_S = 5.0, 0.01
 """How long to wait for this node's edge to route to a dependency that is healthy."""
+OWN_NAMES_TIMEOUT_S = 2.0
 
 
 class HealthyAllocsQuery(VersionedStruct, frozen=True, since=11):
@@ -100,6 +101,15 @@ class DependencyGate(msgspec.Struct):
                 log.info("alloc_waits_for_dependencies", alloc=request.alloc, services=missing)
                 on_wait(f"waiting for {', '.join(missing)} to be healthy (`depends_on`)")
             await completes_within(POLL_INTERVAL_S, self.view.wait_for_change(state))
+
+    async def wait_for_own_names(self, alloc: str) -> None:
+        """Wait briefly until the node's DNS knows a new container. Until then, a health check that
+        calls its service by name would reach the old version.
+        """
+        deadline = self.now() + OWN_NAMES_TIMEOUT_S
+        # the edge has no event for this, and is normally ahead
+        while alloc not in self.served_state().allocations and self.now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(EDGE_POLL_INTERVAL_S)
 
     async def _check_dependencies(
         self, state: State, request: StartRequest

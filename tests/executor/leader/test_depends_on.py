@@ -100,6 +100,17 @@ async def test_deploy_says_that_it_waits_for_an_unchanged_dependency(tmp_path: P
         assert (await w.has_ended(deploy)).outcome == "deployed"
 
 
+async def test_health_command_runs_only_once_dns_knows_the_container(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 1, timings=TIMINGS) as w:
+        w.nodes["node-1"].served_state = w.ledger.state
+        deploy = await w.deploy(DB)
+        await w.until(lambda s: any(a.status == "running" for a in s.allocations.values()))
+        await asyncio.sleep(1)  # virtual time
+        assert [alloc.status for alloc in w.ledger.state.allocations.values()] == ["running"]
+        w.nodes["node-1"].served_state = None
+        assert (await w.has_ended(deploy, 0.9)).outcome == "deployed"
+
+
 async def test_dependency_without_replicas_is_not_waited_for(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, 1, timings=TIMINGS) as w:
         deploy = await w.deploy(replace(DB, replicas=0), APP)
