@@ -186,7 +186,7 @@ def build_due_notification(
 def _record_announcement(
     receiver: str, rollback: RollbackAnnouncement, active_alarms: Sequence[Alarm], now_ms: int
 ) -> list[SentNotification]:
-    """Return the record that a rollback was announced, which is never resolved. If its alarm is
+    """Return the record of a rollback's announcement, which gets no later message. If its alarm is
     active, also return a record for that, so that only the alarm's end is sent.
     """
     alarm = rollback.alarm

@@ -474,17 +474,17 @@ class World:
             self.update(source, is_held=False, asked=head if head in facts.undone_commits else None)
 
     async def rollback(self, source: str) -> None:
+        before = self.find_running(source)
         deploy = await self._roll_back(source, SourceRollbackRequest(source, "", ADA))
         task = self.state.tasks["report"]
         _require(
             task.digest == make_digest(self.find_running(source)), 4, "a task is not rolled back"
         )
-        facts = self.facts[source]
-        self.update(
-            source,
-            commit=self.find_commit(deploy.hold.commit).number,
-            approved=facts.approved - {facts.commit},
-        )
+        facts, commit = self.facts[source], self.find_commit(deploy.hold.commit).number
+        self.update(source, commit=commit, approved=facts.approved - {facts.commit})
+        if facts.watched and self.find_running(source) == before:
+            # The watch is that of an earlier rollback, and its failure does not undo this one.
+            self.update(source, watched=(*facts.watched[:2], commit))
 
     async def rollback_service(self, source: str) -> None:
         await self._roll_back(source, RollbackRequest("web", None, ADA, hold=True))

@@ -68,6 +68,11 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
         "push change; pass-watch staging; push change; approve prod; pass-watch prod; "
         "push readme; approve prod",
         f"{RELEASE}; rollback prod; push revert; pass-watch staging; approve prod; fail-watch prod",
+        "push change; rollback-service prod; rollback prod; fail-watch prod; resume prod; "
+        "push change; rollback prod",
+        "push change; rollback-service prod; resume prod; fail-watch prod; rollback prod; "
+        "hotfix prod; push revert",
+        "push change; rollback-service prod; rollback prod; push revert; fail-watch prod",
     ],
 )
 async def test_order_from_a_deeper_search_keeps_the_promises(events: str) -> None:

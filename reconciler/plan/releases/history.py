@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -267,6 +267,8 @@ class _Replay:
                     self._undone_rollback = deploy if deploy.reverted_by else None
                 if not deploy.reverted_by and self._live:
                     self._add_rollback(deploy)
+            elif deploy.reverts:
+                self._add_revert(deploy)
         if self._live:
             self._releases[self._live] = replace(self._releases[self._live], state="live")
         return ReleaseHistory(
@@ -348,6 +350,35 @@ class _Replay:
                 was_running=old.was_running if old and is_same else change.action == "unchanged",
             )
         return result
+
+    def _add_revert(self, deploy: Deploy) -> None:
+        """Record the released versions that an automatic rollback has restored.
+
+        They need not be those of the live release, if a user's rollback came during the watch. The
+        next commit's deploy omits them if it has the same ones.
+        """
+        releases = list(self._releases.values())
+        self._services = self._with_restored(
+            self._services, {c.service: c for c in deploy.changes}, [r.services for r in releases]
+        )
+        self._tasks = self._with_restored(
+            self._tasks, {c.task: c for c in deploy.tasks}, [r.tasks for r in releases]
+        )
+
+    def _with_restored(
+        self,
+        versions: Mapping[str, WorkloadVersion],
+        changes: Mapping[str, ServiceChange | TaskChange],
+        released: Sequence[Mapping[str, WorkloadVersion]],
+    ) -> Mapping[str, WorkloadVersion]:
+        for name, change in changes.items():
+            running = get_version(self._state, change)
+            if change.diverged or name not in versions or versions[name].is_same_as(running):
+                continue
+            candidates = (other[name] for other in reversed(released) if name in other)
+            if version := next(filter(running.is_same_as, candidates), None):
+                versions = {**versions, name: version}
+        return versions
 
     def _add_rollback(self, deploy: Deploy) -> None:
         live, hold = self._releases[self._live], deploy.hold

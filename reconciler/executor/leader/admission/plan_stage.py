@@ -29,7 +29,9 @@ def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
     if hold := intent.hold:
         names = [diff.service for diff in changed if diff.owner == hold.source]
         names += [diff.task for diff in planned.task_diffs if diff.action != "unchanged"]
-        intent = replace(intent, hold=replace(hold, services=tuple(names)))
+        intent = replace(
+            intent, hold=replace(hold, services=tuple(dict.fromkeys((*names, *hold.services))))
+        )
     return PlannedDeploy(intent, state, planned)
 
 

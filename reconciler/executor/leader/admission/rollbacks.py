@@ -142,6 +142,14 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         secrets=secrets,
         hold=replace(
             _build_hold(state, name, origin, request.reason),
+            # Also those that an earlier rollback has already taken back to this release.
+            services=tuple(
+                service
+                for service, version in (history.live.services.items() if history.live else ())
+                if service in rollback_plan.revisions
+                and service in release.services
+                and not version.is_same_as(release.services[service])
+            ),
             commit=release.commit,
             release=release.id if state.all_nodes_support_format(RELEASES_FORMAT) else "",
         ),

@@ -67,7 +67,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     """The result of `read`: what a request of any kind wants to run.
 
     A request has either a `manifest`, or `services` and `tasks` whose images are known. With
-    `error_if_unchanged`, a deploy that changes nothing fails. The plan sets `hold.services`.
+    `error_if_unchanged`, a deploy that changes nothing fails. The plan adds to `hold.services`.
     `undone` are the deploys that a rollback goes back past.
     """
 
