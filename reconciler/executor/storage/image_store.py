@@ -92,6 +92,8 @@ class PushedImageStore:
         self._blobs_dir = daemon_paths(disk_guard.directory).blobs_dir
         self._last_activity: dict[str, float] = {}
         self._uploads: dict[str, content_store.BlobUpload] = {}
+        self._upload_start_times: dict[str, float] = {}
+        """A file's time comes from its file system, whose clock may be behind this node's."""
         self._started_at = now()
         self._unwanted_records: set[str] = set()
         self._pinned: list[str] = []
@@ -114,6 +116,7 @@ class PushedImageStore:
         self.disk_guard.check_space_available()
         upload_id = secrets.token_hex(16)
         self._uploads[upload_id] = content_store.BlobUpload.create(self.uploads_dir / upload_id)
+        self._upload_start_times[upload_id] = self._now()
         return upload_id
 
     async def upload_offset(self, upload_id: str) -> int:
@@ -272,8 +275,9 @@ class PushedImageStore:
         """
         for file in list(self.uploads_dir.glob("*")):
             with contextlib.suppress(FileNotFoundError):  # `mill dev` nodes share the directory
-                if file.stat().st_mtime + IDLE_TIMEOUT_S < self._now():
-                    self._uploads.pop(file.name, None)
+                used_at = max(file.stat().st_mtime, self._upload_start_times.get(file.name, 0.0))
+                if used_at + IDLE_TIMEOUT_S < self._now():
+                    self._delete_upload(file.name)
                     file.unlink()
         await self._release_blobs()
         leases = await self.client.call(grpc_methods.LEASE_LIST, leases_pb2.ListRequest())
@@ -341,6 +345,7 @@ class PushedImageStore:
         return self._uploads[upload_id]
 
     def _delete_upload(self, upload_id: str) -> None:
+        self._upload_start_times.pop(upload_id, None)
         if blob_upload := self._uploads.pop(upload_id, None):
             blob_upload.path.unlink(missing_ok=True)
 

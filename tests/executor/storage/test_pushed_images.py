@@ -340,6 +340,15 @@ async def test_discard_frees_the_layers_on_both_nodes_while_pushes_continue(
         assert await is_stored_on(cluster, node, new)
 
 
+async def test_upload_survives_cleanup_if_file_times_lag_behind(cluster: ImageCluster) -> None:
+    client, store = cluster.registry_client(), cluster.image_nodes["node-1"].images.store
+    cluster.store_clock.ahead_s += 50 * 3600.0
+    location = (await client.post("/v2/web/blobs/uploads/")).headers["location"]
+    await store.collect_garbage(set())
+    response = await client.put(location, content=b"data", params={"digest": digest_of(b"data")})
+    assert response.status_code == 201
+
+
 async def test_abandoned_push_is_deleted_after_an_hour(cluster: ImageCluster) -> None:
     client, store = cluster.registry_client(), cluster.image_nodes["node-1"].images.store
     retained_image, data = small_image("kept"), secrets.token_bytes(5000)
