@@ -75,8 +75,12 @@ class StatementChecker:
         world = self._world
         changes = _MANUAL_CHANGE_RE.findall(text)
         for commit, rest in _RUNNING_CLAIM_RE.findall(text):
-            exempt = {name for name, _, _ in changes} | set(re.findall(r"[\w-]+", rest))
-            services = [name for name in world.list_services(source) if name not in exempt]
+            named, services = set(re.findall(r"[\w-]+", rest)), world.list_services(source)
+            if rest.startswith(", in "):  # The claim is about these services only.
+                services = [name for name in services if name in named]
+            else:
+                exempt = {name for name, _, _ in changes} | named
+                services = [name for name in services if name not in exempt]
             self._check_claim("1-running-commit", where, commit, services)
         for service, words, user in changes:
             kind, version = _KIND_BY_WORDS[words], world.running_version(service)

@@ -29,6 +29,9 @@ REGRESSIONS = {
     "rebuild_of_the_same_image_keeps_the_watch_and_is_rolled_back_with_it": (
         "build; traffic off; stage web-500; stage readme; suspend staging; traffic on"
     ),
+    "committed_hotfix_is_named_after_its_commit_is_rolled_back": (
+        "push wrong-prod-key+worker; hotfix worker; push hotfix; approve"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

@@ -300,8 +300,11 @@ class _Replay:
                 rolled_back_by=failed.reverted_by,
                 is_reverted=True,
             )
-            services = {n: c for n, c in services.items() if not failed.find_service_change(n)}
-            tasks = {n: c for n, c in tasks.items() if not failed.find_task_change(n)}
+            # A hotfix that the commit took over has nothing to revert to, and keeps running.
+            undone = {c.service for c in failed.changes if c.action != "unchanged"}
+            undone |= {c.task for c in failed.tasks if c.action != "unchanged"}
+            services = {n: c for n, c in services.items() if n not in undone}
+            tasks = {n: c for n, c in tasks.items() if n not in undone}
             self._services = self._with_changes(self._services, deploy, services)
             self._tasks = self._with_changes(self._tasks, deploy, tasks)
         self._releases[deploy.id] = release
