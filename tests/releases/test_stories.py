@@ -32,6 +32,9 @@ REGRESSIONS = {
     "committed_hotfix_is_named_after_its_commit_is_rolled_back": (
         "push wrong-prod-key+worker; hotfix worker; push hotfix; approve"
     ),
+    "rolled_back_commit_loses_its_success_after_the_head_has_moved": (
+        "build; stage web-500+worker; stage readme; stage readme"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Literal, NamedTuple
@@ -340,6 +341,15 @@ class CommitStatusReporter:
         """
         last_sent: CommitStatus | None = None
         unfinished, retry_delay_s = self._unfinished[name], RETRY_DELAY_S
+        # The commits whose last status is a success. The head may move on before their rollback.
+        passed = deque(
+            (
+                deploy.origin.commit
+                for deploy in self._ledger.state.deploys_in_post_deploy_watch()
+                if is_commit_deploy(deploy, name)
+            ),
+            MAX_UNFINISHED_STATUSES,
+        )
 
         def find_unsent_status(state: State) -> CommitStatus | None:
             source = state.sources.get(name)
@@ -350,7 +360,14 @@ class CommitStatusReporter:
                 return current
             waiting = (source.head, self._find_passed_over_head(source))
             commit = next((commit for commit in unfinished if commit not in waiting), "")
-            return find_final_status(state, source, commit) if commit else None
+            if commit:
+                return find_final_status(state, source, commit)
+            earlier = (commit for commit in passed if commit != source.head)
+            statuses = (find_final_status(state, source, commit) for commit in earlier)
+            has_rollback = source.quarantined or source.hold
+            return (
+                next((s for s in statuses if s.status == "failing"), None) if has_rollback else None
+            )
 
         while True:
             state = await self._ledger.wait_until(lambda now: find_unsent_status(now) is not None)
@@ -358,12 +375,17 @@ class CommitStatusReporter:
             assert commit_status is not None
             is_current = commit_status.commit == source.head
             wait_s = await self._send_status(source, commit_status, unfinished)
+            is_given_up = not is_current and retry_delay_s >= MAX_RETRY_DELAY_S
+            if (wait_s is None or is_given_up) and commit_status.commit in passed:
+                passed.remove(commit_status.commit)
             if wait_s is None:
                 retry_delay_s = RETRY_DELAY_S
+                if commit_status.status == "synced":
+                    passed.append(commit_status.commit)
                 if is_current or (last_sent and last_sent.commit == commit_status.commit):
                     last_sent = commit_status
                 continue
-            if not is_current and retry_delay_s >= MAX_RETRY_DELAY_S:
+            if is_given_up:
                 # The forge may no longer have the commit, as after a force push.
                 unfinished.pop(commit_status.commit, None)
             await asyncio.sleep(wait_s)
