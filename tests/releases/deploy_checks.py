@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from itertools import groupby
 
 from tests.releases.cluster import ContainerStart
 from tests.releases.forge import WATCH_S, StoryCommit
@@ -153,7 +154,8 @@ class DeployChecker:
         if is_resumed:
             source.undone_versions.discard(item)
             source.undone_keys -= keys
-        if keys & (source.failed_keys | source.undone_keys):
+        is_older = deploy["origin"]["kind"] == "rollback" and self._has_older_equal_secret(start)
+        if keys & (source.failed_keys | (set() if is_older else source.undone_keys)):
             if not is_retry and not any(name.startswith("api.key") for name in announced):
                 self._world.report("3-secret-returns", effect)
         elif item in source.failed_versions | source.undone_versions and not (
@@ -164,6 +166,16 @@ class DeployChecker:
             versions.discard(item)
         source.failed_keys -= keys
         source.undone_keys -= keys
+
+    def _has_older_equal_secret(self, start: ContainerStart) -> bool:
+        """Return True if the key was committed twice, and the container is from the first time.
+
+        That version of the secret is not the one that a user rolled back, despite its value.
+        """
+        world, service, version = self._world, start.service, start.version
+        runs = groupby(world.forge.commits, lambda c: world.version_in(c.files, service).key)
+        older = [list(commits) for key, commits in runs if key == version.key][:-1]
+        return any(world.is_version_of(c, service, version) for run in older for c in run)
 
     def _record_failure(self, deploy: Deploy) -> None:
         """Remember the faulty versions and new keys of a commit that mill has rolled back."""
