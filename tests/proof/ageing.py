@@ -371,9 +371,12 @@ def check_growth(history: list[Sizes]) -> None:
         before, after = (pick(getattr(sizes, name) for sizes in part) for part in (early, late))
         print(f"{name}: {before} at first, {after} at last")
         assert after <= before * slack, f"{name} is still growing"
-    # Packs rise and fall by a tenth, so compare the latest minimum with the earliest maximum.
-    before, after = max(sizes.packs for sizes in early), min(sizes.packs for sizes in late)
-    assert after <= before * 1.05, "packs are still growing"
+    # The first pruning of images merges their packs. These then return to two for each snapshot,
+    # which takes longer than this proof, so compare with the maximum before that pruning.
+    before = max(sizes.packs for sizes in history[:MONTHS_UNTIL_STEADY])
+    after = max(sizes.packs for sizes in late)
+    print(f"packs: at most {before} at first, {after} at last")
+    assert after <= before, "packs are still growing"
     for name in history[-1].records:
         before = max(sizes.records[name] for sizes in early)
         assert min(sizes.records[name] for sizes in late) <= before, f"{name} is still growing"
