@@ -154,9 +154,8 @@ def under_load(machines: LabCluster, count: int) -> Iterator[dict[str, dict[str,
         same = ("node", "started_at", "restarts", "address")
         assert {key: now[alloc][key] for key in same} == {key: row[key] for key in same}
     results.update(load.kill_reader())
-    assert {
-        name: result["failures"][:5] for name, result in results.items() if result["failures"]
-    } == {}
+    failures = {name: row["failures"][:5] for name, row in results.items() if row["failures"]}
+    assert not failures, failures
     assert_no_write_lost(machines, 1, *clients.values())
     assert clients[count].failed_requests() == []
     for alloc, row in steady.items():
