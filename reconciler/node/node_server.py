@@ -942,7 +942,7 @@ class NodeServer:
         state = self.ledger.state
         packs = await self.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
         return await asyncio.to_thread(
-            create_backup, state, self.cluster_key, password, os.urandom, packs, for_store=True
+            create_backup, state, self.cluster_key, password, os.urandom, packs
         )
 
     async def _run_edge(self, edge: EdgeController) -> None:

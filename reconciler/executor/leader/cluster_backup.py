@@ -80,11 +80,6 @@ MAX_PASSPHRASE_CHARS = 1024
 SALT_BYTES = 16
 SCRYPT_N, SCRYPT_R, SCRYPT_P = 1 << 16, 8, 2
 """Each guess costs 64 MiB and about 0.3 s (OWASP's second recommendation, for small machines)."""
-STORE_SCRYPT = 1 << 10, 8, 1
-"""N, r and p for a backup in the store. restic encrypts it again under the same password, with its
-own slow derivation, so a second slow one would only delay each backup and each rebuild.
-"""
-STORE_SCRYPT_FORMAT = 11
 
 _LENGTH_PREFIX = struct.Struct(">I")
 _SHA256_BYTES = 32
@@ -158,11 +153,8 @@ def create_backup(
     passphrase: str,
     random: RandomBytes,
     packs: Mapping[str, bytes] | None = None,
-    *,
-    for_store: bool = False,
 ) -> bytes:
-    """Return the contents of a backup file. This takes about one second of CPU time, unless it is
-    `for_store`: such a backup must be written nowhere but into a restic repository.
+    """Return the contents of a backup file. This takes about one second of CPU time.
 
     `packs` holds the git repositories hosted by the cluster; one without a pack is restored empty.
     Raises DecryptionError if a secret cannot be decrypted.
@@ -188,20 +180,15 @@ def create_backup(
         backup_key,
         random,
     )
-    n, r, p = (
-        STORE_SCRYPT
-        if for_store and state.all_nodes_support_format(STORE_SCRYPT_FORMAT)
-        else (SCRYPT_N, SCRYPT_R, SCRYPT_P)
-    )
     header = ClusterBackupHeader(
         cluster=state.cluster,
         index=state.index,
         time_ms=state.time_ms,
         salt=random(SALT_BYTES),
         nonce=random(NONCE_BYTES),
-        n=n,
-        r=r,
-        p=p,
+        n=SCRYPT_N,
+        r=SCRYPT_R,
+        p=SCRYPT_P,
         without=without,
         receipts=latest_receipt_chain_hash(state.receipts),
         without_image=tuple(workloads_whose_image_has_no_backup(state)),
@@ -398,7 +385,7 @@ def _verify_and_parse_header(data: bytes) -> tuple[ClusterBackupHeader, int]:
         ) from error
     # Accept only known scrypt parameters, or a crafted file could exhaust the node's memory.
     if (
-        (header.n, header.r, header.p) not in ((SCRYPT_N, SCRYPT_R, SCRYPT_P), STORE_SCRYPT)
+        (header.n, header.r, header.p) != (SCRYPT_N, SCRYPT_R, SCRYPT_P)
         or len(header.nonce) != NONCE_BYTES
         or len(header.salt) != SALT_BYTES
     ):

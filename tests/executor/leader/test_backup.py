@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.leader.cluster_backup import (
@@ -35,7 +34,6 @@ from reconciler.fsm.state_records import (
     EncryptedText,
     Source,
 )
-from reconciler.versioned_structs import FORMAT
 from tests.executor.world import service, virtual_time_world
 from tests.fsm.machine import make_cluster
 from tests.fsm.machine import make_service as spec
@@ -82,18 +80,6 @@ def backup_bytes() -> bytes:
 @pytest.fixture(scope="module")
 def opened_backup(backup_bytes: bytes) -> DecryptedBackup:
     return decrypt_backup(backup_bytes, PASSPHRASE)
-
-
-def test_only_a_backup_for_the_store_leaves_the_slow_key_derivation_to_restic(
-    backup_bytes: bytes,
-) -> None:
-    state = state_with_secrets()
-    nodes = {name: replace(node, format=FORMAT) for name, node in state.nodes.items()}
-    data = create_backup(
-        replace(state, nodes=nodes), OLD_KEY, PASSPHRASE, os.urandom, for_store=True
-    )
-    assert (b'"n":65536,' in backup_bytes, b'"n":1024,' in data) == (True, True)
-    assert decrypt_backup(data, PASSPHRASE).contents.secrets.keys() == {"db"}
 
 
 async def test_backup_restores_into_cluster_with_another_key(
