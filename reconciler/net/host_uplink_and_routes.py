@@ -408,7 +408,7 @@ async def admit_probes_to_loaded_policy(layout: NodeNetworkLayout) -> None:
 
 
 def _build_probe_reply_rule(layout: NodeNetworkLayout) -> str:
-    """Return the rule that accepts packets to the probe address of any node."""
+    """Return the nftables rule that accepts replies to any node's health checks."""
     network = ipaddress.IPv4Network(layout.addresses.container_network)
     return f"ip daddr & {network.netmask + 255} == {network.network_address} accept"
 

@@ -1,4 +1,4 @@
-"""Decide what a name in `.mill` stands for, which depends on the container that asks. Pure.
+"""Resolve names in `.mill`. The result depends on which container sent the query. Pure.
 
 - `NAME.mill`: the service's virtual address. For its own containers that get no traffic, their own
   address, so that a health check by name tests the container itself.

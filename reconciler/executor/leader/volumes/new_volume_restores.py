@@ -21,7 +21,7 @@ from reconciler.plan.volumes import allowed_nodes_for_workload
 
 
 class _NewVolume(NamedTuple):
-    """A volume that a deploy would create empty on `node`. `workload` is the first that uses it."""
+    """A volume that does not exist yet, its planned node, and the first workload that mounts it."""
 
     name: str
     workload: str
