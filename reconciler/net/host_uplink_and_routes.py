@@ -17,8 +17,6 @@ UDP from the peers.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ipaddress
 import os
 import re
 import select
@@ -38,7 +36,6 @@ from reconciler.net.netns import (
     TunnelOverlay,
     delete_link,
     list_link_mtus,
-    mac_from_ipv4,
     query_iproute2_json,
     run_ip_commands,
     run_network_command,
@@ -338,158 +335,6 @@ async def ensure_peer_routes(layout: NodeNetworkLayout, desired: Mapping[str, st
             for dst in sorted(existing.keys() - desired.keys())
         ),
     )
-
-
-# private networks
-#
-# nftables rules in the node's namespace isolate containers in different networks. The bridge passes
-# forbidden packets up to the node's IP layer, which rejects them immediately, as it does forbidden
-# packets to other nodes and to service addresses.
-#
-# Each node filters what its own containers send, so both ends of a connection are checked. Traffic
-# from the edge and from probes originates on the nodes, and reaches every container.
-
-NETWORK_POLICY_TABLE = "networks"
-
-
-async def ensure_network_policy(
-    layout: NodeNetworkLayout,
-    networks: Mapping[str, tuple[str, ...]],
-    applied: Mapping[str, tuple[str, ...]] | None = None,
-) -> None:
-    """Replace the nftables rules that isolate the containers of each private network from all
-    others.
-
-    `networks` maps each network's name to its members' addresses. If the previous call `applied`
-    the same networks, only their members are changed: with 80 networks, that takes a fifth of the
-    time. Raises `NetworkSetupError`.
-    """
-    command = ("nsenter", f"--net={layout.node_netns_path}", "nft", "-f", "-")
-    if applied and list(applied) == list(networks):
-        with contextlib.suppress(NetworkSetupError):  # another program has removed the tables
-            await run_network_command(
-                *command, lines=tuple(_build_member_changes(applied, networks))
-            )
-            return
-    await run_network_command(*command, lines=tuple(build_network_policy_rules(layout, networks)))
-
-
-def _build_member_changes(
-    before: Mapping[str, tuple[str, ...]], after: Mapping[str, tuple[str, ...]]
-) -> list[str]:
-    """Return the nftables commands that refill the sets of the networks whose members differ."""
-    return [
-        line
-        for number, (name, members) in enumerate(after.items())
-        if members != before[name]
-        for family in ("bridge", "ip")
-        for line in (
-            f"flush set {family} {NETWORK_POLICY_TABLE} n{number}",
-            f"add element {family} {NETWORK_POLICY_TABLE} n{number} {{ {', '.join(members)} }}",
-        )
-    ]
-
-
-async def admit_probes_to_loaded_policy(layout: NodeNetworkLayout) -> None:
-    """Let private containers answer health checks under the rules of an older version.
-
-    Those rules are replaced only once the node has the cluster's state, and probes start earlier.
-    """
-    rule = f"{NETWORK_POLICY_TABLE} between {_build_probe_reply_rule(layout)}"
-    with contextlib.suppress(NetworkSetupError):  # without private networks, there is no table
-        await run_network_command(
-            "nsenter",
-            f"--net={layout.node_netns_path}",
-            "nft",
-            "-f",
-            "-",
-            lines=(f"insert rule bridge {rule}", f"insert rule ip {rule}"),
-        )
-
-
-def _build_probe_reply_rule(layout: NodeNetworkLayout) -> str:
-    """Return the nftables rule that accepts replies to any node's health checks."""
-    network = ipaddress.IPv4Network(layout.addresses.container_network)
-    return f"ip daddr & {network.netmask + 255} == {network.network_address} accept"
-
-
-def build_network_policy_rules(
-    layout: NodeNetworkLayout, networks: Mapping[str, tuple[str, ...]]
-) -> list[str]:
-    """Return the nftables commands that isolate `networks`. They form one transaction, so the old
-    rules apply until the new ones do.
-    """
-    lines = [
-        line
-        for family in ("bridge", "ip")
-        for line in (
-            f"add table {family} {NETWORK_POLICY_TABLE}",
-            f"delete table {family} {NETWORK_POLICY_TABLE}",
-        )
-    ]
-    if not networks:
-        return lines
-    cluster_networks = (
-        f"{{ {layout.addresses.container_network}, {layout.addresses.service_network} }}"
-    )
-    # With a custom prefix, the addresses of nodes and machines are inside the container network.
-    nodes = (
-        f"{{ {layout.gateway}, {layout.addresses.overlay_network}, "
-        f"{layout.addresses.machine_network} }}"
-    )
-    crossing = f"ip daddr {cluster_networks} ip daddr != {nodes} jump between"
-    pass_to_ip_layer = (
-        f"ether daddr set {mac_from_ipv4(layout.gateway)} meta pkttype set host accept"
-    )
-    for family, hooks, reject_rules in (
-        ("bridge", {"prerouting": crossing}, (pass_to_ip_layer,)),
-        (
-            "ip",
-            dict.fromkeys(("forward", "input"), f'iifname "{layout.bridge_name}" {crossing}'),
-            ("meta l4proto tcp reject with tcp reset", "reject"),
-        ),
-    ):
-        table = f"{family} {NETWORK_POLICY_TABLE}"
-        lines += [f"add table {table}", f"add chain {table} refuse", f"add chain {table} between"]
-        lines += [f"add rule {table} refuse {rule}" for rule in reject_rules]
-        lines.append(f"add rule {table} between {_build_probe_reply_rule(layout)}")
-        for number, members in enumerate(networks.values()):
-            set_name = f"n{number}"
-            lines += [
-                f"add set {table} {set_name} {{ type ipv4_addr; elements = {{ {', '.join(members)} "
-                "}; }",
-                f"add rule {table} between ip saddr @{set_name} ip daddr @{set_name} accept",
-                f"add rule {table} between ip saddr @{set_name} goto refuse",
-                f"add rule {table} between ip daddr @{set_name} goto refuse",
-            ]
-        for hook, rule in hooks.items():
-            lines += [
-                f"add chain {table} {hook} {{ type filter hook {hook} priority filter; }}",
-                f"add rule {table} {hook} {rule}",
-            ]
-    return [*lines, *_build_service_address_rules(layout, len(networks))]
-
-
-def _build_service_address_rules(layout: NodeNetworkLayout, network_count: int) -> list[str]:
-    """Return the rules that check a translated connection against the service address that its
-    client called.
-
-    The check of the container's address is not enough: these rules may not list a new container
-    yet, and its own node cannot tell the client from Envoy.
-    """
-    chain, called = f"ip {NETWORK_POLICY_TABLE} translated", "ct original ip daddr"
-    rules = ["ct state != new accept", f'iifname != "{layout.bridge_name}" accept']
-    rules.append(f"{called} != {layout.addresses.service_network} accept")
-    for number in range(network_count):
-        rules += [
-            f"ip saddr @n{number} {called} @n{number} accept",
-            f"ip saddr @n{number} goto refuse",
-            f"{called} @n{number} goto refuse",
-        ]
-    return [
-        f"add chain {chain} {{ type filter hook forward priority filter; }}",
-        *(f"add rule {chain} {rule}" for rule in rules),
-    ]
 
 
 # mill dev

@@ -442,7 +442,7 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
     @property
     def node_netns_path(self) -> str:
         """Return the path of the node's network namespace."""
-        return str(namespace_path(self.node_netns))
+        return f"{NETNS_DIR}/{self.node_netns}"
 
     @property
     def bridge_name(self) -> str:

@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import assert_never
 
-from reconciler.net import container_veth, host_uplink_and_routes, netns, wireguard
+from reconciler.net import container_veth, host_uplink_and_routes, netns, network_policy, wireguard
 from reconciler.net.firewall_rules import remove_firewall_rules
 from reconciler.net.netns import (
     DevClusterHubOverlay,
@@ -41,7 +41,7 @@ from reconciler.net.port_reuse import enable_port_reuse
 
 async def ensure_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
     """Create the namespace and bridge that connect the nodes on this machine."""
-    await asyncio.to_thread(netns.create_namespace, layout.hub_netns)
+    await asyncio.to_thread(_create_bridging_namespace, layout.hub_netns)
     await run_ip_commands(
         layout.hub_netns,
         "link set lo up",
@@ -224,8 +224,19 @@ async def bind_mount_host_namespace(path: Path) -> None:
     await asyncio.to_thread(netns.bind_mount_current_namespace, path)
 
 
+def _create_bridging_namespace(name: str) -> None:
+    """Create a namespace whose bridges do not pass packets through netfilter's IP hooks.
+
+    They do by default. A container's call to its own node's published port would then hang, and
+    each round trip would take 4 % longer for each bridge.
+    """
+    netns.create_namespace(name)
+    for family in ("iptables", "ip6tables"):
+        netns.write_sysctl(name, f"net/bridge/bridge-nf-call-{family}", 0)
+
+
 def _create_node_namespace(layout: NodeNetworkLayout) -> None:
-    netns.create_namespace(layout.node_netns)
+    _create_bridging_namespace(layout.node_netns)
     for setting, value in (
         ("net/ipv4/ip_forward", 1),
         ("net/ipv4/conf/all/route_localnet", 1),
@@ -236,9 +247,6 @@ def _create_node_namespace(layout: NodeNetworkLayout) -> None:
         # Give up on unacknowledged data after 100 s (RFC 1122, 4.2.3.5), not the default 15
         # minutes.
         ("net/ipv4/tcp_retries2", 8),
-        # If enabled (the default), a container's call to its own node's published port hangs.
-        ("net/bridge/bridge-nf-call-iptables", 0),
-        ("net/bridge/bridge-nf-call-ip6tables", 0),
     ):
         netns.write_sysctl(layout.node_netns, setting, value)
     enable_port_reuse(layout.node_netns)
@@ -255,7 +263,7 @@ async def _update_running_containers(layout: NodeNetworkLayout) -> None:
 
     if allocs:
         await asyncio.to_thread(tune_namespaces)
-        await host_uplink_and_routes.admit_probes_to_loaded_policy(layout)
+        await network_policy.admit_probes_to_loaded_policy(layout)
 
 
 async def _ensure_veth(

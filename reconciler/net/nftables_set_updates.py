@@ -28,7 +28,10 @@ _DATA_VALUE, _DATA_VERDICT = 1, 2
 _VERDICT_CODE, _VERDICT_CHAIN = 1, 2
 _GOTO = struct.pack("!i", -4)
 _BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, _NFTABLES)  # nfgenmsg
-_IPV4_HEADER = struct.pack("!BBH", socket.AF_INET, 0, 0)
+_FAMILY_HEADERS = {
+    "ip": struct.pack("!BBH", socket.AF_INET, 0, 0),
+    "bridge": struct.pack("!BBH", socket.AF_BRIDGE, 0, 0),
+}
 
 
 def update_set_elements(
@@ -36,8 +39,11 @@ def update_set_elements(
     table: str,
     current: Mapping[str, SetElements],
     desired: Mapping[str, SetElements],
+    *,
+    families: Sequence[str] = ("ip",),
 ) -> None:
-    """Change the named sets and maps of an `ip` table from `current` to `desired`. Blocks.
+    """Change the named sets and maps from `current` to `desired`, in the table of that name in each
+    family. Blocks.
 
     Raises `NetworkSetupError`, or OSError if the kernel rejects the transaction, as it does if the
     table or a chain is missing or the change is too large for one message.
@@ -50,7 +56,14 @@ def update_set_elements(
         requests += [(_DELETE_ELEMENTS, 0, body) for body in _pack_lists(table, name, removed)]
         requests += [(_NEW_ELEMENTS, netlink.CREATE, b) for b in _pack_lists(table, name, added)]
     if requests:
-        _send_transaction(netns_path, requests)
+        _send_transaction(
+            netns_path,
+            [
+                (kind, flags, _FAMILY_HEADERS[family] + body)
+                for family in families
+                for kind, flags, body in requests
+            ],
+        )
 
 
 def _send_transaction(netns_path: str, requests: Sequence[tuple[int, int, bytes]]) -> None:
@@ -77,13 +90,12 @@ def _pack_element(key: bytes, value: bytes | str | None) -> bytes:
 
 
 def _pack_lists(table: str, name: str, elements: list[bytes]) -> Iterator[bytes]:
-    """Yield the message bodies that list `elements`. Yields none for no elements, because deleting
-    an empty list would flush the set.
+    """Yield the attributes of the messages that list `elements`. Yields none for no elements,
+    because deleting an empty list would flush the set.
     """
     for first in range(0, len(elements), _MAX_ELEMENTS_PER_MESSAGE):
         yield (
-            _IPV4_HEADER
-            + pack_attribute(_LIST_TABLE, table)
+            pack_attribute(_LIST_TABLE, table)
             + pack_attribute(_LIST_SET, name)
             + pack_nested(_LIST_ELEMENTS, *elements[first : first + _MAX_ELEMENTS_PER_MESSAGE])
         )

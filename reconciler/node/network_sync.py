@@ -32,8 +32,9 @@ from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.firewall import BlockingFirewall, find_firewall_blocking_inbound_ports
-from reconciler.net.host_uplink_and_routes import ensure_network_policy, find_route_device
+from reconciler.net.host_uplink_and_routes import find_route_device
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_PORT, WireGuardKeys, remove_vxlan
 from reconciler.pki.tunnel_keys import TunnelKeyStore
 from reconciler.util.asyncio_helpers import wait_for_first_completed

@@ -18,8 +18,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AllocStatus
 from reconciler.net import network_namespace_setup
 from reconciler.net.bypass_connections import list_bypass_connections, send_keepalive_probes
-from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import read_sysctl, run_network_command, write_sysctl
+from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.service_nat import ServiceNat, ensure_service_nat
 from tests.edge.states import service_spec, with_alloc, with_live_service
 from tests.net.test_network_policy import (

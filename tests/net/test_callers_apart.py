@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.net import network_namespace_setup
-from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, read_sysctl, run_in_namespace, write_sysctl
+from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.probe_sockets import open_health_check_socket
 from tests.net.test_bypass import BACKEND, BYPASSED
 from tests.net.test_network_policy import (

@@ -13,8 +13,8 @@ import pytest
 
 from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
-from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.network_policy import ensure_network_policy
 from reconciler.node.network_sync import NetworkPolicyController
 from tests.edge.states import FakeLedger
 from tests.fsm.machine import make_cluster, make_service
@@ -96,6 +96,12 @@ async def containers() -> AsyncIterator[ListeningContainers]:
         await network_namespace_setup.remove_all_namespaces(tag)
 
 
+def read_table_handles(layout: NodeNetworkLayout) -> bytes:
+    """Return a listing that changes if a table is replaced."""
+    nft = "nsenter", f"--net={layout.node_netns_path}", "nft"
+    return subprocess.check_output([*nft, "--json", "list", "tables"])
+
+
 async def test_containers_reach_only_their_own_network(containers: ListeningContainers) -> None:
     all_addresses = {
         SHOP_ON_NODE_1,
@@ -109,7 +115,9 @@ async def test_containers_reach_only_their_own_network(containers: ListeningCont
     for layout in containers.layouts:
         # The first call finds no tables to update, and the second changes only their members.
         await ensure_network_policy(layout, EARLIER_NETWORKS, NETWORKS)
+        tables = read_table_handles(layout)
         await ensure_network_policy(layout, NETWORKS, EARLIER_NETWORKS)
+        assert read_table_handles(layout) == tables
     for address, path in containers.paths.items():
         expected = shop if address in shop else all_addresses - shop
         assert await containers.reachable_addresses(path, *all_addresses) == expected, address

@@ -10,8 +10,8 @@ from itertools import pairwise
 
 import pytest
 
-from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
 from tests.net.test_network_policy import (
     DEFAULT_ON_NODE_1,
