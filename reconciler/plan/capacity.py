@@ -274,15 +274,16 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
     if not state.previewed:
         return ()
     evicted: list[str] = []
-    busy_nodes = _nodes_in_transition(state)
     for name, reservation in sorted(reservations_by_node(state).items()):
         node = state.nodes.get(name)
-        if node is None or name in busy_nodes:
+        if node is None:
             continue
         cpu, memory = (
             reservation.guaranteed_cpu_milli - node.cpu_milli,
             reservation.memory_bytes - node.memory_bytes,
         )
+        if (cpu <= 0 and memory <= 0) or name in _nodes_in_transition(state):
+            continue
         by_preview: dict[str, list[AllocOrRun]] = {}
         for container in state.active_allocs_and_runs(name):
             spec = spec_of_container(state, container)

@@ -335,14 +335,14 @@ class ReleaseGateEvaluator:
         """Return True if anything in the log that opens or closes a gate has changed since the last
         call.
         """
-        gates, progress, now_ms = source.gates, source.gate_progress, self._ledger.clock.wall_ms()
+        gates, progress = source.gates, source.gate_progress
         inputs = gates and (
             gates,
             progress.approvals,
             progress.bypass,
             gates.after
             and (
-                find_promotable_commits(state, gates.after, now_ms),
+                find_promotable_commits(state, gates.after, self._ledger.clock.wall_ms()),
                 list_tried_commits(source),
                 (other := state.sources.get(gates.after)) and (other.applied, other.quarantined),
             ),

@@ -92,6 +92,7 @@ from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.history import list_sources_of_deploy
 from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.status import find_live_commit
@@ -439,10 +440,15 @@ class SourceController:
     async def _wait_for_state_change(self, previous: State) -> None:
         """Wait for the state to change, then wake the sources that the change may unblock."""
         state = await self._ledger.wait_for_change(previous)
-        deploy_finished = bool(
-            {deploy.id for deploy in previous.running_deploys()}
-            - {deploy.id for deploy in state.running_deploys()}
-        )
+        running = {deploy.id for deploy in state.running_deploys()}
+        finished = [deploy for deploy in previous.running_deploys() if deploy.id not in running]
+        with_new_history = {
+            source
+            for deploy in finished
+            for changed in (deploy.id, deploy.reverts)
+            if changed in state.deploys
+            for source in list_sources_of_deploy(state.deploys[changed])
+        }
         # States share their unchanged parts; a false positive costs one poll.
         secrets = state.secrets is not previous.secrets
         pushed = state.repositories is not previous.repositories
@@ -460,7 +466,7 @@ class SourceController:
             if state.restore is not previous.restore:  # its end resumes the sources
                 poll_state.wake.set()
             if (
-                (deploy_finished or state.nodes is not previous.nodes)
+                (name in with_new_history or state.nodes is not previous.nodes)
                 and name in state.sources
                 and list_source_corrections(state, state.sources[name])
             ):
@@ -468,7 +474,7 @@ class SourceController:
             if pushed and name in state.sources and hosted_repository_name(state.sources[name].url):
                 poll_state.wake.set()
             if poll_state.retry_commit is not None and (
-                deploy_finished or secrets or state.nodes is not previous.nodes
+                finished or secrets or state.nodes is not previous.nodes
             ):
                 poll_state.retry_at = 0.0
                 poll_state.wake.set()

@@ -175,9 +175,8 @@ def _is_applied_commit_outdated(source: Source) -> bool:
 
 def needs_redeploy_to_rebuild_lost_image(state: State, source: Source) -> bool:
     """Return True if the applied commit must be deployed again to rebuild a lost image."""
-    return any(
-        workload.source == source.name for workload in find_workloads_without_image(state).values()
-    )
+    lost = find_workloads_without_image(state, source.name)
+    return any(workload.source == source.name for workload in lost.values())
 
 
 # The default options are frozen, so sharing them is safe.

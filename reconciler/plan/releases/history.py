@@ -202,6 +202,14 @@ def has_taken_effect(deploy: Deploy) -> bool:
     return deploy.committed or deploy.outcome == "deployed"
 
 
+def list_sources_of_deploy(deploy: Deploy) -> set[str]:
+    """Return the sources whose history includes a deploy."""
+    owners = {deploy.origin.source, deploy.hold.source if deploy.hold else ""}
+    owners.update(change.owner for change in deploy.changes)
+    owners.update(change.owner for change in deploy.tasks)
+    return owners - {"", "manual"}
+
+
 class _DeploysKey:
     """A cache key that compares by identity: states share a mapping until it changes."""
 
@@ -224,10 +232,7 @@ class _DeployIndex:
         self._state = state
         self._histories: dict[str, ReleaseHistory] = {}
         for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
-            owners = {deploy.origin.source, deploy.hold.source if deploy.hold else ""}
-            owners.update(change.owner for change in deploy.changes)
-            owners.update(change.owner for change in deploy.tasks)
-            for owner in owners - {"", "manual"}:
+            for owner in list_sources_of_deploy(deploy):
                 self.deploys.setdefault(owner, []).append(deploy)
 
     def find_history(self, source: str) -> ReleaseHistory:

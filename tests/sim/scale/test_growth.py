@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from reconciler.fsm.state_records import Source
+from reconciler.git.sources.sync_decisions import needs_redeploy_to_rebuild_lost_image
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.raft.settings_and_members import AddLearner, Membership, apply_membership_change
+from tests.fsm.machine import make_cluster, make_service
 from tests.sim.scale.growth import (
     LINE_TOLERANCES,
     SETTLE_S,
@@ -53,6 +56,14 @@ def test_one_more_service_beside_400_allocations_scans_them_only_a_few_times() -
     assert all(
         per_service[account] <= limit for account, limit in MAX_LINES_PER_OTHER_SERVICE.items()
     ), per_service
+
+
+def test_poll_of_a_source_does_not_examine_the_services_of_others() -> None:
+    meter, cluster = CostMeter(count_lines=True), make_cluster()
+    cluster.deploy(*(make_service(f"other{number}", cpu_milli=10) for number in range(100)))
+    source = Source(name="shop", url="https://git.example.com/shop")
+    meter.charge("poll", lambda: needs_redeploy_to_rebuild_lost_image(cluster.state, source))
+    assert meter.totals["poll"] < 2 * len(cluster.state.services)
 
 
 def test_large_deploy_copies_the_allocations_per_batch_and_not_per_entry() -> None:
