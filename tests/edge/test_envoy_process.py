@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import sys
 import textwrap
 from pathlib import Path
@@ -25,6 +26,7 @@ from reconciler.edge.routing_table import (
 from reconciler.errors import Conflict
 from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
+from tests.support.wait import wait_until
 
 
 def make_table(backend: EchoBackend) -> EdgeRoutingTable:
@@ -207,6 +209,24 @@ async def test_active_requests_are_counted_but_idle_connections_are_not(
     assert (await request_task)[0] == 503
     assert await harness.envoy.count_active_requests_by_endpoint(addresses) == {}
     await quick.kill_node()
+
+
+async def test_request_that_waits_for_its_connection_counts(harness: EnvoyHarness) -> None:
+    """Otherwise a container with a full accept queue, or on a slow link, is stopped just before
+    the request arrives.
+    """
+    with (
+        socket.create_server((next_loopback_address(), 0), backlog=0) as listener,
+        socket.create_connection(endpoint := listener.getsockname()),  # fills the queue
+    ):
+        clusters = (UpstreamCluster("web", (UpstreamEndpoint(*endpoint),)),)
+        hosts = (HostRoutes("app.example.com", (PathRoute("/", "web"),)),)
+        await harness.publish(EdgeRoutingTable(clusters, (), hosts))
+        request = asyncio.create_task(harness.get("app.example.com"))
+        await wait_until(lambda: harness.envoy.upstreams_with_open_connections("web"))
+        counts = await harness.envoy.count_active_requests_by_endpoint([endpoint], ["web"])
+    assert (await request).status_code == 503
+    assert counts == {endpoint: 1}
 
 
 async def test_open_connection_to_virtual_address_counts_as_request(harness: EnvoyHarness) -> None:

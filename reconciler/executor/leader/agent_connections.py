@@ -244,17 +244,17 @@ class AgentPool:
     def all_connections(self) -> list[AgentConnection]:
         return [self._agents[name] for name in sorted(self._agents)]
 
-    def agents_serving_traffic(self) -> list[AgentConnection]:
+    def agents_serving_traffic(self, seen_within_s: float = 0.0) -> list[AgentConnection]:
         """Return the agents whose edge proxies a route change waits for: those on nodes that are
-        not down, if they are connected or about to be.
+        not down, if they are connected, about to be, or were `seen_within_s` seconds ago.
 
         Right after an election the agents connect one by one, and the first must not count as all.
         """
-        nodes = self._ledger.state.nodes
+        nodes, since = self._ledger.state.nodes, self._clock.monotonic() - seen_within_s
         return [
             agent
             for agent in self.all_connections()
-            if (agent.connected or agent.is_expected)
+            if (agent.connected or agent.is_expected or agent.seen_at > since)
             and agent.node in nodes
             and nodes[agent.node].status != "down"
         ]

@@ -182,7 +182,7 @@ async def test_busy_allocation_stops_soon_if_its_service_is_down_meanwhile(
         assert await w.ledger.wait_until_or_timeout(10, has_stopped)
 
 
-@pytest.mark.parametrize(("connect_delay_s", "is_kept"), [(0.3, True), (3_600.0, False)])
+@pytest.mark.parametrize(("connect_delay_s", "is_kept"), [(5.0, True), (3_600.0, False)])
 async def test_new_leader_waits_briefly_for_all_edges_before_it_stops_a_replaced_allocation(
     tmp_path: Path, connect_delay_s: float, is_kept: bool
 ) -> None:
@@ -196,9 +196,30 @@ async def test_new_leader_waits_briefly_for_all_edges_before_it_stops_a_replaced
         other.connect_delay_s = connect_delay_s
         w.lead()
         has_stopped = await w.ledger.wait_until_or_timeout(
-            10, lambda s: s.allocations[old.id].status == "stopped"
+            14, lambda s: s.allocations[old.id].status == "stopped"
         )
         assert has_stopped != is_kept
+
+
+async def test_replaced_allocation_outlasts_the_restart_of_an_agent_that_sends_it_requests(
+    tmp_path: Path,
+) -> None:
+    """The node's Envoy keeps serving while its agent restarts, as it does in an upgrade."""
+    async with virtual_time_world(tmp_path, 2) as w:
+        await w.has_ended(await w.deploy(service("web", stop_timeout_ms=600_000)))
+        (old,) = w.ledger.state.active_allocs_of_service("web")
+        (other,) = (node for name, node in w.nodes.items() if name != old.node)
+        other.busy = (old.address,)
+        await w.has_ended(await w.deploy(service("web", user="7", stop_timeout_ms=600_000)))
+
+        def has_stopped(state: State) -> bool:
+            return state.allocations[old.id].status == "stopped"
+
+        await other.down()
+        assert not await w.ledger.wait_until_or_timeout(5, has_stopped)
+        other.busy = ()
+        await other.up()
+        assert await w.ledger.wait_until_or_timeout(3, has_stopped)
 
 
 async def test_removed_allocation_without_deploy_stops_after_in_flight_requests(

@@ -38,6 +38,10 @@ MAX_DRAIN_WHILE_DOWN_MS = 2_000
 """The longest wait for in-flight requests while no replica serves. New requests wait meanwhile,
 and the replacement usually cannot start yet.
 """
+RECONNECT_GRACE_S = 10.0
+"""How long a disconnected agent delays a stop. Its Envoy keeps sending requests while the agent
+restarts or reconnects.
+"""
 MAX_CONCURRENT_PROPOSALS = 256
 """How many stopped containers are recorded at once. Their entries share a Raft commit."""
 
@@ -97,7 +101,7 @@ class OldAllocShutdownController(msgspec.Struct):
         to it.
         """
         now = self.ledger.clock.monotonic()
-        edges = self.agents.agents_serving_traffic()
+        edges = self.agents.agents_serving_traffic(seen_within_s=RECONNECT_GRACE_S)
         served_index = min((agent.edge_index for agent in edges), default=0)
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
         still_needed = select_services_that_stop_later(self.ledger.state, stopping)
@@ -112,11 +116,18 @@ class OldAllocShutdownController(msgspec.Struct):
                     removed.append((holder, agent))
                 elif holder.service in still_needed and now < until + MAX_STOP_WAIT_S:
                     continue
-                elif (
-                    not (isinstance(holder, Allocation) and holder.routed)
-                    or (served_index >= index and holder.address not in busy_addresses)
-                    or now >= until
+                elif not (isinstance(holder, Allocation) and holder.routed) or (
+                    served_index >= index and holder.address not in busy_addresses
                 ):
+                    self._send_stop(holder.id, agent)
+                elif now >= until:
+                    if holder.id not in self._sent_stops:
+                        log.info(
+                            "drain_timed_out",
+                            alloc=holder.id,
+                            still_routing=[e.node for e in edges if e.edge_index < index],
+                            busy=[e.node for e in edges if holder.address in e.heartbeat.busy],
+                        )
                     self._send_stop(holder.id, agent)
         for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
             batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
