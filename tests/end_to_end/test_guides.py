@@ -19,6 +19,7 @@ from examples.demo.images import postgres_image, python_image
 from tests.docs.pages import FIRST_SETUP, FencedBlock, find_fenced_blocks, relative_name
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import push_image
+from tests.support.cli_fork_server import write_forked_mill_script
 from tests.support.conda_programs import require_program
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
@@ -68,7 +69,12 @@ def find_missing_lines(expected: str, output: str) -> list[str]:
 
 
 async def test_guides_work_as_written(registry: str, tmp_path: Path) -> None:
-    programs = [Path(sys.executable), require_program("sops"), require_program("age-keygen")]
+    programs = [
+        write_forked_mill_script(tmp_path / "bin"),
+        Path(sys.executable),
+        require_program("sops"),
+        require_program("age-keygen"),
+    ]
     push_image(f"http://{registry}", "python", "3", python_image())
     push_image(f"http://{registry}", "postgres", "15", postgres_image())
     fences = find_fenced_blocks()

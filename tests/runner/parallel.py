@@ -45,22 +45,26 @@ CLUSTER_LANES = {
             "pushes",
             "volume_backups",
             "volumes",
+            "staging_to_production",
+            "with_cluster_file",
         )
     ),
     "machines": ("machines",),
-    "members": (
-        "machines/test_learner.py",
-        "machines/test_membership.py",
-        "end_to_end/test_staging_to_production.py",
-        "end_to_end/test_with_cluster_file.py",
-    ),
     "faults": tuple(
         f"machines/test_{name}.py"
-        for name in ("faults", "raw_ports", "partitions", "three_machines")
+        for name in ("faults", "raw_ports", "partitions", "three_machines", "membership")
     ),
-    "upgrade": ("machines/test_firewall_diagnosis.py", "machines/test_rolling.py", "vm", "upgrade"),
+    "upgrade": (
+        "end_to_end/test_guides.py",
+        "machines/test_firewall_diagnosis.py",
+        "machines/test_rolling.py",
+        "vm",
+        "upgrade",
+    ),
 }
-"""The lanes whose nodes run as processes. Each creates its clusters once."""
+"""The lanes whose nodes run as processes. A lane starts its own shared cluster, so the tests that
+use one are in as few lanes as the total duration allows.
+"""
 LANES = {
     **CLUSTER_LANES,
     "types": ("runner/test_types.py",),

@@ -17,6 +17,7 @@ import importlib
 import marshal
 import os
 import select
+import shlex
 import socket
 import subprocess
 import sys
@@ -37,6 +38,15 @@ def forked_mill_argv() -> tuple[str, ...]:
     """Return a command line that stands for `mill`. The first call starts the server."""
     with _start_lock:
         return sys.executable, "-IS", str(CLIENT_SCRIPT), _start_server()
+
+
+def write_forked_mill_script(directory: Path) -> Path:
+    """Write a program named `mill` that runs forked commands, for a shell's PATH."""
+    directory.mkdir(parents=True, exist_ok=True)
+    script = directory / "mill"
+    script.write_text(f'#!/bin/sh\nexec {shlex.join(forked_mill_argv())} "$@"\n')
+    script.chmod(0o755)
+    return script
 
 
 @functools.cache
