@@ -1,5 +1,5 @@
-"""Do for the connections that bypass Envoy what Envoy does for its own: report those that a drain
-must wait for, probe idle ones, and close those whose replica is gone.
+"""Track the connections that bypass Envoy: report those that a drain must wait for, probe idle
+ones, and close those whose replica is gone.
 """
 
 from __future__ import annotations

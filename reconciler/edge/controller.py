@@ -361,7 +361,7 @@ class EdgeController:
     async def _publish(self, state: State, envoy_update: Coroutine[Any, Any, None] | None) -> bool:
         """Update Envoy, the NAT rules and DNS. Returns True if all accepted the update.
 
-        Before the node has its state, DNS and the NAT rules keep what an earlier agent gave them.
+        Before the node has its state, DNS and the NAT rules keep their previous configuration.
         """
         async with asyncio.TaskGroup() as group:
             updates = [group.create_task(envoy_update)] if envoy_update else []

@@ -13,7 +13,7 @@ from reconciler.fsm.state_records import ENDED_STATUSES, ServiceChange
 
 
 class IncrementalPrivateNetworks:
-    """Computes the same as `private_network_members`, but examines only what has changed."""
+    """Computes the same as `private_network_members`, but examines only changed records."""
 
     def __init__(self) -> None:
         self._state = State()

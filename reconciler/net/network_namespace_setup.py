@@ -253,7 +253,7 @@ def _create_node_namespace(layout: NodeNetworkLayout) -> None:
 
 
 async def _update_running_containers(layout: NodeNetworkLayout) -> None:
-    """Give the containers that an older version has started what a new one gets."""
+    """Apply this version's network settings to containers that an older version started."""
     allocs = await list_container_networks(layout)
 
     def tune_namespaces() -> None:

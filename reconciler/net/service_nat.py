@@ -3,8 +3,8 @@ Envoy does not proxy, and on those that bypass it while a service has one replic
 connections that no replica can take.
 
 The rules are in the node's namespace. Translated packets pass its forward hook with the
-allocation's address as their destination, so the rules of private networks (see `uplink`) apply to
-them as to any other packet.
+allocation's address as their destination, so the rules of private networks (see `network_policy`)
+apply to them as to any other packet.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ def build_dns_zone(state: State) -> dns.DnsZone:
 
 
 class IncrementalDnsZone:
-    """The zone of the latest state. An update computes only the records of what has changed.
+    """The zone of the latest state. An update recomputes only the affected records.
 
     `zone` is never modified, and stays the same object while no record changes.
     """
