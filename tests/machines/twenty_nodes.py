@@ -43,7 +43,8 @@ from tests.machines.rolling import upgrade_node, upgrade_order
 from tests.support.wait import raise_priority
 from tests.upgrade.versions import extract_release
 
-OLD_RELEASE = "2414566"  # 0.5.0
+OLD_RELEASE = "9c617372"  # 0.9.0
+"""Twenty idle nodes of 0.5.0 overload two slow cores, so that the last ones cannot join."""
 MANIFEST = """
 service "web" {{
   image = "REG/web:v1"
@@ -104,13 +105,15 @@ class ClusterProof:
             report(f"  node-{number} has joined")
         self._wait_until_all_ready()
         report(f"  all are ready after {time.monotonic() - started_at:.1f} s")
+        self._prioritize_tunnels()
         self.deploy()
         assert self.machines.get_json(self.via, "status")["encryption"]["encrypted"]
 
-    def prioritize_tunnels(self) -> None:
-        """Give wireguard-go, if it is in use, the CPU priority of the upgraded agents.
+    def _prioritize_tunnels(self) -> None:
+        """Give wireguard-go, if it is in use, the highest CPU priority.
 
-        Busy agents would otherwise starve it, and its node would appear unreachable.
+        Twenty agents with a raised priority would otherwise starve it. Its node would then appear
+        unreachable, and the others would abort their requests to it.
         """
         for number in self.numbers:
             for pid in self.machines.processes(number):
@@ -160,6 +163,7 @@ class ClusterProof:
         for number in self.load.lost:
             self.machines.start_agent(number)
         self._wait_until_all_ready()
+        self._prioritize_tunnels()
         for number in self.load.lost:
             self.machines.wait_until(lambda n=number: bool(self.machines.responding_allocs(n, 1)))
         self.load.lost.clear()
@@ -184,6 +188,7 @@ class ClusterProof:
         before = read_generation()
         self.machines.mill(self.via, "encrypt", timeout_s=WAIT_TIMEOUT_S)
         self.machines.wait_until(lambda: read_generation() == before + 1, WAIT_TIMEOUT_S)
+        self._prioritize_tunnels()
         report(f"  all nodes use the keys of generation {before + 1}")
 
     def upgrade(self, numbers: list[int]) -> None:
@@ -325,7 +330,6 @@ def prove_upgrade(proof: ClusterProof, release_tree: Path) -> None:
     """Form a cluster of an old release, and upgrade it under load, the leader last."""
     proof.machines.trees = dict.fromkeys(proof.numbers, release_tree)
     proof.join_all()
-    proof.prioritize_tunnels()
     proof.machines.agent_nice = UPGRADED_AGENT_NICE
     order = upgrade_order(proof.machines, len(proof.numbers))
     half = len(order) // 2
