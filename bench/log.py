@@ -1,6 +1,6 @@
 """Compare mill's Raft log with etcd: commits, failover and restart. Three nodes each, fsync on.
 
-`python -m bench.log [--runs 3] [--seconds 2] [--failovers 20] [--entries 100000]` prints Markdown.
+`python -m bench.log [--runs 5] [--seconds 2] [--failovers 20] [--entries 100000]` prints Markdown.
 etcd (Debian's etcd-server, which `make bench` installs) runs as three processes on free loopback
 ports in a temporary directory. If it is not on PATH, only mill is measured. Results on a shared
 machine vary by 2x between runs, so compare only within one run.
@@ -139,7 +139,7 @@ async def etcd_version() -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runs", type=int, default=3, help="rounds of the closed loops")
+    parser.add_argument("--runs", type=int, default=5, help="rounds of the closed loops")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each closed loop")
     parser.add_argument("--failovers", type=int, default=20)
     parser.add_argument("--etcd-failovers", type=int, default=5)
