@@ -7,9 +7,17 @@ blocks behind.
 
 from __future__ import annotations
 
+from functools import partial
+from operator import attrgetter, is_not
+
 from reconciler.fsm.apply_sources import RELEASE_ORPHANS_FORMAT, has_resources_of_removed_sources
 from reconciler.fsm.commands import ReleaseOrphanedWorkloads
+from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
+
+_get_inputs = attrgetter(
+    "sources", "repositories", "services", "tasks", "alarms", "log_exports", "nodes"
+)
 
 
 async def release_orphans_loop(ledger: Ledger) -> None:
@@ -18,10 +26,15 @@ async def release_orphans_loop(ledger: Ledger) -> None:
     Nothing is written while a node is too old for the ReleaseOrphanedWorkloads command.
     """
     while True:
-        await ledger.wait_until(
-            lambda state: (
-                state.all_nodes_support_format(RELEASE_ORPHANS_FORMAT)
-                and has_resources_of_removed_sources(state)
-            )
-        )
-        await ledger.propose_command(ReleaseOrphanedWorkloads())
+        state = ledger.state
+        if state.all_nodes_support_format(RELEASE_ORPHANS_FORMAT) and (
+            has_resources_of_removed_sources(state)
+        ):
+            await ledger.propose_command(ReleaseOrphanedWorkloads())
+        else:
+            await ledger.wait_until(partial(_have_inputs_changed, state))
+
+
+def _have_inputs_changed(before: State, after: State) -> bool:
+    """Compare by identity, because most log entries change only allocations and deploys."""
+    return any(map(is_not, _get_inputs(before), _get_inputs(after)))

@@ -442,13 +442,17 @@ class SourceController:
         state = await self._ledger.wait_for_change(previous)
         running = {deploy.id for deploy in state.running_deploys()}
         finished = [deploy for deploy in previous.running_deploys() if deploy.id not in running]
-        with_new_history = {
+        to_correct = {
             source
             for deploy in finished
             for changed in (deploy.id, deploy.reverts)
             if changed in state.deploys
             for source in list_sources_of_deploy(state.deploys[changed])
         }
+        if state.all_nodes_support_format(SOURCE_STATE_FORMAT) and (
+            not previous.all_nodes_support_format(SOURCE_STATE_FORMAT)
+        ):
+            to_correct.update(state.sources)
         # States share their unchanged parts; a false positive costs one poll.
         secrets = state.secrets is not previous.secrets
         pushed = state.repositories is not previous.repositories
@@ -466,7 +470,7 @@ class SourceController:
             if state.restore is not previous.restore:  # its end resumes the sources
                 poll_state.wake.set()
             if (
-                (name in with_new_history or state.nodes is not previous.nodes)
+                name in to_correct
                 and name in state.sources
                 and list_source_corrections(state, state.sources[name])
             ):
