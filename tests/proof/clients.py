@@ -63,10 +63,10 @@ class HistoryRecorder:
 
     async def wait_for_writes(self, count: int, timeout_s: float) -> None:
         """Wait until `count` writes that started after this call are acknowledged."""
-        since = time.monotonic()
+        since, first = time.monotonic(), len(self.operations)
 
         def has_enough() -> bool:
-            fresh = (o for o in reversed(self.operations) if o.kind == "write" and o.returned)
+            fresh = (o for o in self.operations[first:] if o.kind == "write" and o.returned)
             return sum(o.invoked >= since for o in fresh) >= count
 
         await self.wait_until(has_enough, timeout_s, f"{count} more acknowledged writes")

@@ -80,7 +80,8 @@ async def test_agents_reject_requests_from_leader_deposed_while_paused(
 async def _partition_and_heal(cluster: MemberProcesses, times: int) -> list[bool]:
     """Return, for each attempt, whether a node returning from a partition deposed the leader."""
     record = HistoryRecorder()
-    swarm = ClientSwarm({name: cluster.address(name) for name in cluster.names}, ("k",), record, 1)
+    addresses = {name: cluster.address(name) for name in cluster.names}
+    swarm = ClientSwarm(addresses, ("k",), record, seed=1, count=4)  # this history is not checked
     ctx = FaultContext(cluster, swarm, record, random.Random(1))
     clients = asyncio.create_task(swarm.run())
     try:

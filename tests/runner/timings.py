@@ -33,16 +33,25 @@ def measure_process_tree_cpu_s(pid: int) -> float:
     A process that outlives its parent, such as a container's shim, no longer counts.
     """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        threads = list(Path(f"/proc/{pid}/task").iterdir())
+        fields = _read_proc_file(f"{pid}/stat").rpartition(b")")[2].split()
+        threads = os.listdir(f"/proc/{pid}/task")  # see `_read_proc_file`
     except OSError:
         return 0.0
-    children: list[str] = []
+    children: list[bytes] = []
     for thread in threads:
         with contextlib.suppress(OSError):
-            children += (thread / "children").read_text().split()
+            children += _read_proc_file(f"{pid}/task/{thread}/children").split()
     own_s = sum(map(int, fields[11:15])) / TICKS_PER_S  # utime, stime, cutime, cstime: proc(5)
     return own_s + sum(measure_process_tree_cpu_s(int(child)) for child in children)
+
+
+def _read_proc_file(name: str) -> bytes:
+    """Read a small file. This runs for each thread after each test, and `pathlib` is too slow."""
+    descriptor = os.open(f"/proc/{name}", os.O_RDONLY)
+    try:
+        return os.read(descriptor, 65_536)
+    finally:
+        os.close(descriptor)
 
 
 def load_timings(root: Path) -> dict[str, Timing]:
