@@ -21,6 +21,9 @@ PYTHON_PACKAGES = (
 UNUSED_PYTHON_RE = re.compile(r"/(__pycache__|test|idlelib|tkinter|lib2to3|pydoc_data|config-.*)/")
 MARIADB_ENTRYPOINT = """set -e
 set -- --user=root --datadir=/data/db --socket=/tmp/socket --innodb-log-file-size=8M
+# The settings of Debian's 50-server.cnf, except its paths and the loopback address.
+set -- "$@" --expire-logs-days=10 --character-set-server=utf8mb4
+set -- "$@" --collation-server=utf8mb4_general_ci
 if [ ! -d /data/db ]; then
   mkdir /data/db
   { echo 'create database mysql;'; echo 'use mysql;'; echo 'set @auth_root_socket=NULL;'
