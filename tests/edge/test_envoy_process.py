@@ -212,8 +212,8 @@ async def test_active_requests_are_counted_but_idle_connections_are_not(
 
 
 async def test_request_that_waits_for_its_connection_counts(harness: EnvoyHarness) -> None:
-    """Otherwise a container with a full accept queue, or on a slow link, is stopped just before
-    the request arrives.
+    """A drain must wait for a request that Envoy is still connecting for. Connecting is slow if the
+    container's accept queue is full, or its link is slow.
     """
     with (
         socket.create_server((next_loopback_address(), 0), backlog=0) as listener,

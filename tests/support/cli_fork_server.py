@@ -41,7 +41,7 @@ def forked_mill_argv() -> tuple[str, ...]:
 
 
 def write_forked_mill_script(directory: Path) -> Path:
-    """Write a program named `mill` that runs forked commands, for a shell's PATH."""
+    """Write a `mill` script that runs each command in the fork server, and return its path."""
     directory.mkdir(parents=True, exist_ok=True)
     script = directory / "mill"
     script.write_text(f'#!/bin/sh\nexec {shlex.join(forked_mill_argv())} "$@"\n')
