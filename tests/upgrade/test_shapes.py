@@ -24,6 +24,7 @@ RELEASES = {
     "0.8.0": 8,
     "0.9.0": 9,
     "0.10.0": 10,
+    "0.11.0": 11,
 }
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
