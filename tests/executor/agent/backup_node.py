@@ -7,10 +7,11 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from reconciler.executor.agent.backup_commands import BackupCommandError, ChunkProducer
 from reconciler.executor.agent.backups import BackupJobRunner, VolumeRestorer
+from reconciler.executor.agent.image_backups import ImageBackups
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
@@ -85,7 +86,9 @@ class BackupTestNode:
         async def dump_cluster(password: str) -> bytes:
             return b"all of the cluster under " + password.encode()
 
-        no_images: Any = None
+        no_images = ImageBackups(
+            cast("Any", None), self.state_dir / "blobs", self.state_dir / "images"
+        )
         self.jobs = BackupJobRunner(
             self.containers, restoring, self.volumes, self.state_dir, KEY, dump_cluster, no_images
         )

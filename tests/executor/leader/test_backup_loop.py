@@ -27,6 +27,8 @@ from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    IMAGES_BACKUP_KEY,
     STORE_PASSWORD_LABEL,
     BackupJobKind,
     BackupStore,
@@ -129,9 +131,12 @@ class BackupHarness:
 
 
 @pytest.fixture
-async def backup_harness(tmp_path: Path) -> AsyncIterator[BackupHarness]:
+async def backup_harness(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> AsyncIterator[BackupHarness]:
+    """Yield a harness. The optional parameter is the number of nodes."""
     node = backup_node.BackupTestNode(tmp_path)
-    async with world(tmp_path, nodes=1) as cluster:
+    async with world(tmp_path, nodes=getattr(request, "param", 1)) as cluster:
         agent = cluster.nodes["node-1"]
         await agent.down()
         node.volumes = tmp_path / "node-1.volumes"
@@ -199,6 +204,23 @@ async def test_job_that_keeps_raising_fails_and_does_not_block_the_next_one(
     assert "ZeroDivisionError" in failed.failure
     await backup_harness.operations.start_job("backup", "db")
     await backup_harness.until(lambda backups: backups.snapshots and not backups.failure)
+
+
+@pytest.mark.parametrize("backup_harness", [2], indirect=True)
+@pytest.mark.parametrize("target", [CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY])
+async def test_backup_of_a_dead_leader_is_finished_by_its_successor(
+    backup_harness: BackupHarness, target: str
+) -> None:
+    ledger = backup_harness.cluster.ledger
+    await backup_harness.cluster.nodes["node-2"].down()
+    await ledger.propose_command(
+        c.BeginBackupJob(job="orphan", kind="backup", volume=target, node="node-2")
+    )
+    await ledger.propose_command(c.SetNodeStatus("node-2", "down"))
+    backup_harness.start_leader()
+    async with asyncio.timeout(TIMEOUT_S):
+        state = await ledger.wait_until(lambda state: state.backups[target].last is not None)
+    assert (state.backups[target].last.id, state.backups[target].failure) == ("orphan", "")
 
 
 async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: BackupHarness) -> None:

@@ -256,6 +256,8 @@ class BackupLoop(msgspec.Struct):
             report = await self._run_on_agent(volume, job)
             if job.kind == "restore" and not report.error:
                 report = await self._swap_in_restored_data(volume, job, report)
+            elif volume == CLUSTER_BACKUP_KEY and self._needs_another_node(job.node, report):
+                report = await self._run_on_agent(volume, replace(job, node=self.local_node))
         if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
             report = replace(report, error=await self._wait_until_healthy(volume, job))
         await self.ledger.propose_command(_end_job_command(self.ledger.state, volume, job, report))
@@ -274,11 +276,17 @@ class BackupLoop(msgspec.Struct):
         snapshots, errors = None, []
         for node in assign_image_uploads(state, job.node):
             report = await self._run_on_agent(IMAGES_BACKUP_KEY, replace(job, node=node))
+            if self._needs_another_node(node, report):
+                return await self._run_image_job(replace(job, node=self.local_node))
             snapshots = snapshots if report.snapshots is None else report.snapshots
             errors += [report.error] if report.error else []
         return BackupJobReport(
             done=True, snapshots=snapshots, error="; ".join(dict.fromkeys(errors))
         )
+
+    def _needs_another_node(self, node: str, report: BackupJobReport) -> bool:
+        """Return True if a job failed on a node other than the leader, and that node is down."""
+        return bool(report.error) and node != self.local_node and _is_down(self.ledger.state, node)
 
     async def _run_on_agent(self, volume: str, job: BackupJob) -> BackupJobReport:
         """Run the job on its agent and return the final report, with `error` set on a failure or
@@ -299,14 +307,9 @@ class BackupLoop(msgspec.Struct):
                         return report
                     self.job_progress[job.id] = report.doing
             except (BackupJobNotReadyError, Unavailable) as error:
-                node = self.ledger.state.nodes.get(job.node)
                 if isinstance(error, ImageRestorePendingError):
                     deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
-                # A held volume can be restored on another node instead.
-                is_abandoned = node is None or (
-                    node.status == "down" and is_volume_held(self.ledger.state, volume)
-                )
-                if is_abandoned or clock.monotonic() > deadline:
+                if _is_abandoned(self.ledger.state, volume, job) or clock.monotonic() > deadline:
                     return BackupJobReport(done=True, error=_format_error(error))
                 self.job_progress[job.id] = f"waiting: {error.what}"
             except MillError as error:
@@ -346,6 +349,20 @@ class BackupLoop(msgspec.Struct):
             next(filter(None, unhealthy.values()), "")
             or "check mill logs; the previous data is still listed in mill volume show"
         )
+
+
+def _is_down(state: State, node: str) -> bool:
+    return node not in state.nodes or state.nodes[node].status == "down"
+
+
+def _is_abandoned(state: State, volume: str, job: BackupJob) -> bool:
+    """Return True if a job should stop waiting for its node.
+
+    Only a job that needs the data on a node waits for that node. Any node can back up the cluster
+    and its images, or restore a held volume.
+    """
+    can_move = volume in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY) or is_volume_held(state, volume)
+    return job.node not in state.nodes or (can_move and _is_down(state, job.node))
 
 
 def _find_unhealthy_services(state: State, volume: str) -> dict[str, str]:
