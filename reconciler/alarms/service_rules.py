@@ -18,6 +18,12 @@ from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.placement import CapacityShortage
 from reconciler.plan.releases.next_step import find_next_step_for_service
+from reconciler.plan.restart_policy import (
+    FRESH_ROOT_AFTER_STARTS,
+    HANG_TIMEOUT_S,
+    get_start_deadline_ms,
+    needs_fresh_root,
+)
 from reconciler.plan.volumes import start_blocked_reason
 from reconciler.util.containment import contain
 
@@ -116,7 +122,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     f"{name} keeps restarting: {history.restart_reason}",
                     since_ms=history.since_ms,
                     cause=cause,
-                    hint="check its logs",
+                    hint=_describe_healing(spec, live),
                     line=f"mill logs {history.alloc} --previous",
                 )
                 cause = f"restarts:{name}"
@@ -178,10 +184,34 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 desired,
                 cause=cause,
                 reason=reason,
-                hint=hint,
+                hint=hint or _describe_healing(spec, live),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
             )
+
+
+def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
+    """Return a hint with what mill does beyond plain restarts, and the settings that change it."""
+    clauses = ["check its logs"]
+    worst = max(live, key=lambda alloc: alloc.failed_starts, default=None)
+    if worst is not None and needs_fresh_root(worst):
+        clauses.append(
+            f"after {FRESH_ROOT_AFTER_STARTS} failed starts, mill gave it a fresh root file "
+            "system; a `volume` keeps its files"
+        )
+    unhealthy = [alloc for alloc in live if alloc.reason.startswith("unhealthy: ")]
+    if worst in unhealthy and worst is not None and worst.failed_starts:
+        clauses.append(
+            f"mill gave it {get_start_deadline_ms(spec, worst) / 1000:g} s to start; raise its "
+            "health `deadline` if it needs that"
+        )
+    elif unhealthy:
+        clauses.append(
+            f"mill restarts it after {HANG_TIMEOUT_S / 60:g} unhealthy minutes"
+            + (", one replica at a time" if len(unhealthy) > 1 else "")
+            + "; raise its health `timeout` if it is only slow"
+        )
+    return "; ".join(clauses)
 
 
 def _count_planned_gaps(
@@ -251,7 +281,7 @@ def _missing_replicas_alarm(
         since_ms=since_ms,
         cause=cause,
         who="" if healthy else _describe_outage_impact(name, spec, state),
-        hint=hint or "check its logs",
+        hint=hint,
         line="" if reason else f"mill logs {name}",
     )
 

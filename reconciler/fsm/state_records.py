@@ -257,6 +257,7 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     - `standby`: replaced, but still running without traffic during the watch period.
     - `oom_kills`, `refused_forks`: the limit hits of the current start that events have recorded.
     - `local_restarts`: further starts, which its node made without a leader.
+    - `failed_starts`: how many starts in a row had failed before the current one.
     """
 
     id: str
@@ -288,6 +289,7 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     oom_kills: int = added_in_format(6, 0)
     refused_forks: int = added_in_format(6, 0)
     local_restarts: int = added_in_format(9, 0)
+    failed_starts: int = added_in_format(12, 0)
 
     @property
     def is_restarting_after_planned_exit(self) -> bool:

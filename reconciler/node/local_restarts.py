@@ -23,11 +23,6 @@ from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.leader.agent_connections import LeaderTimings
 from reconciler.executor.leader.alloc_status import describe_alloc_failure, is_planned_exit
 from reconciler.executor.leader.container_start_request import alloc_start_request
-from reconciler.executor.leader.lifecycle.heal_services import (
-    BACKOFF_RESET_MS,
-    HANG_TIMEOUT_S,
-    can_restart_unhealthy_replica,
-)
 from reconciler.executor.rpc.messages import AllocReport, StartRequest
 from reconciler.fsm.allocation_index import copy_allocations_with_update
 from reconciler.fsm.state import State
@@ -35,6 +30,12 @@ from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, AllocS
 from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.dependency_order import is_being_restored
+from reconciler.plan.restart_policy import (
+    BACKOFF_RESET_MS,
+    HANG_TIMEOUT_S,
+    can_restart_unhealthy_replica,
+    is_failed_start,
+)
 from reconciler.util.aligned_timers import TICK_S, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain, report_failure
@@ -154,6 +155,7 @@ class _FailureSeries(msgspec.Struct):
     healthy_at: float = math.inf
     unhealthy_at: float = math.inf
     count: int = 0
+    failed_starts: int = 0
     restart_at: float | None = None
 
 
@@ -291,7 +293,7 @@ class LocalRestartController(msgspec.Struct):
                 elif can_restart and (
                     report is None or reason == PLANNED_EXIT_REASON or self._is_backoff_over(series)
                 ):
-                    self._restart(alloc, reason, series)
+                    self._restart(alloc, report, reason, series)
 
     def _find_restart_reason(
         self, alloc: Allocation, report: AllocReport | None, series: _FailureSeries
@@ -308,7 +310,7 @@ class LocalRestartController(msgspec.Struct):
             hangs = now - series.unhealthy_at >= HANG_TIMEOUT_S
             if not (report.refuses or hangs or not series.has_served):
                 return ""
-            if not can_restart_unhealthy_replica(self.view.state, alloc.service):
+            if not can_restart_unhealthy_replica(self.view.state, alloc):
                 return ""
         elif report.phase not in ("exited", "error"):
             return ""
@@ -325,14 +327,34 @@ class LocalRestartController(msgspec.Struct):
             series.restart_at = now + self.backoff_s[min(series.count, len(self.backoff_s) - 1)]
         return now >= series.restart_at
 
-    def _restart(self, alloc: Allocation, reason: str, series: _FailureSeries) -> None:
-        request = build_local_start_request(self.ledger.state, alloc, self.ledger.raft_term)
+    def _restart(
+        self, alloc: Allocation, report: AllocReport | None, reason: str, series: _FailureSeries
+    ) -> None:
+        state = self.ledger.state
+        spec, failed_starts = state.spec_of_alloc(alloc), 0
+        if (
+            spec
+            and report
+            and reason != PLANNED_EXIT_REASON
+            and is_failed_start(
+                spec,
+                has_served=series.has_served,
+                is_restart=series.count > 0,
+                run_s=report.since_start_s,
+            )
+        ):
+            failed_starts = series.failed_starts + 1
+        alloc = replace(alloc, failed_starts=failed_starts)
+        request = build_local_start_request(state, alloc, self.ledger.raft_term)
         if request is None or (request.network and not self.can_isolate_networks()):
             return
         if self.supervisor.restart_locally(request, reason):
             log.info("alloc_restarted_locally", alloc=alloc.id, reason=reason)
             count = 0 if reason == PLANNED_EXIT_REASON else series.count + 1
-            self._failures[alloc.id] = _FailureSeries(has_served=False, count=count)
+            self._failures[alloc.id] = _FailureSeries(
+                has_served=False, count=count, failed_starts=failed_starts
+            )
+            self.view.set_statuses(self._observe_statuses())  # the next replica waits for this one
 
 
 def _has_served(alloc: Allocation, report: AllocReport | None) -> bool:

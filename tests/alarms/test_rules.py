@@ -53,6 +53,25 @@ def crash_allocation(cluster: PlanningCluster, alloc: str, reason: str) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("reason", "failed_starts", "expected"),
+    [
+        ("unhealthy: timed out", 0, "after 5 unhealthy minutes; raise its health `timeout`"),
+        ("unhealthy: connection refused", 1, "120 s to start; raise its health `deadline`"),
+        ("exited with code 1", 3, "a fresh root file system; a `volume` keeps its files"),
+    ],
+)
+def test_service_alarm_names_the_escalation_and_its_setting(
+    reason: str, failed_starts: int, expected: str
+) -> None:
+    cluster = make_three_node_cluster()
+    cluster.deploy(make_service("web"))
+    (alloc,) = cluster.live_alloc_nodes("web")
+    restart = c.SetAllocStatus(alloc=alloc, status="starting", was="healthy", restarts=1)
+    cluster.submit(replace(restart, reason=reason, failed_starts=failed_starts))
+    assert expected in active_alarms(cluster)["service:web"].hint
+
+
 def test_healthy_cluster_has_no_alarms() -> None:
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("web", replicas=2, routes=make_routes("app.example.com")))

@@ -201,6 +201,8 @@ class NodeContainerRuntime:
                 await containers.stop_container(
                     self._client, request.alloc, request.stop_timeout_ms / 1000
                 )
+                if request.fresh_root:
+                    await containers.reset_root_file_system(self._client, request.alloc)
             folder_binds = await self._folders.build_bind_mounts(request.host_mounts)
             # Only the shim and runc need these, so containerd prepares the container meanwhile.
             network = asyncio.create_task(self._ensure_network(request))

@@ -32,6 +32,7 @@ from reconciler.executor.containerd.client import (
     ShimDiedError,
 )
 from reconciler.executor.containerd.daemon import daemon_paths, remove_abandoned_task
+from reconciler.executor.containerd.fresh_root import clear_writable_layer
 from reconciler.executor.containerd.generated import (
     containers_pb2,
     events_pb2,
@@ -49,12 +50,14 @@ from reconciler.executor.containerd.rootfs import (
     STDOUT_LABEL,
     STOP_SIGNAL_LABEL,
     PreparedContainer,
+    SnapshotLayers,
     adopt_orphaned_task,
     check_volume_dirs_not_replaced,
     ensure_container_record,
     fix_root_directory_mode,
     get_container_record,
     get_snapshot_mounts,
+    list_recorded_mounts,
 )
 from reconciler.util.processes import process_age_s
 
@@ -127,6 +130,29 @@ async def stop_container(
     The record and exit code are kept, for `list_containers` and a later `start_container`.
     """
     return await _retry_on_dead_shim(lambda: _stop_task(client, container_id, grace_s))
+
+
+async def reset_root_file_system(client: ContainerdClient, container_id: str) -> None:
+    """Discard the files that a stopped container wrote outside its volumes. Does nothing if the
+    container does not exist.
+    """
+
+    async def reset() -> None:
+        async with _container_lock(client, container_id):
+            with contextlib.suppress(RuntimeNotFoundError):  # this unmounts the file system
+                request = pb.DeleteTaskRequest(container_id=container_id)
+                await client.call_ignoring_cancellation(grpc_methods.TASK_DELETE, request)
+            try:
+                record = await get_container_record(client, container_id)
+            except RuntimeNotFoundError:
+                return
+            rootfs = await get_snapshot_mounts(client, container_id)
+            check_volume_dirs_not_replaced(record, rootfs)
+            await asyncio.to_thread(
+                clear_writable_layer, SnapshotLayers(rootfs), list_recorded_mounts(record)
+            )
+
+    await client.await_ignoring_cancellation(_retry_on_dead_shim(reset))
 
 
 async def resume_container(client: ContainerdClient, container_id: str) -> None:

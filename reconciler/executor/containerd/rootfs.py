@@ -70,7 +70,9 @@ _RESTRICTED_ROOT_MODE, _DEFAULT_ROOT_MODE = 0o700, 0o755
 """The mode of `/` as created by a containerd with umask 077, and the correct mode."""
 
 
-class _RecordedMount(msgspec.Struct, frozen=True):
+class RecordedMount(msgspec.Struct, frozen=True):
+    """A mount in a container's stored OCI spec."""
+
     destination: str = ""
     source: str = ""
 
@@ -82,7 +84,7 @@ class _RecordedProcess(msgspec.Struct, frozen=True):
 class _RecordedSpec(msgspec.Struct, frozen=True):
     """The parts of a container's stored OCI spec that are read again before each start."""
 
-    mounts: tuple[_RecordedMount, ...] = ()
+    mounts: tuple[RecordedMount, ...] = ()
     process: _RecordedProcess = _RecordedProcess()
 
 
@@ -197,14 +199,17 @@ async def _refresh_cdi_devices(
         )
 
 
+def list_recorded_mounts(record: containers_pb2.Container) -> tuple[RecordedMount, ...]:
+    return msgspec.json.decode(record.spec.value, type=_RecordedSpec).mounts
+
+
 def list_anonymous_volumes(record: containers_pb2.Container, declared: Iterable[str]) -> list[str]:
     """Return the image's `declared` volume paths that are stored in the container's
     writable layer.
     """
-    recorded_spec = msgspec.json.decode(record.spec.value, type=_RecordedSpec)
     in_layer = {
         mount.destination
-        for mount in recorded_spec.mounts
+        for mount in list_recorded_mounts(record)
         if mount.source.startswith(f"{ROOTFS_DIR}/")
     }
     return [path for path in unmounted_image_volumes(declared, ()) if path in in_layer]
@@ -235,8 +240,7 @@ def check_volume_dirs_not_replaced(
     """Raise `ContainerRuntimeError` if a volume's directory has been replaced (see
     `is_mount_source_replaced`).
     """
-    recorded_spec = msgspec.json.decode(record.spec.value, type=_RecordedSpec)
-    for mount in recorded_spec.mounts:
+    for mount in list_recorded_mounts(record):
         if mount.source.startswith(f"{ROOTFS_DIR}/") and is_mount_source_replaced(
             mount.source, SnapshotLayers(rootfs)
         ):

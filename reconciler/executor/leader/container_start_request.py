@@ -43,6 +43,7 @@ from reconciler.language.spec import (
     Volume,
     Workload,
 )
+from reconciler.plan.restart_policy import get_start_deadline_ms, needs_fresh_root
 from reconciler.versioned_structs import copy_shared_fields
 
 RUN_STOP_TIMEOUT_MS = 10_000
@@ -62,13 +63,16 @@ def alloc_start_request(state: State, alloc: Allocation, term: int) -> StartRequ
     spec = state.spec_of_alloc(alloc)
     if spec is None or not _are_volumes_local(state, alloc, spec):
         return None
-    request = _base_start_request(
-        state, alloc, spec, term, build_health_probe(spec), spec.stop_timeout_ms
+    probe = msgspec.structs.replace(
+        build_health_probe(spec), deadline_ms=get_start_deadline_ms(spec, alloc)
     )
+    request = _base_start_request(state, alloc, spec, term, probe, spec.stop_timeout_ms)
     is_exclusive = spec.forbids_concurrent_containers or (
         spec.stops_old_before_starting_new and not _is_overlap_requested(state, alloc, spec)
     )
-    return msgspec.structs.replace(request, alone=is_exclusive, leased=spec.singleton)
+    return msgspec.structs.replace(
+        request, alone=is_exclusive, leased=spec.singleton, fresh_root=needs_fresh_root(alloc)
+    )
 
 
 def _is_overlap_requested(state: State, alloc: Allocation, spec: ServiceSpec) -> bool:

@@ -181,6 +181,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     """Start the container only once nothing outside the cluster can be reached from this node."""
     depends_on: tuple[str, ...] = added_in_format(1, ())
     """The services that the start waits for. An older agent ignores this, and starts at once."""
+    fresh_root: bool = added_in_format(12, False)
+    """Discard the files that earlier starts wrote outside their volumes."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):

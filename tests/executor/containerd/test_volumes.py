@@ -13,6 +13,7 @@ from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import (
     create_and_start,
     remove_container,
+    reset_root_file_system,
     wait_for_container,
 )
 from reconciler.executor.containerd.generated.types_pb2 import Mount
@@ -197,6 +198,45 @@ async def test_volume_outlives_its_containers_and_scratch_space_does_not(
         assert (await wait_for_container(client, name)).code == lines
         await remove_container(client, name)
     assert (tmp_path / "volumes/data.1/rows").read_text() == "1\n1\n"
+
+
+async def test_fresh_root_restores_the_image_and_keeps_all_volumes(
+    client: ContainerdClient, tmp_path: Path
+) -> None:
+    files = [
+        LayerFile("bin", is_directory=True, mode=0o755),
+        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("var/data", is_directory=True, mode=0o755),
+        LayerFile("var/config", b"image"),
+    ]
+    config = {"Entrypoint": ["/bin/busybox"], "Volumes": {"/var/data": {}}}
+    with serve_fake_registry() as registry:
+        registry.add_image("v1", build_image([build_layer(files)], config))
+        pulled = await pull.pull_image(
+            client, f"{registry.host}/web:v1", None, None, ignore_progress
+        )
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "file").touch()
+    rows = "/var/data/rows /scratch/rows /named/inner/rows /named/rows"
+    script = (
+        f"[ -e /var/pid ] && exit 100; busybox rm /var/config || exit 101; echo > /var/pid; "
+        f"busybox ln -s {outside} /link || exit 102; for file in {rows}; do echo >> $file; done; "
+        f"exit $(busybox cat {rows} | busybox wc -l)"
+    )
+    spec = ContainerSpecFactory(tmp_path, pulled).spec(
+        command=("sh", "-c", script),
+        binds=(BindMount(str(tmp_path / "volumes/named.1"), "/named", read_only=False, new=True),),
+        scratch=("/scratch", "/named/inner"),
+    )
+    codes = []
+    for is_fresh in (False, False, True):
+        if is_fresh:
+            await reset_root_file_system(client, "one")
+        await create_and_start(client, spec)
+        codes.append((await wait_for_container(client, "one")).code)
+    assert codes == [4, 100, 8]
+    assert (outside / "file").exists()
 
 
 async def test_anonymous_volume_data_is_preserved_after_container_removal(

@@ -12,11 +12,12 @@ from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.agent_connections import AgentConnection, LeaderTimings
-from reconciler.executor.leader.lifecycle import heal_services
 from reconciler.executor.leader.lifecycle.heal_services import AllocHealingController
 from reconciler.executor.rpc.messages import AllocReport, ProbeConfig, StartRequest
 from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
+from reconciler.plan import restart_policy
 from tests.executor.world import (
     FAST_TIMINGS,
     MemoryRuntime,
@@ -26,6 +27,7 @@ from tests.executor.world import (
 )
 
 FAST_RESTART_TIMINGS = replace(FAST_TIMINGS, restart_backoff_s=(0.05,))
+SLOW_CHECK = replace(service("web").health, interval_ms=10_000, deadline_ms=20_000)
 BACKOFF_S = LeaderTimings().restart_backoff_s
 
 
@@ -104,6 +106,42 @@ async def test_slow_replica_keeps_traffic_and_is_not_restarted(tmp_path: Path) -
         assert state.allocations[web].restarts == 0
 
 
+async def test_hung_replicas_are_restarted_one_at_a_time(tmp_path: Path) -> None:
+    def list_restarts(state: State) -> list[int]:
+        return sorted(alloc.restarts for alloc in state.active_allocs_of_service("web"))
+
+    async with virtual_time_world(tmp_path, 1, timings=FAST_RESTART_TIMINGS) as w:
+        await w.has_ended(await w.deploy(service("web", replicas=3, health=SLOW_CHECK)))
+        runtime = w.nodes["node-1"].runtime
+        runtime.failing_probes.add("web")
+        assert not await w.ledger.wait_until_or_timeout(
+            restart_policy.HANG_TIMEOUT_S, lambda s: any(list_restarts(s))
+        )
+        assert await w.ledger.wait_until_or_timeout(200, lambda s: sum(list_restarts(s)) == 2)
+        assert list_restarts(w.ledger.state) == [0, 0, 2]  # the first restart has not helped
+        runtime.failing_probes.clear()
+        assert await w.ledger.wait_until_or_timeout(
+            60, lambda s: all(a.status == "healthy" for a in s.active_allocs_of_service("web"))
+        )
+
+
+async def test_failed_starts_get_more_time_and_then_a_fresh_root(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 1, timings=FAST_RESTART_TIMINGS) as w:
+        web = service("web")
+        await w.has_ended(await w.deploy(web))
+        ((alloc, node),) = w.containers().items()
+        runtime = w.nodes[node].runtime
+        runtime.failing_starts["web"] = 3
+        runtime.kill(alloc)
+        starts = []
+        for number in range(1, 5):
+            while len(runtime.started) <= number:
+                await asyncio.sleep(0.001)
+            request = runtime.running[alloc]
+            starts.append((request.probe.deadline_ms // web.health.deadline_ms, request.fresh_root))
+        assert starts == [(1, False), (2, False), (4, False), (8, True)]
+
+
 def test_absent_allocation_reported_again_is_no_longer_missing() -> None:
     agent = AgentConnection("node-1", "", SteppedClock(), lambda: None)
     agent.handle_report(AllocReport(alloc="web-1", phase="absent"))
@@ -162,7 +200,7 @@ def _exited_alloc(restarts: int, started_ms: int, healthy_ms: int) -> Allocation
 
 def test_restart_backoff_grows_to_one_minute() -> None:
     waits = [
-        heal_services.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000)
+        restart_policy.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000)
         for n in range(6)
     ]
     assert waits == [1.0, 5.0, 30.0, 60.0, 60.0, 60.0]
@@ -171,17 +209,17 @@ def test_restart_backoff_grows_to_one_minute() -> None:
 def test_backoff_resets_after_long_healthy_period() -> None:
     steady = _exited_alloc(9, started_ms=1_000, healthy_ms=2_000)
     assert (
-        heal_services.restart_delay_s(BACKOFF_S, steady, 2_000 + heal_services.BACKOFF_RESET_MS)
+        restart_policy.restart_delay_s(BACKOFF_S, steady, 2_000 + restart_policy.BACKOFF_RESET_MS)
         == 1.0
     )
     assert (
-        heal_services.restart_delay_s(BACKOFF_S, steady, 1_999 + heal_services.BACKOFF_RESET_MS)
+        restart_policy.restart_delay_s(BACKOFF_S, steady, 1_999 + restart_policy.BACKOFF_RESET_MS)
         == 60.0
     )
     never_healthy_since = _exited_alloc(9, started_ms=3_000, healthy_ms=2_000)
     assert (
-        heal_services.restart_delay_s(
-            BACKOFF_S, never_healthy_since, 2_000 + heal_services.BACKOFF_RESET_MS
+        restart_policy.restart_delay_s(
+            BACKOFF_S, never_healthy_since, 2_000 + restart_policy.BACKOFF_RESET_MS
         )
         == 60.0
     )

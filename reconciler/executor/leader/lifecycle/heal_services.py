@@ -50,6 +50,14 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_replica_or_none
+from reconciler.plan.restart_policy import (
+    HANG_TIMEOUT_S,
+    can_restart_unhealthy_replica,
+    count_failed_starts,
+    has_served_since_start,
+    restart_delay_s,
+    was_stable,
+)
 from reconciler.plan.restore_placement import (
     RestorePlacement,
     is_production,
@@ -63,8 +71,6 @@ from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
-BACKOFF_RESET_MS = 10 * 60 * 1000
-"""An allocation that was healthy for this long restarts with the shortest backoff again."""
 POLL_INTERVAL_S = 0.5
 DEBOUNCE_S = 0.02
 """Reports arrive in bursts and each pass compares all records, so run one pass per burst."""
@@ -74,36 +80,9 @@ IDLE_TO_WORK_RATIO = 3
 STALL_THRESHOLD_S = 5.0
 """A leader that was paused for this long cannot conclude that a node is unresponsive."""
 
-HANG_TIMEOUT_S = 300.0
-"""A replica that responds slowly or with errors is restarted only after this long.
-
-It may be overloaded or waiting for a dependency, and a restart would interrupt its clients.
-"""
 RUNTIME_FAULT_GRACE_S = 2.0
 """How long containerd must be down before that is recorded. A normal restart takes less."""
 MAX_FAULT_CHARS = 300
-
-
-def _was_stable(alloc: Allocation, now_ms: int) -> bool:
-    return alloc.healthy_ms > alloc.started_ms and now_ms - alloc.healthy_ms >= BACKOFF_RESET_MS
-
-
-def restart_delay_s(
-    delays_s: tuple[float, ...], alloc: Allocation, now_ms: int, forgiven: int = 0
-) -> float:
-    """Return the backoff in seconds before a failed allocation is restarted.
-
-    `forgiven` is the number of earlier restarts that do not count as failures.
-    """
-    failures = 0 if _was_stable(alloc, now_ms) else alloc.restarts - forgiven
-    return delays_s[min(failures, len(delays_s) - 1)]
-
-
-def can_restart_unhealthy_replica(state: State, service: str) -> bool:
-    """Return True if at least half of the service's replicas are healthy, or it has only one."""
-    replicas = [alloc for alloc in state.active_allocs_of_service(service) if alloc.live]
-    healthy_count = sum(alloc.status == "healthy" for alloc in replicas)
-    return len(replicas) == 1 or 2 * healthy_count >= len(replicas)
 
 
 def _ready_nodes(state: State) -> set[str]:
@@ -279,7 +258,7 @@ class AllocHealingController(msgspec.Struct):
         await self._limit_recorder.record(self.ledger, alloc, report)
         if is_planned_exit(alloc, report):
             self._restart_baseline[alloc.id] = alloc.restarts + 1
-            await self._restart(alloc, agent, PLANNED_EXIT_REASON, report.exit_code)
+            await self._restart(alloc, agent, PLANNED_EXIT_REASON, report)
         elif alloc.status == "healthy" and current in ("sick", "ended"):
             # Remove it from the routes first.
             await self._set_status(alloc, "running", self._failure_reason(alloc, report))
@@ -299,9 +278,7 @@ class AllocHealingController(msgspec.Struct):
             and (alloc.is_restarting_after_planned_exit or self._can_restart_safely(alloc))
         ):
             if self._is_backoff_over(alloc):
-                await self._restart(
-                    alloc, agent, self._failure_reason(alloc, report), report.exit_code
-                )
+                await self._restart(alloc, agent, self._failure_reason(alloc, report), report)
         else:
             await self._advance_status(alloc, current)
 
@@ -337,16 +314,15 @@ class AllocHealingController(msgspec.Struct):
         """
         now = self.ledger.clock.monotonic()
         since = self._unhealthy_since.setdefault(alloc.id, now)
-        served = alloc.healthy_ms >= alloc.started_ms > 0
-        return report.refuses or not served or now - since >= HANG_TIMEOUT_S
+        return report.refuses or not has_served_since_start(alloc) or now - since >= HANG_TIMEOUT_S
 
     def _can_restart_safely(self, alloc: Allocation) -> bool:
-        return can_restart_unhealthy_replica(self.ledger.state, alloc.service)
+        return can_restart_unhealthy_replica(self.ledger.state, alloc)
 
     def _is_backoff_over(self, alloc: Allocation) -> bool:
         """Return whether a failed allocation may start again. The first call starts the wait."""
         now, now_ms = self.ledger.clock.monotonic(), self.ledger.clock.wall_ms()
-        if alloc.id not in self._restart_baseline or _was_stable(alloc, now_ms):
+        if alloc.id not in self._restart_baseline or was_stable(alloc, now_ms):
             self._restart_baseline[alloc.id] = alloc.restarts
         wait_s = restart_delay_s(
             self.agents.timings.restart_backoff_s, alloc, now_ms, self._restart_baseline[alloc.id]
@@ -354,7 +330,7 @@ class AllocHealingController(msgspec.Struct):
         return now >= self._restart_at.setdefault(alloc.id, now + wait_s)
 
     async def _restart(
-        self, alloc: Allocation, agent: AgentConnection, reason: str, exit_code: int | None
+        self, alloc: Allocation, agent: AgentConnection, reason: str, report: AllocReport
     ) -> None:
         self._restart_at.pop(alloc.id, None)
         self._unhealthy_since.pop(alloc.id, None)
@@ -364,8 +340,11 @@ class AllocHealingController(msgspec.Struct):
                 status="starting",
                 was=alloc.status,
                 reason=reason,
-                exit_code=exit_code,
+                exit_code=report.exit_code,
                 restarts=alloc.restarts + 1,
+                failed_starts=count_failed_starts(
+                    self.ledger.state, alloc, reason, report.since_start_s
+                ),
             )
         )
         log.info(
