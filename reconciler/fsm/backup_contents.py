@@ -110,6 +110,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True):
     folders: dict[str, HostFolder] = added_in_format(10, {})
     cluster_file: AppliedClusterFile | None = added_in_format(10, None)
     stacks: tuple[StackRecord, ...] = added_in_format(10, ())
+    registry_mirrors: dict[str, tuple[str, ...]] = added_in_format(12, {})
 
 
 class Carried(NamedTuple):
@@ -427,6 +428,10 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         lambda state, backup: backup.folders | state.folders,
         since=10,
         description="folders",
+    ),
+    "registry_mirrors": Carried(
+        lambda state: state.registry_mirrors,
+        lambda state, backup: backup.registry_mirrors | state.registry_mirrors,
     ),
     "cluster_file": Carried(
         lambda state: state.cluster_file,

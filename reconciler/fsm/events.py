@@ -193,6 +193,7 @@ NOTES: dict[str, str] = {
     "how far",
     "folder_set": "a host directory was registered or changed; `message`: its path",
     "folder_removed": "a host directory was unregistered",
+    "mirrors_set": "the mirrors of a registry were changed; `message`: their URLs, if any",
     "secret_set": "a secret was created or updated",
     "secret_deleted": "a secret was deleted",
     "token_created": "a token was created",

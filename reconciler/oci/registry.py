@@ -119,7 +119,10 @@ async def list_tags(image: str, auth: str | None) -> list[str]:
 
 
 class RegistryClient:
-    """A client for one image's repository. `auth` is 'user:password', a token, or None."""
+    """A client for one image's repository, in its registry or at the URL `mirror`.
+
+    `auth` is 'user:password', a token, or None.
+    """
 
     def __init__(
         self,
@@ -128,9 +131,12 @@ class RegistryClient:
         *,
         retry_budget_s: float = PULL_RETRY_BUDGET_S,
         notify: PullNoticeCallback | None = None,
+        mirror: str = "",
     ) -> None:
         self.image_reference = ImageRef.parse(image)
-        self._session = RegistrySession(image, self.image_reference, auth, retry_budget_s, notify)
+        self._session = RegistrySession(
+            image, self.image_reference, auth, retry_budget_s, notify, mirror
+        )
         self.make_pull_error = self._session.make_pull_error
 
     async def __aenter__(self) -> RegistryClient:

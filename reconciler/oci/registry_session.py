@@ -13,6 +13,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from datetime import UTC, datetime
 from functools import partial
+from urllib.parse import urlsplit
 
 import httpx
 import msgspec
@@ -37,6 +38,8 @@ CHUNK_BYTES = 1 << 20
 _MAX_ERROR_BODY_BYTES = 16 << 10
 _MAX_TOKEN_BODY_BYTES = 1 << 20
 _MIN_RETRY_DELAY_S = 0.5
+MIRROR_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
+"""Shorter than for a registry, since another source follows."""
 
 _STATUS_TEXT = {401: "not authorized", 403: "denied", 404: "not found", 429: "too many requests"}
 _REJECTION_STATUSES = frozenset({401, 403, 404})
@@ -108,7 +111,8 @@ class RegistrySession:
     `auth` is `user:password`, a token, an AWS access key, or a Google service account's JSON key.
     The first request has no credentials. The session answers the registry's challenge, and reuses
     the result for later requests. `retry_budget_s` limits the total Retry-After waiting, and
-    `notify` is called before each wait.
+    `notify` is called before each wait. With `mirror`, the session is with that URL instead of the
+    registry, and has no credentials.
     """
 
     def __init__(
@@ -118,11 +122,20 @@ class RegistrySession:
         auth: str | None,
         retry_budget_s: float,
         notify: PullNoticeCallback | None = None,
+        mirror: str = "",
     ) -> None:
         self._image = image
-        self._ref = ref
-        self._login = parse_registry_login(auth, ref)
-        self._http = create_external_http_client(ref.base_url)
+        self._is_mirror = bool(mirror)
+        if mirror:
+            url = urlsplit(mirror)
+            repository = f"{url.path}/{ref.repository}".lstrip("/")
+            self._ref = msgspec.structs.replace(ref, registry=url.netloc, repository=repository)
+            self._login = None
+            self._http = create_external_http_client(f"{url.scheme}://{url.netloc}", MIRROR_TIMEOUT)
+        else:
+            self._ref = ref
+            self._login = parse_registry_login(auth, ref)
+            self._http = create_external_http_client(ref.base_url)
         self._retry_budget_s = retry_budget_s
         self._notify = notify
         self._authorization = ""
@@ -146,7 +159,7 @@ class RegistrySession:
         return ImagePullError(
             self._image,
             reason,
-            final=final,
+            final=final or self._is_mirror,  # the next source replaces a retry
             wait_s=wait_s,
             hint=hint,
             rate_limited=status == httpx.codes.TOO_MANY_REQUESTS,

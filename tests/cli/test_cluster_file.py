@@ -118,6 +118,42 @@ async def test_apply_is_one_entry_in_which_a_new_source_gets_its_gates(connect) 
         assert admin.state.index == before + 1
 
 
+async def test_mirrors_are_the_same_from_the_file_and_the_command(connect) -> None:
+    text = (
+        'cluster {}\nregistry "docker.io" { mirrors = ["https://a.test/", "https://b.test/hub"] }'
+    )
+    async with connect() as admin:
+        assert (await admin.apply(text)).code == 0
+        assert admin.state.registry_mirrors == {
+            "docker.io": ("https://a.test", "https://b.test/hub")
+        }
+        assert (await admin.apply(text)).out == "  no changes\n"
+        exported = await admin.export()
+        assert (await admin.apply("cluster {}")).code == 6
+        await admin.check("registry", "remove", "docker.io")
+        assert "registry" not in await admin.export()
+        urls = "https://a.test,https://b.test/v2/hub"
+        await admin.check("registry", "set", "docker.io", "--mirrors", urls)
+        assert await admin.export() == exported
+        assert "https://b.test/hub" in (await admin.check("registry", "list")).out
+        assert (await admin.apply("cluster {}", "--prune")).code == 0
+        for name, url, reason in (
+            ("index.docker.io", "https://a.test", "invalid registry name"),
+            ("images.mill", "https://a.test", "inside the cluster"),
+            ("localhost:5000", "a.test", "expected https://"),
+            ("ghcr.io", "http://a.test", "without TLS"),
+            ("ghcr.io", "https://a.test?x", "only a repository prefix"),
+            ("ghcr.io", "https://ada:hunter2@a.test", "must not contain a user"),
+        ):
+            block = f'cluster {{}}\nregistry "{name}" {{ mirrors = ["{url}"] }}'
+            by_command = await admin.run("registry", "set", name, "--mirrors", url)
+            for result in (by_command, await admin.apply(block)):
+                assert result.code == 2
+                assert reason in result.err
+                assert "hunter2" not in result.err
+        assert admin.state.registry_mirrors == {}
+
+
 def generate_commands(draw: random.Random, issuer: str) -> list[list[str]]:
     """Return commands that give a cluster settings, with a random half of all options."""
 

@@ -118,6 +118,7 @@ NEEDS = {
     "cluster plan": "web.mill",
     "cp": "web:/x out",
     "folder set": "--nodes x --for x web /x",
+    "registry set": "--mirrors x web",
     "git previews": "--host *.example.com web",
     "git previews --off": "web",
     "logs": "--grep x web",

@@ -193,6 +193,7 @@ SET_SECRET = c.SetSecret("key", b"n" * 12, b"sealed")
 CREATE_TOKEN = c.CreateToken(r.Token(id="t-ada", sha256="9" * 64, name="ada"))
 SET_GATES = c.SetReleaseGates("app", r.ReleaseGates(approval=True))
 SET_PREVIEWS = c.SetPreviews("app", r.PreviewSettings(host="*.preview.test"))
+SET_MIRRORS = c.SetRegistryMirrors("docker.io", ("https://mirror.test",))
 SET_STORE = c.SetBackupStore(r.BackupStore(location="/mnt/backups", password=SEALED))
 
 SETTINGS: dict[str, tuple[c.AnyCommand, ...]] = {
@@ -202,6 +203,8 @@ SETTINGS: dict[str, tuple[c.AnyCommand, ...]] = {
     "DELETE /v1/certificates": (c.SetAcmeAccount(ACCOUNT), c.SetAcmeAccount(None)),
     "PUT /v1/folders/{name}": (c.RegisterHostFolder(FOLDER),),
     "DELETE /v1/folders/{name}": (c.RegisterHostFolder(FOLDER), c.UnregisterHostFolder("media")),
+    "PUT /v1/registries/{name}": (SET_MIRRORS,),
+    "DELETE /v1/registries/{name}": (SET_MIRRORS, c.SetRegistryMirrors("docker.io", ())),
     "PUT /v1/nodes/{id}/labels/{label}": (c.LabelNode("node-1", "gpu"),),
     "DELETE /v1/nodes/{id}/labels/{label}": (
         c.LabelNode("node-1", "gpu"),

@@ -29,6 +29,11 @@ from reconciler.api.calls.nodes import (
     UnlabelNode,
 )
 from reconciler.api.calls.plans import PlanSourceCommit
+from reconciler.api.calls.registries import (
+    ListRegistries,
+    RemoveRegistryMirrors,
+    SetRegistryMirrors,
+)
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.secrets import AssignSecretToSource, DeleteSecret, ListSecrets, ShowSecret
 from reconciler.api.calls.services import ListServices, ShowService
@@ -74,6 +79,11 @@ from reconciler.api.types.folders import (
 )
 from reconciler.api.types.images import PruneImagesResponse
 from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.registries import (
+    RegistryList,
+    RegistryResponse,
+    SetRegistryMirrorsRequest,
+)
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.api.types.rows import (
     CertificatesResponse,
@@ -190,6 +200,18 @@ class NamedCalls(ABC):
     async def remove_folder(self, name: str) -> DeletedResourceResponse:
         """Unregister a host folder."""
         return await self.call(UnregisterHostFolder(name))
+
+    async def registries(self, *, stale: bool = False) -> RegistryList:
+        """List the registries that have mirrors."""
+        return await self.call(ListRegistries(), stale=stale)
+
+    async def set_mirrors(self, name: str, body: SetRegistryMirrorsRequest) -> RegistryResponse:
+        """Set the mirrors of a registry."""
+        return await self.call(SetRegistryMirrors(name, body))
+
+    async def remove_mirrors(self, name: str) -> DeletedResourceResponse:
+        """Remove the mirrors of a registry."""
+        return await self.call(RemoveRegistryMirrors(name))
 
     async def encrypt(self, *, off: bool = False) -> NodeTrafficEncryptionResponse:
         """Enable encryption between nodes, or rotate its keys."""

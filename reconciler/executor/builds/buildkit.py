@@ -72,6 +72,7 @@ from reconciler.oci.image import (
     detect_host_platform,
     parse_image_index,
 )
+from reconciler.oci.mirrors import ImageMirrors
 from reconciler.oci.registry import (
     ImageSource,
     PlatformManifestSelector,
@@ -643,6 +644,7 @@ class BaseImageResolver:
         self._registries = registries
         self._stack = contextlib.AsyncExitStack()
         self._origins: dict[str, ImageSource] = {}
+        self._mirrors: dict[str, ImageMirrors] = {}
         self._logged_in: dict[str, ImageSource] = {}
         self._parts: dict[str, tuple[str, OciDescriptor]] = {}
         self._local_digests: dict[str, str] = {}
@@ -686,6 +688,7 @@ class BaseImageResolver:
                     if self._may_log_in(image)
                     else RegistryClient(image, None)
                 )
+                self._mirrors[image] = self._known_images.find_mirrors(image, self._on_output)
                 root = await self._request(image, resolve)
             self.resolved[image] = root.digest
             selected = (
@@ -749,6 +752,11 @@ class BaseImageResolver:
             self._on_output(f"pulling {image}, {format_approximate_size(size)}")
 
     async def _request(self, image: str, call: Callable[[ImageSource], Awaitable[T]]) -> T:
+        """Run `call` against the image's mirrors, if it has any, and then against its origin."""
+        mirrors = self._mirrors.get(image) or ImageMirrors(image, {})
+        return await mirrors.call_with_fallback(call, lambda: self._request_origin(image, call))
+
+    async def _request_origin(self, image: str, call: Callable[[ImageSource], Awaitable[T]]) -> T:
         """Run `call` against the image's registry: anonymously, and with the login if that is
         denied or rate-limited. Most base images are public, so their registries get no login."""
         if image not in self._logged_in:

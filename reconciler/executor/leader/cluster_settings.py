@@ -67,6 +67,8 @@ def _iter_blocks(state: State) -> Iterator[tuple[BlockPath, _Values]]:
                 "for": folder.workloads,
             },
         )
+    for name, mirrors in state.registry_mirrors.items():
+        yield BlockPath("registry", name), {"mirrors": mirrors}
     for name, source in state.sources.items():
         if name in state.previewed:
             continue

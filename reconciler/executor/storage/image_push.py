@@ -42,11 +42,13 @@ from reconciler.fsm.images import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.oci.image import (
+    ImageConfig,
     ImageRef,
     UnusableImageError,
     detect_host_platform,
     parse_artifact_metadata,
 )
+from reconciler.oci.mirrors import MIRROR_LOOKUP_TIMEOUT_S, ImageMirrors
 from reconciler.oci.registry import RawManifest, RegistryClient, fetch_image_config
 from reconciler.oci.registry_session import ImagePullError, PullNoticeCallback
 
@@ -153,8 +155,8 @@ class ClusterImageRegistry(msgspec.Struct, frozen=True):
         """Ensure that an image is unpacked on this node. Raises `ImagePullError`.
 
         An image that was deployed before is fetched from another node first, so that restarts do
-        not depend on a registry. A new image comes from its registry, or from a node if the
-        registry is unreachable.
+        not depend on a registry. A new image comes from a mirror or its registry, or from a node if
+        the registry is unreachable.
         """
         peer_source = partial(self.image_source_from_other_nodes, image)
         pull_from = partial(pull_image, self.store.client, image, digest, auth, progress, notify)
@@ -164,7 +166,10 @@ class ClusterImageRegistry(msgspec.Struct, frozen=True):
             with contextlib.suppress(ImagePullError):
                 return await pull_from(peer_source)
         try:
-            return await pull_from()
+            mirrors = ImageMirrors(image, self.ledger.state.registry_mirrors, notify)
+            return await mirrors.call_with_fallback(
+                lambda mirror: pull_from(lambda _digest: contextlib.nullcontext(mirror)), pull_from
+            )
         except ImagePullError as error:
             if error.final:
                 raise
@@ -306,13 +311,21 @@ class ImageCatalog(msgspec.Struct, frozen=True):
     resolve_external: Callable[[str, str | None], Awaitable[str]]
     list_external_tags: Callable[[str, str | None], Awaitable[list[str]]]
 
+    def find_mirrors(self, image: str, notify: PullNoticeCallback | None = None) -> ImageMirrors:
+        """Return the mirrors of an external image's registry."""
+        return ImageMirrors(image, self.ledger.state.registry_mirrors, notify)
+
     async def resolve_tag_to_digest(self, image: str, auth: str | None) -> str:
         """Return the current digest of the image's tag. Raises `NotFound` if a cluster image has
         not been pushed.
         """
-        if not strip_cluster_registry_prefix(image):
-            return await self.resolve_external(image, auth)
         ref = ImageRef.parse(image)
+        if not strip_cluster_registry_prefix(image):
+            return ref.digest or await self.find_mirrors(image).call_with_fallback(
+                lambda mirror: mirror.resolve_digest(ref.tag),
+                lambda: self.resolve_external(image, auth),
+                MIRROR_LOOKUP_TIMEOUT_S,
+            )
         pushed_images = self.ledger.state.images
         pushed_image = find_image(pushed_images, ref.repository, ref.digest or ref.tag)
         if pushed_image is not None:
@@ -332,17 +345,39 @@ class ImageCatalog(msgspec.Struct, frozen=True):
         """
         if strip_cluster_registry_prefix(image):
             return ()
-        async with RegistryClient(image, auth, retry_budget_s=0) as registry:
-            try:
-                return (await fetch_image_config(registry, digest)).volumes
-            except UnusableImageError:
-                return ()  # the pull will report the reason
+
+        async def read_from_registry() -> ImageConfig:
+            async with RegistryClient(image, auth, retry_budget_s=0) as registry:
+                return await fetch_image_config(registry, digest)
+
+        try:
+            config = await self.find_mirrors(image).call_with_fallback(
+                lambda mirror: fetch_image_config(mirror, digest), read_from_registry
+            )
+        except UnusableImageError:
+            return ()  # the pull will report the reason
+        return config.volumes
 
     async def list_tags(self, image: str, auth: str | None) -> list[str]:
-        """Return all tags of the image's repository."""
-        if not strip_cluster_registry_prefix(image):
+        """Return all tags of the image's repository.
+
+        The registry comes before its mirrors, which may list only the tags that they have cached.
+        """
+        if strip_cluster_registry_prefix(image):
+            return list_tags(self.ledger.state.images, ImageRef.parse(image).repository)
+        try:
             return await self.list_external_tags(image, auth)
-        return list_tags(self.ledger.state.images, ImageRef.parse(image).repository)
+        except ImagePullError as error:
+            if error.final:
+                raise
+            failure = error
+
+        async def report_failure() -> list[str]:
+            raise failure
+
+        return await self.find_mirrors(image).call_with_fallback(
+            RegistryClient.list_tags, report_failure
+        )
 
 
 # The agent's handlers for image calls from other nodes.

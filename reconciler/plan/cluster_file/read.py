@@ -57,6 +57,7 @@ MAX_BLOCKS = 1_000
 """As for the services of a manifest."""
 MAX_NUMBER = 1_000_000
 _URL_PASSWORD_RE = re.compile(r"[^/]*//[^/]*:[^/]*@")
+_REGISTRY_RE = re.compile(r"[A-Za-z0-9.:\[\]-]{1,260}")
 _EXAMPLES = {"bool": "true", "number": "3", "list": '["a", "b"]', "duration": '"30s"'}
 
 
@@ -165,6 +166,8 @@ def _read_name(cursor: ManifestReadCursor, block: Block) -> str:
     pattern, hint = (
         (LABEL_RE, LABEL_HINT)
         if block.kind == "node"
+        else (_REGISTRY_RE, "use the registry's host, such as docker.io, without https://")
+        if block.kind == "registry"
         else (NAME_RE, "use at most 40 lowercase letters, digits and single `-`, from a letter on")
     )
     if not pattern.fullmatch(name):

@@ -114,6 +114,9 @@ BLOCK_KINDS = {
         },
         is_named=True,
     ),
+    "registry": BlockKind(
+        "registry set", {"mirrors": Setting("list", (), is_required=True)}, is_named=True
+    ),
     "source": BlockKind(
         "git add",
         {

@@ -39,6 +39,7 @@ from reconciler.executor.containerd.content_store import read_blob
 from reconciler.executor.containerd.pull import find_pulled_image
 from reconciler.executor.rpc.messages import EncryptedSecret
 from reconciler.executor.storage.image_push import ImageCatalog
+from reconciler.fsm.commands import SetRegistryMirrors
 from reconciler.fsm.images import BaseImage, BuildInputs
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.git.local_build_context import LocalBuildContext
@@ -58,6 +59,7 @@ from tests.images.build import (
     build_layer,
     push_image,
 )
+from tests.images.fake_registry import serve_fake_registry
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
 from tests.support.ports import free_base_port
@@ -763,6 +765,67 @@ async def test_rate_limited_base_image_is_pulled_with_registry_auth(
         steps = [step async for step in builder.run_build(replace(request, auth=auth))]
     assert steps[-1].digest, steps[-1].error
     assert steps[-1].asked == (host,)
+
+
+@module_event_loop
+async def test_base_images_come_from_a_mirror_or_else_from_the_registry(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    """The first mirror asks for the registry's own login, and the second has only one image."""
+    public, private = (
+        build_image([build_layer([LayerFile(name, name.encode())])], {})
+        for name in ("public", "private")
+    )
+    login = f"{USER}:{PASSWORD}"
+    with (
+        local_registry(tmp_path / "registry", password=True) as url,
+        local_registry(tmp_path / "mirror") as mirror,
+        serve_fake_registry(auth="basic", login=login) as locked,
+    ):
+        host = url.removeprefix("http://")
+        push_image(mirror, "hub/public", "v1", public)
+        push_image(url, "private", "v1", private, (USER, PASSWORD))
+        mirrors = (locked.url, f"{mirror}/hub")
+        await builder.images.ledger.propose_command(SetRegistryMirrors(host, mirrors))
+        dockerfile = (
+            f"FROM {host}/public:v1 AS a\nFROM {host}/private:v1\nCOPY --from=a /public /\n"
+        )
+        request = await make_build_request(
+            builder, tmp_path / "app", {"Dockerfile": dockerfile}, ImageBuildSpec()
+        )
+        nonce = b"n" * 12
+        auth = EncryptedSecret("reg", nonce, encrypt_secret_value(KEY, nonce, "reg", login))
+        steps = [step async for step in builder.run_build(replace(request, auth=auth))]
+    assert steps[-1].digest, steps[-1].error
+    assert f"the mirror {mirror}/hub failed: not found" in str([step.lines for step in steps])
+    assert set(locked.authorizations) == {""}
+
+
+@module_event_loop
+@pytest.mark.parametrize("fault", ["none", "missing", "wrong layer", "login", "rate limit"])
+async def test_image_is_pulled_from_a_mirror_or_else_from_the_registry(
+    cluster: ImageCluster, fault: str
+) -> None:
+    images, notices = cluster.image_nodes["node-1"].images, list[str]()
+    layer = build_layer([LayerFile("fault", fault.encode())])
+    image = build_image([layer], {})
+    with serve_fake_registry(auth="basic") as registry, serve_fake_registry() as mirror:
+        registry.add_image("v1", image)
+        if fault != "missing":
+            mirror.add_image("v1", image)
+        if fault == "wrong layer":
+            mirror.tampered = {digest for digest, body in image.blobs.items() if body == layer[0]}
+        mirror.auth = "basic" if fault == "login" else "none"
+        mirror.retry_after = ["60"] if fault == "rate limit" else []
+        await images.ledger.propose_command(SetRegistryMirrors(registry.host, (mirror.url,)))
+
+        pulled = await images.ensure_pulled(
+            f"{registry.host}/web:v1", image.digest, registry.login, lambda *_: None, notices.append
+        )
+
+    assert (pulled.digest, pulled.cached) == (image.digest, False)
+    assert bool(registry.log) == bool(notices) == (fault != "none")
+    assert set(mirror.authorizations) == {""}
 
 
 @module_event_loop

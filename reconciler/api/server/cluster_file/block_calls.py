@@ -8,9 +8,19 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from reconciler.api.calls import BaseCall, backups, certificates, folders, nodes, sources, web_ui
+from reconciler.api.calls import (
+    BaseCall,
+    backups,
+    certificates,
+    folders,
+    nodes,
+    registries,
+    sources,
+    web_ui,
+)
 from reconciler.api.types.edit_source_settings import UpdateSourceRequest
 from reconciler.api.types.folders import RegisterHostFolderRequest
+from reconciler.api.types.registries import SetRegistryMirrorsRequest
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from reconciler.api.types.tokens import ConfigureWebUiRequest, SingleSignOnSettings
@@ -56,6 +66,12 @@ def build_block_calls(state: State, path: BlockPath, stated: ClusterSettings) ->
         case "folder":
             body = _convert(values, {"for": "workloads"}, RegisterHostFolderRequest)
             return [folders.RegisterHostFolder(name, body)]
+        case "registry" if not values["mirrors"]:
+            is_set = name in state.registry_mirrors
+            return [registries.RemoveRegistryMirrors(name)] if is_set else []
+        case "registry":
+            mirrors = _convert(values, {}, SetRegistryMirrorsRequest)
+            return [registries.SetRegistryMirrors(name, mirrors)]
         case "source" if block is None:
             return [sources.RemoveSource(name)]
         case "source":
