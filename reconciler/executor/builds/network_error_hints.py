@@ -23,8 +23,10 @@ SERVICE_HINT = "if the step needs the service, do that work in a task or when th
 
 _SERVICE_HOST_RE = re.compile(r"(?<![\w.-])(?!images\.mill\b)[a-z0-9][a-z0-9.-]*\.mill(?![\w.-])")
 _NETWORK_ERROR_RE = re.compile(
-    r"NXDOMAIN|ENOTFOUND|EAI_AGAIN|ECONNREFUSED|ENETUNREACH|EHOSTUNREACH|bad address|no such host"
-    r"|(?:could not|couldn't|can't|cannot|unable to|failed to) (?:resolve (?:host|proxy)|connect)"
+    # Error codes are whole words in capitals: ModuleNotFoundError contains ENOTFOUND.
+    r"(?-i:(?<![A-Z])(?:NXDOMAIN|ENOTFOUND|EAI_AGAIN|ECONNREFUSED|ENETUNREACH|EHOSTUNREACH)\b)"
+    r"|bad address '|no such host\b"
+    r"|(?:could not|couldn't|can't|cannot|unable to|failed to) (?:resolve (?:host|proxy)|connect\b)"
     r"|failure (?:in name resolution|resolving)|name or service not known|connection refused"
     r"|network (?:is )?unreachable|no route to host|proxyconnect|ProxyError",
     re.IGNORECASE,

@@ -29,6 +29,23 @@ def test_failed_step_that_names_a_service_gets_a_hint(
     assert "builds cannot reach services such as cms.mill" in f"{error} {error.hint}"
 
 
+@pytest.mark.parametrize(
+    ("line", "is_network_error"),
+    [
+        ("ModuleNotFoundError: No module named yaml", False),
+        ("java.io.FileNotFoundException: pom.xml", False),
+        ("ERR_MODULENOTFOUND", False),
+        ("cp: cannot copy: Bad address", False),
+        ("npm error code ENOTFOUND", True),
+        ("wget: bad address 'example.com'", True),
+        ("curl: (7) Failed to connect to example.com port 443", True),
+    ],
+)
+def test_network_is_blamed_only_for_whole_error_words(line: str, is_network_error: bool) -> None:
+    error = explain_build_error(EXIT_ERROR, "RUN make", [line], [])
+    assert isinstance(error, BuildNetworkError) == is_network_error
+
+
 def test_failure_without_a_network_error_gets_no_hint() -> None:
     error = explain_build_error(
         EXIT_ERROR, "RUN make", ["undefined: cms.miller"], ["images.mill/base:v1"]
