@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.alarm_kinds import AlarmKind
@@ -23,9 +24,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     The rollback of a git commit is reported by its source's alarm instead.
     """
     superseded: set[str] = set()
-    newest_first = sorted(
-        state.deploys.values(), key=lambda deploy: (len(deploy.id), deploy.id), reverse=True
-    )
+    newest_first = sorted(state.deploys.values(), key=deploy_order, reverse=True)
     for index, deploy in enumerate(newest_first):
         with contain("deploy", deploy.id):
             changed_names = {

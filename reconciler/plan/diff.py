@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
@@ -489,7 +490,7 @@ def find_digest_keeping_hotfix(
     records: list[Revision | ServiceChange | TaskChange] = []
     if isinstance(workload, Service):
         records += workload.revisions
-    for deploy in sorted(state.deploys.values(), key=lambda deploy: (len(deploy.id), deploy.id)):
+    for deploy in sorted(state.deploys.values(), key=deploy_order):
         if deploy.origin.kind == "git" and deploy.committed and not deploy.reverted_by:
             records += (*deploy.changes, *deploy.tasks)
     digest = next((item.digest for item in reversed(records) if item.spec_hash == key), "")

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -29,7 +30,6 @@ from reconciler.plan.diff import DesiredService, ServiceDiff
 from reconciler.plan.releases.history import (
     Release,
     WorkloadVersion,
-    deploy_number,
     find_release_history,
     get_version,
     has_taken_effect,
@@ -355,10 +355,10 @@ def list_deploys_after(
         if owner in state.sources
         else [d for d in state.deploys.values() if any(map(d.find_service_change, services))]
     )
-    first = deploy_number(deploy_id or "d-0")
+    first = deploy_number(deploy_id)
     return sorted(
         (d for d in deploys if deploy_number(d.id) > first and has_taken_effect(d)),
-        key=lambda deploy: deploy_number(deploy.id),
+        key=deploy_order,
     )
 
 

@@ -19,6 +19,7 @@ from reconciler.fsm.commands import (
     RollBackDeploy,
     WarnDeploy,
 )
+from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -30,7 +31,7 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.language.spec import Workload
-from reconciler.plan.releases.history import deploy_number, get_version
+from reconciler.plan.releases.history import get_version
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.rolled_back import find_rolled_back_build

@@ -102,7 +102,7 @@ class AdmittingLeader:
 
     async def sync(self, name: str, head: str, status: str = "synced") -> Source:
         """Poll a source, and wait until it has this status at this commit."""
-        self.controller.sync_now(name)
+        self.controller.requests.sync_now(name)
         return await self.wait_for_status(name, status, head)
 
     async def wait_for_status(self, name: str, status: str, head: str = "") -> Source:

@@ -39,7 +39,7 @@ async def test_source_added_suspended_deploys_nothing_before_its_gates_open(
         added = await node.admission.api.post("/v1/sources", json=body)
         assert added.json()["status"] == "suspended"
         await set_gates(node, "shop", approval=True)
-        await node.controller.resume("shop")
+        await node.controller.requests.resume("shop")
         await node.wait_for_status("shop", "gated", head)
     assert not node.state.deploys
 
@@ -54,7 +54,7 @@ async def test_changed_settings_withdraw_approvals_and_the_bypass(
         await set_gates(node, "shop", approval=True, window=NEVER_NOW)
         head = commit_web(repository, "app:2")
         await approve(node, "shop", head)
-        await node.controller.suspend("shop")
+        await node.controller.requests.suspend("shop")
         await node.ledger.propose_command(c.BypassReleaseGates("shop", head, "root"))
         await node.change_source("shop", poll="2h")
         assert node.state.sources["shop"].gate_progress.approvals
@@ -90,12 +90,12 @@ async def test_new_settings_do_not_bring_back_the_commit_before_an_unrecorded_de
         head = commit_web(repository, "app:2")
         await approve(node, "shop", head)
         await node.wait_for_status("shop", "deploying")
-        await node.controller.suspend("shop")
+        await node.controller.requests.suspend("shop")
         await node.change_source("shop", variables={"mode": "2"})
         node.deploys_may_finish.set()
         await node.wait_until(lambda state: not state.running_deploys())
         await set_gates(node, "shop", window=NEVER_NOW)
-        await node.controller.resume("shop")
+        await node.controller.requests.resume("shop")
         state = await node.wait_until(lambda state: state.live_spec("web").replicas == 2)
     assert state.live_spec("web").image == "app:2"
 
@@ -125,7 +125,7 @@ async def test_unapproved_commit_does_not_remove_a_service_that_moves_to_a_gated
         assert node.identity_of("blog") == blog
         await approve(node, "sites", head)
         await node.wait_for_status("sites", "synced", head)
-        node.controller.sync_now("shop")
+        node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 

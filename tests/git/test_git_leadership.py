@@ -115,10 +115,10 @@ async def test_new_leader_keeps_hold_until_source_is_resumed(
     sha = repository.commit({"web.mill": "ok again"})
     async with running_controller(new_leader):
         await new_leader.wait_for_status("held", sha)
-        await new_leader.sources.suspend("app")
-        await new_leader.sources.resume("app")
+        await new_leader.sources.requests.suspend("app")
+        await new_leader.sources.requests.resume("app")
         assert (new_leader.app_source.status, new_leader.live_images) == ("held", {"web": "ok"})
-        await new_leader.sources.resume("app")
+        await new_leader.sources.requests.resume("app")
         await new_leader.wait_for_status("synced", sha)
     assert new_leader.live_images == {"web": "ok again"}
 
@@ -138,7 +138,9 @@ async def test_the_next_leader_deploys_the_head_after_a_resume(
     )
     for command in (c.CommitDeploy, c.FinishDeploy):
         await idle_leader.ledger.propose_command(command(f"d-{index}"))
-    await idle_leader.sources.resume("app")  # its loop has ended, so only the log records this
+    await idle_leader.sources.requests.resume(
+        "app"
+    )  # its loop has ended, so only the log records this
     idle_leader.executor.requested_commits.clear()
     new_leader = create_leader(
         idle_leader.ledger, idle_leader.replica, idle_leader.executor, poller

@@ -60,7 +60,7 @@ async def test_newest_passed_commit_is_deployed_and_an_older_one_never_follows(
     forge.report_check(good, "test", "success")
     await leader.wait_until(lambda _: leader.app_source.applied == good)
     forge.report_check(slow, "test", "success")
-    leader.sources.sync_now("app")
+    leader.sources.requests.sync_now("app")
     await wait_until_gated(leader, untested, "not been reported yet")
     await leader.assert_no_writes(polls=2)
     assert leader.executor.requested_commits == [running, good]
@@ -177,7 +177,7 @@ async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_ho
         forge.report_check(fix, "test", "pending")
         await leader.wait_for_status("held", fix)
     leader.executor.requested_commits.clear()
-    await leader.sources.resume("app")
+    await leader.sources.requests.resume("app")
     await leader.wait_until(lambda _: leader.app_source.status in ("gated", "synced"))
     assert (leader.app_source.status, leader.app_source.head) == ("gated", fix)
     forge.report_check(fix, "test", "success")
@@ -237,7 +237,7 @@ async def test_retry_and_no_cache_outlast_a_leader_change_and_are_used_once(
     async with running_controller(leader := next(leaders)):
         commit = await leader.commit_and_add_source(repository, "ill", "failing")
         await set_gates(leader, APPROVAL)
-        leader.sources.sync_now("app", options)
+        leader.sources.requests.sync_now("app", options)
         await wait_until_gated(leader, commit, "needs approval")
     await leader.ledger.propose_command(c.ApproveCommit("app", commit, "ada"))
     async with running_controller(leader := next(leaders)):
@@ -252,7 +252,7 @@ async def test_no_cache_outlasts_a_leader_change_while_capacity_is_short(
 ) -> None:
     async with running_controller(leader := next(leaders)):
         commit = await leader.commit_and_add_source(repository, "busy", "waiting")
-        leader.sources.sync_now("app", SyncOptions(no_cache=True))
+        leader.sources.requests.sync_now("app", SyncOptions(no_cache=True))
         await leader.wait_until(lambda _: leader.app_source.pending_sync)
     leader.executor.finish.set()
     async with running_controller(leader := next(leaders)):

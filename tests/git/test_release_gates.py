@@ -87,11 +87,13 @@ async def test_no_sync_option_opens_a_gate_except_a_bypass(
     await set_gates(leader, APPROVAL)
     gated = repository.commit({"web.mill": "v2"})
     await wait_until_gated(leader, gated, "needs approval")
-    leader.sources.sync_now("app", SyncOptions(forced=True, allow_empty=True, no_cache=True))
-    await leader.sources.suspend("app")
-    await leader.sources.resume("app")
+    leader.sources.requests.sync_now(
+        "app", SyncOptions(forced=True, allow_empty=True, no_cache=True)
+    )
+    await leader.sources.requests.suspend("app")
+    await leader.sources.requests.resume("app")
     await wait_until_gated(leader, gated, "needs approval")
-    leader.sources.sync_now("app", SyncOptions(discards=("web",)))
+    leader.sources.requests.sync_now("app", SyncOptions(discards=("web",)))
     await leader.wait_until(lambda state: len(state.deploys) == 2)
     await wait_until_gated(leader, gated, "needs approval")
     assert (leader.executor.requested_commits, leader.executor.discards) == (
@@ -124,10 +126,10 @@ async def test_lost_image_is_rebuilt_from_the_running_commit_while_a_newer_one_w
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:
     running = await leader.commit_and_add_source(repository, "images.mill/web:v1")
-    await leader.sources.suspend("app")
+    await leader.sources.requests.suspend("app")
     await set_gates(leader, APPROVAL)
     gated = repository.commit({"web.mill": "v2"})
-    await leader.sources.resume("app")
+    await leader.sources.requests.resume("app")
     await leader.wait_until(lambda state: len(state.deploys) == 2 and not state.active_deploy)
     await wait_until_gated(leader, gated, "needs approval")
     await leader.assert_no_writes(polls=3)
@@ -142,7 +144,7 @@ async def test_retry_of_a_rolled_back_commit_waits_for_the_gates(
 ) -> None:
     commit = await leader.commit_and_add_source(repository, "ill", "failing")
     await set_gates(leader, APPROVAL)
-    leader.sources.sync_now("app", SyncOptions(forced=True))
+    leader.sources.requests.sync_now("app", SyncOptions(forced=True))
     await wait_until_gated(leader, commit, "needs approval")
     await leader.assert_no_writes(polls=2)
     await leader.ledger.propose_command(c.ApproveCommit("app", commit, "ada"))
@@ -236,7 +238,7 @@ async def test_checks_keep_the_gate_closed_until_a_rerun_passes(
         forge.read_error = (429, {"Retry-After": "600"})
         await wait_until_gated(leader, repository.commit({"web.mill": "v2"}), "rate limiting")
         reads = len(forge.reads)
-        leader.sources.sync_now("app")
+        leader.sources.requests.sync_now("app")
         await leader.assert_no_writes(polls=3)
         assert len(forge.reads) == reads
 
@@ -271,16 +273,16 @@ async def test_after_promotes_the_newest_good_commit_instead_of_the_head(
 async def test_after_never_deploys_an_older_or_unmerged_commit(
     pipeline: LeaderHarness, repository: GitWorkTree
 ) -> None:
-    await pipeline.sources.suspend("app")
+    await pipeline.sources.requests.suspend("app")
     older = repository.commit({"prod/web.mill": "v2"})
     await pipeline.wait_for_status("synced", older, "staging")
-    await pipeline.sources.suspend("staging")
+    await pipeline.sources.requests.suspend("staging")
     urgent = repository.commit({"prod/web.mill": "v3"})
     await pipeline.ledger.propose_command(c.BypassReleaseGates("app", urgent, "root"))
-    await pipeline.sources.resume("app")
+    await pipeline.sources.requests.resume("app")
     await pipeline.wait_for_status("synced", urgent)
     head = repository.commit({"prod/web.mill": "v4"})
-    pipeline.sources.sync_now("app")
+    pipeline.sources.requests.sync_now("app")
     await wait_until_gated(pipeline, head, f"its commit {older[:7]} is not newer than {urgent[:7]}")
     git(repository.directory, "checkout", "-q", "-b", "next")
     unmerged = repository.commit({"staging/canary.mill": "v5", "prod/web.mill": "v5"})

@@ -81,13 +81,13 @@ async def test_last_workloads_move_to_a_suspended_source_across_a_leader_change(
         await node.add_source("shop", repository.url)
         await node.add_source("sites", repository.url)
         blog = node.identity_of("blog")
-        await node.controller.suspend("sites")
+        await node.controller.requests.suspend("sites")
         head = repository.commit({"shop/a.mill": None, "sites/a.mill": BLOG + REPORT})
         await node.sync("shop", head)
     shown = (await node.admission.api.get("/v1/sources/shop")).json()
     assert shown["moving"] == [{"name": "blog", "to": "sites"}, {"name": "report", "to": "sites"}]
     async with node.leading():
-        await node.controller.resume("sites")
+        await node.controller.requests.resume("sites")
         await node.wait_for_status("sites", "synced", head)
     assert (node.identity_of("blog"), node.state.services["blog"].owner) == (blog, "sites")
     assert (node.state.tasks["report"].owner, node.state.tasks["report"].revision) == ("sites", 1)
@@ -107,7 +107,7 @@ async def test_service_survives_failing_receiver_until_no_source_declares_it(
         await node.sync("sites", head, "failing")
         assert (node.identity_of("blog"), node.state.services["blog"].owner) == (blog, "shop")
         await node.admission.api.delete("/v1/sources/sites")
-        node.controller.sync_now("shop")
+        node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 
@@ -116,7 +116,7 @@ async def test_service_stays_if_its_move_is_reverted_while_the_owner_is_gated(
 ) -> None:
     async with node.leading():
         blog = await add_shop_and_sites(node, repository)
-        await node.controller.suspend("sites")
+        await node.controller.requests.suspend("sites")
         await node.sync("shop", move_blog(repository))
         await node.admission.api.put("/v1/sources/shop/gates", json={"approval": True})
         head = repository.commit({"sites/blog.mill": None, "shop/blog.mill": BLOG})
@@ -136,17 +136,17 @@ async def test_source_takes_only_services_that_are_released_and_within_its_limit
         head = repository.commit({"sites/blog.mill": privileged})
         assert "blog belongs to source shop" in (await node.sync("sites", head, "failing")).reason
 
-        await node.controller.suspend("shop")
+        await node.controller.requests.suspend("shop")
         head = repository.commit({"shop/blog.mill": None})
         waiting = await node.sync("sites", head, "waiting")
         assert waiting.reason.startswith("waiting for source shop to release blog")
 
-        await node.controller.resume("shop")
+        await node.controller.requests.resume("shop")
         assert "is not privileged" in (await node.wait_for_status("sites", "failing", head)).reason
         assert node.state.services["blog"].owner == "shop"
 
         await node.change_source("sites", services=["wiki"])
-        node.controller.sync_now("shop")
+        node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 
@@ -201,7 +201,7 @@ async def test_changed_variable_redeploys_the_commit_even_during_a_deploy_or_in_
         await node.change_source("shop", poll="2h")
         assert node.state.sources["shop"].quarantined == (head,)
         deploys = len(node.state.deploys)
-        node.controller.sync_now("shop", SyncOptions(forced=True))
+        node.controller.requests.sync_now("shop", SyncOptions(forced=True))
         await node.wait_until(lambda state: len(state.deploys) > deploys)
         await node.wait_until(lambda state: not state.running_deploys())
 
@@ -213,11 +213,11 @@ async def test_changed_variable_redeploys_the_commit_even_during_a_deploy_or_in_
         node.deploys_may_finish.set()
         await wait_for_image("app:3")
 
-        await node.controller.suspend("shop")
+        await node.controller.requests.suspend("shop")
         await node.change_source("shop", variables={"image": "app:1"})
         assert node.state.sources["shop"].is_suspended
     async with node.leading():
-        await node.controller.resume("shop")
+        await node.controller.requests.resume("shop")
         await wait_for_image("app:1")
 
 
@@ -245,5 +245,5 @@ async def test_mistyped_branch_or_path_removes_nothing_and_another_branch_is_no_
         assert (source.rewritten, node.identity_of("web")) == ("", web)
 
         git(repository.directory, "commit", "-q", "--amend", "--allow-empty", "-m", "rewritten")
-        node.controller.sync_now("shop")
+        node.controller.requests.sync_now("shop")
         assert (await node.wait_for_status("shop", "failing")).applied == release

@@ -51,7 +51,7 @@ async def test_commit_with_lost_image_is_redeployed_on_sync_but_not_on_each_poll
     sha = await leader.commit_and_add_source(repository, "images.mill/web:v1")
     await leader.wait_for_polls(3)
     assert leader.executor.requested_commits == [sha]
-    leader.sources.sync_now("app")
+    leader.sources.requests.sync_now("app")
     await leader.wait_until(lambda _: leader.executor.requested_commits == [sha, sha])
 
 
@@ -115,10 +115,10 @@ async def test_sync_retries_quarantined_commit_only_if_forced(
 ) -> None:
     bad = await leader.commit_and_add_source(repository, "ill", "failing")
     first = leader.app_source
-    leader.sources.sync_now("app")
+    leader.sources.requests.sync_now("app")
     await leader.wait_for_polls(2)
     assert leader.executor.requested_commits == [bad]
-    leader.sources.sync_now("app", SyncOptions(forced=True))
+    leader.sources.requests.sync_now("app", SyncOptions(forced=True))
     await leader.wait_until(
         lambda s: (
             s.sources["app"].reason not in ("", first.reason)
@@ -131,7 +131,7 @@ async def test_sync_retries_quarantined_commit_only_if_forced(
 async def test_sync_polls_immediately(leader: LeaderHarness, repository: GitWorkTree) -> None:
     await leader.commit_and_add_source(repository, poll_ms=3_600_000)
     second = repository.commit({"web.mill": "ok two"})
-    leader.sources.sync_now("app")
+    leader.sources.requests.sync_now("app")
     assert (await leader.wait_for_status("synced", second)).applied == second
 
 
@@ -196,11 +196,11 @@ async def test_commit_without_manifests_is_held_until_allow_empty(
     source = await leader.wait_for_status("held", empty)
     assert "--allow-empty" in source.reason
     assert source.applied == good
-    leader.sources.sync_now("app")
+    leader.sources.requests.sync_now("app")
     await leader.wait_for_polls(2)
     assert leader.live_images == {"web": "ok"}
 
-    leader.sources.sync_now("app", SyncOptions(allow_empty=True))
+    leader.sources.requests.sync_now("app", SyncOptions(allow_empty=True))
     assert (await leader.wait_for_status("synced", empty)).applied == empty
     assert leader.live_images == {}
 
@@ -213,7 +213,7 @@ async def test_manifests_without_services_are_held_until_allow_empty(
     source = await leader.wait_for_status("held", repository.commit({"web.mill": "#"}))
     assert "its manifests define no service" in source.reason
     assert leader.live_images == {"web": "ok"}
-    leader.sources.sync_now("app", SyncOptions(allow_empty=True))
+    leader.sources.requests.sync_now("app", SyncOptions(allow_empty=True))
     await leader.wait_for_status("synced", repository.head())
     assert leader.live_images == {}
 
@@ -335,7 +335,7 @@ async def test_removed_source_is_no_longer_polled(
         while leader.sources.next_poll_time_ms("app") is not None:
             await asyncio.sleep(0.01)
     with pytest.raises(NotFound):
-        leader.sources.sync_now("app")
+        leader.sources.requests.sync_now("app")
     assert leader.live_images == {"web": "ok"}
 
     await leader.add_source(repository.url)  # the same source starts from scratch
@@ -360,17 +360,20 @@ async def test_suspended_source_deploys_nothing_until_resumed(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:
     await leader.commit_and_add_source(repository)
-    await leader.sources.suspend("app")
+    await leader.sources.requests.suspend("app")
     repository.commit({"web.mill": "ok two"})
     await leader.wait_for_polls(3)
     assert leader.live_images == {"web": "ok"}
     with pytest.raises(Conflict, match="suspended") as raised:
-        leader.sources.sync_now("app")
+        leader.sources.requests.sync_now("app")
     assert raised.value.hint == "resume it with: mill git resume app"
-    await leader.sources.resume("app")
+    await leader.sources.requests.resume("app")
     await leader.wait_for_status("synced", repository.head())
     assert leader.live_images == {"web": "ok two"}
-    for operation in (leader.sources.suspend("nosuch"), leader.sources.resume("nosuch")):
+    for operation in (
+        leader.sources.requests.suspend("nosuch"),
+        leader.sources.requests.resume("nosuch"),
+    ):
         with pytest.raises(NotFound):
             await operation
 
@@ -379,11 +382,11 @@ async def test_finishing_deploy_does_not_resume_suspended_source(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:
     sha = await leader.commit_and_add_source(repository, "slow", "deploying")
-    await leader.sources.suspend("app")
+    await leader.sources.requests.suspend("app")
     leader.executor.finish.set()
     await leader.wait_until(lambda s: s.sources["app"].applied == sha)
     assert leader.app_source.is_suspended
-    await leader.sources.resume("app")
+    await leader.sources.requests.resume("app")
     await leader.wait_for_status("synced", sha)
     assert leader.executor.requested_commits == [sha]
 
@@ -393,8 +396,8 @@ async def test_resumed_source_reports_its_failure_again(
 ) -> None:
     bad = await leader.commit_and_add_source(repository, "invalid", "failing")
     before = leader.app_source
-    await leader.sources.suspend("app")
-    await leader.sources.resume("app")
+    await leader.sources.requests.suspend("app")
+    await leader.sources.requests.resume("app")
     assert (await leader.wait_for_status("failing", bad)).reason == before.reason
 
 

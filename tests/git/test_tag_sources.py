@@ -235,14 +235,16 @@ async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
         await leader.wait_for_status("synced", running)
         await leader.ledger.propose_command(c.SetReleaseGates("app", ReleaseGates(approval=True)))
         waiting = release(repository, "v1.1.0", "ok2")
-        leader.sources.sync_now("app", SyncOptions(discards=("web",)))
+        leader.sources.requests.sync_now("app", SyncOptions(discards=("web",)))
         await leader.wait_until(lambda state: len(state.deploys) == 2)
         await leader.wait_for_status("gated", waiting)
         assert leader.executor.requested_commits == [running] * 2
         # `mill git approve --commit` and `mill git sync --now` often come before the next poll.
-        await leader.sources.suspend("app")
+        await leader.sources.requests.suspend("app")
         newest = release(repository, "v1.2.0", "ok3")
-        assert (await leader.sources.read_commit("app", "", "", poller.read_commit)).sha == newest
+        assert (
+            await leader.sources.requests.read_commit("app", "", "", poller.read_commit)
+        ).sha == newest
 
 
 @pytest.mark.parametrize("pattern", ["v*", "release-*"])

@@ -34,6 +34,7 @@ from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger, R
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.source_sync import SourceSync
 from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
 from reconciler.language.read import read_manifest
 from reconciler.node.leadership import LeaderLoopSupervisor
@@ -258,10 +259,7 @@ class World:
         """Run one iteration of each source's loop, the earlier stage first."""
         controller = self.make_controller()
         for name in (name for name in ("staging", "prod") if name in self.facts and name in names):
-            poll_state = controller._create_poll_state()
-            source = await controller._correct_stored_record(name, poll_state)
-            if not source.is_suspended:
-                await controller._sync_once(source, poll_state, SyncOptions())
+            await SourceSync(name, controller._dependencies).poll()
 
     # -- the oracle --------------------------------------------------------------------------------
 
@@ -462,12 +460,12 @@ class World:
         self.update(source, approved=self.facts[source].approved - {self.find_commit(sha).number})
 
     async def suspend(self, source: str) -> None:
-        await self.make_controller().suspend(source, "ada")
+        await self.make_controller().requests.suspend(source, "ada")
         self.update(source, is_suspended=True)
 
     async def resume(self, source: str) -> None:
         facts, head = self.facts[source], self.commits[-1].number
-        await self.make_controller().resume(source, "ada")
+        await self.make_controller().requests.resume(source, "ada")
         if facts.is_suspended:
             self.update(source, is_suspended=False)
         else:

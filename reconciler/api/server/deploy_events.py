@@ -12,15 +12,9 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import encode_sse_event, interleave_streams
 from reconciler.errors import Malformed
 from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, Event
-from reconciler.fsm.state_records import Deploy
 from reconciler.ledger.replicated_state import Ledger
 
 DEPLOY_HEADER = "mill-deploy"
-
-
-def deploy_start_log_index(deploy: Deploy) -> int:
-    """Return the log index at which a deploy started."""
-    return int(deploy.id.removeprefix("d-"))
 
 
 async def follow_deploy_events(

@@ -28,11 +28,8 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.sources.preview_controller import PreviewController
-from reconciler.git.sources.source_controller import (
-    ListCommitsCallback,
-    ReadCommitCallback,
-    SourceController,
-)
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.source_repositories import ListCommitsCallback, ReadCommitCallback
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
 
@@ -66,12 +63,14 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         self._check_exists(name)
         controller = self.get_controller()
         if controller is not None:
-            controller.sync_now(name, request)
+            controller.requests.sync_now(name, request)
 
     async def read_commit(self, name: str, branch: str, commit: str) -> CommitManifests:
         """Read the manifests at one commit of a git source, for example to plan its deploy."""
         check_is_no_drill(self.ledger.state, "read the repository")
-        return await self._require_controller().read_commit(name, branch, commit, self.reader)
+        return await self._require_controller().requests.read_commit(
+            name, branch, commit, self.reader
+        )
 
     async def list_commits_since_applied(
         self, name: str, commit: str
@@ -79,7 +78,9 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         """Describe the commits that deploying `commit` would add to a source's running commit."""
         check_is_no_drill(self.ledger.state, "read the repository")
         controller = self._require_controller()
-        return await controller.list_commits_since_applied(name, commit, self.history_reader)
+        return await controller.requests.list_commits_since_applied(
+            name, commit, self.history_reader
+        )
 
     async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:
         """Return the commit that each ref points to. Raises Unavailable if the repository does not
@@ -125,11 +126,11 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
 
     async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
         """Stop polling a source."""
-        await self._require_controller().suspend(name, by, reason)
+        await self._require_controller().requests.suspend(name, by, reason)
 
     async def resume(self, name: str, by: str = "") -> None:
         """Resume polling a suspended source."""
-        await self._require_controller().resume(name, by)
+        await self._require_controller().requests.resume(name, by)
 
     async def remove(self, name: str, prune: bool) -> None:
         """Remove a source. With `prune`, first remove its services in one deploy.

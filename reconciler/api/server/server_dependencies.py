@@ -25,7 +25,7 @@ from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.executor.storage.image_push import ClusterImageRegistry
-from reconciler.git.sources.source_controller import ReadCommitCallback
+from reconciler.git.sources.source_repositories import ReadCommitCallback
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory

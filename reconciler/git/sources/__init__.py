@@ -1,4 +1,5 @@
 """The leader's controllers for sources, previews and image updates, and the release gates.
 
-Start with `source_controller.py` and `sync_decisions.py`.
+`source_controller.py` schedules polls, `source_sync.py` runs one, `sync_decisions.py` decides what
+it deploys, and `source_requests.py` serves users.
 """

@@ -30,10 +30,10 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.sources.source_controller import (
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.source_repositories import (
     ReadCommitCallback,
     ReadSecret,
-    SourceController,
     load_source_credentials,
 )
 from reconciler.language.image_tags import image_tag, newest_matching_tag
@@ -191,7 +191,9 @@ class ImageUpdateController:
         """Commit the newer tags of a source. Return a summary, or "" if there are none."""
         # Never commit on top of a head that the source rejects.
         rules = ReadRules(since=source.applied, linear=True) if source.no_rewrites else NO_RULES
-        commit = await self._sources.read_commit(source.name, "", "", self._read_commit, rules)
+        commit = await self._sources.requests.read_commit(
+            source.name, "", "", self._read_commit, rules
+        )
         reading = await self._parse_manifests(commit.files, dict(source.variables))
         if commit.sha != source.head or reading.problems:
             return ""  # the next check will see another head

@@ -32,11 +32,8 @@ from reconciler.git.sources.preview_decisions import (
     plan_previews,
     preview_ref_prefixes,
 )
-from reconciler.git.sources.source_controller import (
-    ReadSecret,
-    SourceController,
-    load_source_credentials,
-)
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.source_repositories import ReadSecret, load_source_credentials
 from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.clock_jumps import settled_time_ms

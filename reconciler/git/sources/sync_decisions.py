@@ -14,6 +14,7 @@ import msgspec
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.commands import RecordSourcePoll
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.images import find_workloads_without_image
 from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
@@ -365,13 +366,13 @@ def find_running_deploy(state: State, source: str) -> Deploy | None:
 
 
 def _list_source_deploys(state: State, source: Source) -> list[Deploy]:
-    """Return the source's deploys, newest first. Ids grow with the log (`d-` and the index)."""
+    """Return the source's deploys, newest first."""
     deploys = [
         d
         for d in state.deploys.values()
         if d.origin.kind == "git" and d.origin.source == source.name
     ]
-    return sorted(deploys, key=lambda d: (d.started_ms, len(d.id), d.id), reverse=True)
+    return sorted(deploys, key=deploy_order, reverse=True)
 
 
 def services_owned_by_source(state: State, source: str) -> list[str]:

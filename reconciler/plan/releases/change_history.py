@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.events import BuildFinishedEvent, ClusterEventData, Event
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -27,12 +28,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
 from reconciler.language.spec import referenced_resources
-from reconciler.plan.releases.history import (
-    WorkloadVersion,
-    deploy_number,
-    get_version,
-    has_taken_effect,
-)
+from reconciler.plan.releases.history import WorkloadVersion, get_version, has_taken_effect
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.util.clock import format_rfc3339
 
@@ -316,9 +312,8 @@ def _change_from_deploy(
     kind, summary = _describe_deploy(
         origin, _format_names(names or secrets + exports), removal, preview
     )
-    number = deploy.id.removeprefix("d-")
     return ClusterChange(
-        index=int(number) if number.isdecimal() else state.index,
+        index=max(deploy_order(deploy), 0),
         at_ms=deploy.started_ms,
         kind=kind,
         summary=summary,

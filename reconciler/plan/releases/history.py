@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
@@ -172,11 +173,6 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
         return [item for item in self.rollbacks if deploy_number(item.deploy.id) > last]
 
 
-def deploy_number(deploy_id: str) -> int:
-    """Return the log index at which a deploy started."""
-    return int(deploy_id.removeprefix("d-"))
-
-
 def find_release_history(state: State, source: str) -> ReleaseHistory:
     """Return the releases of a source. The history is empty for an unknown name."""
     return _index_deploys(_DeploysKey(state)).find_history(source)
@@ -231,7 +227,7 @@ class _DeployIndex:
         self.deploys: dict[str, list[Deploy]] = {}
         self._state = state
         self._histories: dict[str, ReleaseHistory] = {}
-        for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
+        for deploy in sorted(state.deploys.values(), key=deploy_order):
             for owner in list_sources_of_deploy(deploy):
                 self.deploys.setdefault(owner, []).append(deploy)
 

@@ -10,9 +10,10 @@ import shlex
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Service, Source
-from reconciler.plan.releases.history import deploy_number, find_release_history
+from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.running import find_service_difference
 
 MAX_SUGGESTED_COMMAND_CHARS = 300

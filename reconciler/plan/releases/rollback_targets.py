@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
 from reconciler.language.spec import ServiceSpec
@@ -16,7 +17,6 @@ from reconciler.plan.releases.history import (
     Release,
     ReleaseHistory,
     WorkloadVersion,
-    deploy_number,
     find_release_history,
 )
 from reconciler.plan.same_version import is_same_version
@@ -92,7 +92,7 @@ def _find_versions_rolled_back_singly(history: ReleaseHistory) -> list[ServiceVe
     deploys += [release.deploy for release in history.releases.values() if not release.is_reverted]
     versions: list[ServiceVersion] = []
     restored: dict[str, WorkloadVersion] = {}
-    for deploy in sorted(deploys, key=lambda deploy: deploy_number(deploy.id)):
+    for deploy in sorted(deploys, key=deploy_order):
         rollback = rollbacks.get(deploy.id)
         for change in deploy.changes:
             name, earlier = change.service, restored.pop(change.service, None)

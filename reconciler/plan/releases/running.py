@@ -7,14 +7,10 @@ from typing import Literal
 
 import msgspec
 
+from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
-from reconciler.plan.releases.history import (
-    Release,
-    deploy_number,
-    find_release_history,
-    get_version,
-)
+from reconciler.plan.releases.history import Release, find_release_history, get_version
 from reconciler.plan.same_version import is_same_version
 
 DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]

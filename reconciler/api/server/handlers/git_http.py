@@ -29,10 +29,7 @@ from starlette.responses import Response
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitize_line
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
-from reconciler.api.server.deploy_events import (
-    deploy_start_log_index,
-    follow_deploy_with_build_output,
-)
+from reconciler.api.server.deploy_events import follow_deploy_with_build_output
 from reconciler.api.server.endpoint_definitions import ServerContext
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.push_requests import (
@@ -56,6 +53,7 @@ from reconciler.executor.storage.git_repository_store import (
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_sources import is_commit_preview_ref, is_preview
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.events import BuildOutputEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -82,7 +80,7 @@ from reconciler.git.sources.release_gate_decisions import (
     describe_closed_gates,
     describe_wait_of_pushed_commit,
 )
-from reconciler.git.sources.source_controller import ReadCommitCallback
+from reconciler.git.sources.source_repositories import ReadCommitCallback
 from reconciler.git.tag_selection import (
     describe_followed_refs,
     describe_moved_tag,
@@ -824,6 +822,6 @@ def _newest_deploy(state: State, source: str, commit: str, index: int) -> Deploy
         for deploy in state.deploys.values()
         if (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
         == ("git", source, commit)
-        and deploy_start_log_index(deploy) > index
+        and deploy_order(deploy) > index
     ]
-    return max(deploys, key=deploy_start_log_index, default=None)
+    return max(deploys, key=deploy_order, default=None)

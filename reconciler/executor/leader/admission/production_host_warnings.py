@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from reconciler.executor.leader.admission.image_resolver import UnsealSecret
 from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.language.host_replacement import is_at_or_below
@@ -67,7 +68,7 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
             == (source.name, find_live_commit(state, source))
             and deploy.outcome == "deployed"
         ),
-        key=lambda deploy: (len(deploy.id), deploy.id),
+        key=deploy_order,
         default=None,
     )
     warnings = (

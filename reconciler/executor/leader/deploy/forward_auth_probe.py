@@ -17,6 +17,7 @@ from urllib.parse import quote
 import h11
 
 from reconciler.errors import MillError
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.language.forward_auth import check_style, check_url_path
@@ -118,7 +119,7 @@ def current_forward_auth_warnings(state: State, source: str) -> tuple[str, ...]:
             for deploy in state.deploys.values()
             if deploy.routed or deploy.outcome == "deployed"
         ),
-        key=lambda deploy: (len(deploy.id), deploy.id),
+        key=deploy_order,
         reverse=True,
     )
     warnings: list[str] = []

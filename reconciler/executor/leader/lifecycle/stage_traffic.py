@@ -18,10 +18,11 @@ from reconciler.executor.agent.http_error_counts import ResponseCountsQuery
 from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode
 from reconciler.fsm.apply_release_gates import find_stage_traffic, has_enough_requests
 from reconciler.fsm.commands import RecordStageTraffic
+from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Source, StageTraffic
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.history import Release, deploy_number, find_release_history
+from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.running import list_differences_from_git
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.util.containment import contain

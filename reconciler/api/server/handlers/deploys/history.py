@@ -13,11 +13,7 @@ from reconciler.api.calls import deploys as calls
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
-from reconciler.api.server.deploy_events import (
-    DEPLOY_HEADER,
-    deploy_start_log_index,
-    parse_last_event_id,
-)
+from reconciler.api.server.deploy_events import DEPLOY_HEADER, parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
 from reconciler.api.server.lookups import require_source
@@ -28,6 +24,7 @@ from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.types.releases import ReleaseList
 from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
 from reconciler.errors import Conflict, NotFound
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.spec import LOG_EXPORT_PREFIX
@@ -42,7 +39,7 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
     state = await ctx.read_cluster_state()
     is_listed = make_project_filter(state, call.project)
     now_ms = ctx.server_dependencies.clock.wall_ms()
-    newest = sorted(state.deploys.values(), key=deploy_start_log_index, reverse=True)
+    newest = sorted(state.deploys.values(), key=deploy_order, reverse=True)
     builds = ctx.server_dependencies.deploys.builds
     merged = heapq.merge(
         newest, builds.list_as_deploy_records(), key=lambda row: row.started_ms, reverse=True

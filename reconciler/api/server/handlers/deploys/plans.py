@@ -17,7 +17,7 @@ from reconciler.api.calls import plans as plan_calls
 from reconciler.api.calls import rehearsals as rehearsal_calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
-from reconciler.api.server.deploy_events import DEPLOY_HEADER, deploy_start_log_index
+from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.handlers.deploys.manifest_requests import (
     ManifestCall,
@@ -44,6 +44,7 @@ from reconciler.executor.leader.admission.change_requests import (
 )
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
@@ -304,7 +305,7 @@ async def deploy_commit_preview(ctx: RequestContext, call: calls.DeployCommitPre
                 yield frame
         await ctx.server_dependencies.ledger.wait_until(
             lambda state: any(  # a later deploy removes it, e.g. to free capacity
-                deploy.origin.source == name and deploy_start_log_index(deploy) > int(deploy_id[2:])
+                deploy.origin.source == name and deploy_order(deploy) > deploy_number(deploy_id)
                 for deploy in state.deploys.values()
             )
         )

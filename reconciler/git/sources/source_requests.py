@@ -1,0 +1,121 @@
+"""Serve users' requests to the leader about a source: sync, suspend, resume and read."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from reconciler.errors import Conflict
+from reconciler.fsm.commands import (
+    EndSourceSuspension,
+    RecordSourcePoll,
+    ReleaseSourceHold,
+    SuspendSource,
+)
+from reconciler.git.reader.reader_messages import (
+    NO_RULES,
+    CommitHistory,
+    CommitManifests,
+    ReadRules,
+    RepositoryUnreachable,
+)
+from reconciler.git.sources.source_repositories import (
+    ListCommitsCallback,
+    ReadCommitCallback,
+    SourceRepositories,
+)
+from reconciler.git.sources.source_sync import SourceSync, can_store_suspensions, get_source
+from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.releases.status import find_live_commit
+
+
+class SourceRequests:
+    """The requests about sources. Each raises NotFound for an unknown source.
+
+    `syncs` has the sources that are being polled. One that was just added is missing, and is polled
+    at once anyway.
+    """
+
+    def __init__(
+        self, ledger: Ledger, repositories: SourceRepositories, syncs: Mapping[str, SourceSync]
+    ) -> None:
+        self._ledger = ledger
+        self._repositories = repositories
+        self._syncs = syncs
+
+    # frozen, so shared safely
+    def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
+        """Poll a source now, or right after the current poll. Raises Conflict if it is paused."""
+        source = get_source(self._ledger.state, name)
+        if source.is_suspended:
+            raise Conflict(
+                f"source {name} is suspended", hint=f"resume it with: mill git resume {name}"
+            )
+        if source.hold is not None and options.requires_redeploy:
+            raise Conflict(
+                f"source {name} is held after a rollback",
+                hint=hint_for_held_source(self._ledger.state, source),
+            )
+        if sync := self._syncs.get(name):
+            sync.request_sync(options)
+
+    async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
+        """Stop polling a source until `resume`. A running deploy continues."""
+        source, sync = get_source(self._ledger.state, name), self._syncs.get(name)
+        if sync is not None:
+            sync.is_suspending = True
+        try:
+            # The end of a restore resumes a source that only its status calls suspended.
+            if can_store_suspensions(self._ledger.state):
+                if source.suspension is None:
+                    await self._ledger.propose_command(SuspendSource(name, by, reason))
+            elif (source.status, source.reason) != ("suspended", reason):
+                await self._ledger.propose_command(
+                    RecordSourcePoll(name=name, status="suspended", reason=reason)
+                )
+        finally:
+            if sync is not None:
+                sync.is_suspending = False
+
+    async def resume(self, name: str, by: str = "") -> None:
+        """Let a paused source deploy again, and poll it now.
+
+        This ends a suspension if there is one, and otherwise the hold that follows a rollback. A
+        restore suspends every source, and resuming after it must not undo a rollback.
+        """
+        source, options = get_source(self._ledger.state, name), SyncOptions()
+        if source.is_suspended:
+            await self._ledger.propose_command(
+                EndSourceSuspension(name, by)
+                if can_store_suspensions(self._ledger.state)
+                else RecordSourcePoll(name=name, status="waiting")
+            )
+        elif source.hold is not None:
+            await self._ledger.propose_command(ReleaseSourceHold(name))
+            options = SyncOptions(discards=source.hold.services)
+        if sync := self._syncs.get(name):
+            sync.request_fresh_poll(options)
+
+    async def list_commits_since_applied(
+        self, name: str, commit: str, reader: ListCommitsCallback
+    ) -> CommitHistory | RepositoryUnreachable:
+        """Describe the commits that deploying `commit` would add to a source's running commit."""
+        source = get_source(self._ledger.state, name)
+        location, credentials = self._repositories.locate(source)
+        live = find_live_commit(self._ledger.state, source)
+        return await reader(location, source.branch, live, commit, credentials)
+
+    async def read_commit(
+        self,
+        name: str,
+        branch: str,
+        commit: str,
+        reader: ReadCommitCallback,
+        rules: ReadRules = NO_RULES,
+    ) -> CommitManifests:
+        """Read a commit, or the head of any branch. Raises NotFound, Unprocessable or Unavailable
+        on failure.
+        """
+        source = get_source(self._ledger.state, name)
+        return await self._repositories.read_commit(source, branch, commit, reader, rules)

@@ -1,0 +1,494 @@
+"""Run one poll of a source: read its branch, carry out the decision, and record the result.
+
+The decisions are in `sync_decisions.py` and `sync_memory.py`. If a poll is cancelled at any point,
+as when leadership is lost, the next leader finds in the log what was applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import NamedTuple, assert_never
+
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError, NotFound
+from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, PendingSync, Source
+from reconciler.git.reader.reader_messages import CommitManifests, PollResult
+from reconciler.git.sources.cancel_outdated_builds import (
+    delay_before_superseding_build_s,
+    find_deploy_still_building_images,
+    make_supersede_deploy_command,
+)
+from reconciler.git.sources.poll_timer import PollTimer
+from reconciler.git.sources.preview_decisions import reject_unapproved_commit
+from reconciler.git.sources.release_gate_decisions import describe_closed_gates
+from reconciler.git.sources.release_gate_evaluator import (
+    ReleaseGateDependencies,
+    ReleaseGateEvaluator,
+    seconds_until_gates_may_open,
+)
+from reconciler.git.sources.service_handover_between_sources import WorkloadMoveCoordinator
+from reconciler.git.sources.source_repositories import SourceRepositories
+from reconciler.git.sources.sync_decisions import (
+    CommitCannotDeployYet,
+    DeployCommitDecision,
+    NoDeployDecision,
+    SyncOptions,
+    SyncResult,
+    decide_sync_action,
+    find_running_deploy,
+    find_unrecorded_deploy_of_previous_leader,
+    make_source_status_command,
+    make_sync_result_command,
+    needs_redeploy_to_rebuild_lost_image,
+    next_poll_delay_s,
+    sync_result_from_error,
+)
+from reconciler.git.sources.sync_memory import (
+    REPAIR_RETRY_DELAY_S,
+    SyncMemory,
+    choose_commit_to_skip,
+    decide_repair,
+    remember_deploy,
+    remember_gated_commit,
+    remember_poll,
+    substitute_due_retry,
+)
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.next_commit import list_source_corrections
+
+log = structlog.get_logger()
+
+PENDING_SYNC_FORMAT = 8
+
+DeployCommit = Callable[[Source, CommitManifests, SyncOptions], Awaitable[SyncResult]]
+"""A callback that applies a commit as one deploy and prunes the source's other services, such as
+`CommitDeployer`.
+
+It is cancelled if leadership is lost or the source is removed. Its deploy must then continue, and
+the next leader finds it in the log. Without `SyncOptions.allow_empty`, it returns
+`WouldRemoveAllServices` instead of removing everything.
+"""
+
+
+class SyncDependencies(NamedTuple):
+    """What the polls of all sources share. `chance` returns random numbers in [0, 1)."""
+
+    ledger: Ledger
+    repositories: SourceRepositories
+    deploy_commit: DeployCommit
+    gate_readers: ReleaseGateDependencies | None = None
+    moves: WorkloadMoveCoordinator | None = None
+    chance: Callable[[], float] = random.random
+
+
+def can_store_suspensions(state: State) -> bool:
+    """Return False while an older node knows a suspension only as a status."""
+    return state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+
+
+class SourceSync:
+    """Polls one source and deploys its commits.
+
+    While `is_suspending` is set, a poll in progress starts no deploy.
+    """
+
+    def __init__(self, name: str, dependencies: SyncDependencies) -> None:
+        self._name = name
+        self._ledger = dependencies.ledger
+        self._repositories = repositories = dependencies.repositories
+        self._deploy_commit = dependencies.deploy_commit
+        self._moves = dependencies.moves
+        self._random = dependencies.chance
+        self._gatekeeper = ReleaseGateEvaluator(
+            self._ledger, dependencies.gate_readers, repositories.locate, repositories.read_secret
+        )
+        self._memory = SyncMemory()
+        self._requested = SyncOptions()
+        self._replaced_builds = 0  # builds in a row that a newer commit has replaced
+        self.timer = PollTimer()
+        self.is_suspending = False
+        # Take over the options of a `mill git sync` that an earlier leader could not act on.
+        if pending := self._ledger.state.sources[name].pending_sync:
+            self._remember(no_cache_pending=pending.no_cache)
+            self._gatekeeper.store_user_confirmations(
+                pending.commit, SyncOptions(forced=pending.retry, allow_empty=pending.allow_empty)
+            )
+
+    def request_sync(self, options: SyncOptions) -> None:
+        """Poll now with a user's options, and skip every backoff."""
+        self._requested |= options
+        self._remember(retry_at=0.0, next_repair_at=0.0)
+        self._gatekeeper.expire_cached_ci_checks()
+        state = self._ledger.state
+        if needs_redeploy_to_rebuild_lost_image(state, state.sources[self._name]):
+            self._remember(settled_head="")
+        self.timer.wake.set()
+
+    def request_fresh_poll(self, options: SyncOptions) -> None:
+        """Poll now, and compute the status again even if the branch has not moved."""
+        self._requested |= options
+        self._remember(settled_head="")
+        self.timer.wake.set()
+
+    def wake_if_unblocked(self, previous: State, state: State, *, has_deploy_ended: bool) -> None:
+        """Poll now if a change of the state may open a gate, or let a failed attempt succeed."""
+        # States share their unchanged parts; a false positive costs one poll.
+        has_new_secrets = state.secrets is not previous.secrets
+        may_open_gate = (
+            state.sources is not previous.sources or state.deploys is not previous.deploys
+        ) and self._gatekeeper.have_inputs_changed(state, state.sources[self._name])
+        may_succeed = self._memory.retry_commit is not None and (
+            has_deploy_ended or has_new_secrets or state.nodes is not previous.nodes
+        )
+        if may_open_gate or may_succeed:
+            self._remember(retry_at=0.0)
+            self.timer.wake.set()
+        elif has_new_secrets and self._memory.failed_polls:
+            self.timer.wake.set()  # the credentials may have been fixed
+
+    async def wait_for_next_poll(self) -> None:
+        """Wait for the poll interval or the backoff, or until the source is woken."""
+        source, memory = self._ledger.state.sources.get(self._name), self._memory
+        poll_ms, now_ms = source.poll_ms if source else 10_000, self._ledger.clock.wall_ms()
+        wait_s = next_poll_delay_s(
+            poll_ms, memory.failed_polls, self._random(), memory.retry_after_s
+        )
+        if source is not None and not memory.failed_polls:
+            wait_s = min(wait_s, seconds_until_gates_may_open(source, now_ms))
+        await self.timer.wait(wait_s, now_ms)
+
+    async def poll_and_record_errors(self) -> None:
+        """Run `poll` if this node leads and the source exists. An error fails only this poll."""
+        self.timer.wake.clear()
+        if self._name not in self._ledger.state.sources or not self._ledger.is_leader:
+            self._requested = SyncOptions()
+            return
+        try:
+            await self.poll()
+        except MillError as error:
+            log.warning("source_not_recorded", source=self._name, reason=str(error))
+            self._remember(settled_head="")
+        except Exception as error:
+            log.exception("source_look_broke", source=self._name)
+            self._remember(settled_head="", failed_polls=self._memory.failed_polls + 1)
+            await self._record_crash(self._name, error)
+
+    async def poll(self) -> None:
+        """Record what a rollback or an upgrade has changed, then sync unless suspended."""
+        options, self._requested = self._requested, SyncOptions()
+        for command in list_source_corrections(self._ledger.state, self._get_source()):
+            await self._ledger.propose_command(command)
+            self._remember(settled_head="")
+        if not (source := self._get_source()).is_suspended:
+            await self._sync(source, options)
+
+    async def _sync(self, source: Source, options: SyncOptions) -> None:
+        source = await self._finish_inherited_deploy(source)
+        if self._moves and await self._moves.review_pending_moves(source):
+            source = self._get_source()
+            self._remember(settled_head="")
+        poll_result = await self._read_next_commit(source, options)
+        emptying_commit = self._moves and await self._moves.find_commit_that_removes_all_manifests(
+            source, poll_result
+        )
+        poll_result = emptying_commit or poll_result
+        # The poll took time, so decide on the current state.
+        source = self._ledger.state.sources.get(source.name, source)
+        if self._is_suspended(source):
+            return
+        await self._record_rewrite(source, poll_result)
+        options |= self._gatekeeper.pop_user_confirmations(poll_result)
+        options |= SyncOptions(no_cache=self._memory.no_cache_pending)
+        self._remember(no_cache_pending=options.no_cache)
+        # Only the deployer knows whether every service moves, so it asks for --allow-empty instead.
+        decision = decide_sync_action(
+            self._ledger.state,
+            source,
+            poll_result,
+            options | SyncOptions(allow_empty=emptying_commit is not None),
+        )
+        match decision:
+            case NoDeployDecision(command, head):
+                self._memory = remember_poll(self._memory, poll_result, head)
+                if isinstance(poll_result, CommitManifests):
+                    await self._record_pending_sync(
+                        source.name, head, SyncOptions(no_cache=options.no_cache)
+                    )
+                await self._record(command)
+            case DeployCommitDecision(commit):
+                await self._deploy_through_gates(source, commit, options)
+            case _:
+                assert_never(decision)
+
+    async def _read_next_commit(self, source: Source, options: SyncOptions) -> PollResult:
+        last = choose_commit_to_skip(self._ledger.state, source, self._memory, options)
+        poll_head = partial(self._repositories.poll, source)
+        if source.gates is not None and (source.gates.after or source.gates.checks):
+            result = await self._gatekeeper.select_commit(
+                source, last, poll_head, retry=options.forced
+            )
+        else:
+            result = await poll_head(last)
+        return substitute_due_retry(self._memory, result, asyncio.get_running_loop().time())
+
+    async def _deploy_through_gates(
+        self, source: Source, commit: CommitManifests, options: SyncOptions
+    ) -> None:
+        await self._record_pending_sync(source.name, commit.sha, options)
+        verdict = await self._gatekeeper.evaluate(source, commit)
+        source = self._ledger.state.sources.get(source.name, source)
+        if self._is_suspended(source):
+            return
+        if verdict is not None and not verdict.is_open:
+            await self._wait_at_gates(source, commit, describe_closed_gates(verdict), options)
+            return
+        discards = list_rollbacks_replaced_by_next_commit(source)
+        result = await self._apply(source, commit, options | SyncOptions(discards=discards))
+        if isinstance(result, CommitCannotDeployYet):  # keep the options for the next attempt
+            self._gatekeeper.store_user_confirmations(commit.sha, options)
+        else:
+            options = SyncOptions(no_cache=self._memory.no_cache_pending)
+        await self._record_pending_sync(source.name, commit.sha, options)
+
+    async def _wait_at_gates(
+        self, source: Source, commit: CommitManifests, reason: str, options: SyncOptions
+    ) -> None:
+        """Record that a commit is gated, and deploy the running commit again if it needs that."""
+        self._memory = remember_gated_commit(self._memory, commit)
+        self._gatekeeper.store_user_confirmations(commit.sha, options)
+        if self._memory.repair_problem:
+            reason += f"\ncannot deploy the running commit again: {self._memory.repair_problem}"
+        await self._record(make_source_status_command(source, "gated", reason, head=commit.sha))
+        now = asyncio.get_running_loop().time()
+        repair = decide_repair(self._ledger.state, source, self._memory, options, now)
+        if repair is None:
+            return
+        self._remember(next_repair_at=now + REPAIR_RETRY_DELAY_S)
+        applied = await self._gatekeeper.read_commit(source, source.applied)
+        if not isinstance(applied, CommitManifests):
+            log.warning("applied_commit_not_read", source=source.name, result=repr(applied))
+            return
+        no_cache_pending = self._memory.no_cache_pending  # it is meant for the newer commit
+        await self._apply(source, applied, repair)
+        current = self._ledger.state.sources.get(source.name, source)
+        problem = "" if current.status == "synced" else current.reason
+        self._remember(repair_problem=problem, no_cache_pending=no_cache_pending)
+        self.timer.wake.set()  # to show the waiting commit again
+
+    async def _apply(
+        self, source: Source, commit: CommitManifests, options: SyncOptions
+    ) -> SyncResult:
+        log.info("source_applying", source=source.name, commit=commit.sha)
+        self._remember(repair_problem="")
+        watch = asyncio.create_task(self._record_deploying(source.name, commit.sha))
+        try:
+            async with self._polling_during_build(source.name, commit.files):
+                blocked = self._moves and await self._moves.prepare_deploy(source, commit)
+                result = blocked or await self._deploy_commit(source, commit, options)
+        except MillError as error:
+            result = sync_result_from_error(error)
+        finally:
+            watch.cancel()
+            await asyncio.gather(watch, return_exceptions=True)
+        log.info(
+            "source_applied", source=source.name, commit=commit.sha, result=type(result).__name__
+        )
+        wait_s = next_poll_delay_s(source.poll_ms, self._memory.failed_attempts + 1, self._random())
+        retry_at = asyncio.get_running_loop().time() + wait_s
+        self._memory = remember_deploy(self._memory, commit, options, result, retry_at)
+        current = self._ledger.state.sources.get(source.name)
+        if current is not None and current.redeploy_index == source.redeploy_index:
+            await self._record(make_sync_result_command(current, commit.sha, result))
+        return result
+
+    async def _finish_inherited_deploy(self, source: Source) -> Source:
+        """Wait for a deploy that a previous leader started, and record its result."""
+        state = self._ledger.state
+        leftover = find_unrecorded_deploy_of_previous_leader(state, source)
+        if isinstance(leftover, Deploy):
+            async with self._polling_during_build(source.name, None):
+                while isinstance(
+                    leftover := find_unrecorded_deploy_of_previous_leader(state, source), Deploy
+                ):
+                    await self._record(
+                        make_source_status_command(
+                            source, "deploying", leftover.id, head=leftover.origin.commit
+                        )
+                    )
+                    state = await self._ledger.wait_for_change(state)
+                    source = state.sources.get(source.name, source)
+        await self._record(leftover)
+        return self._ledger.state.sources.get(source.name, source)
+
+    @asynccontextmanager
+    async def _polling_during_build(
+        self, name: str, files: Mapping[str, bytes] | None
+    ) -> AsyncGenerator[None, None]:
+        """Keep polling while the source's deploy builds. `files` are those of its commit."""
+        replaced = self._replaced_builds
+        polling = asyncio.create_task(self._replace_outdated_build(name, files))
+        try:
+            yield
+        finally:
+            polling.cancel()
+            await asyncio.gather(polling, return_exceptions=True)
+            if self._replaced_builds == replaced:
+                self._replaced_builds = 0
+
+    async def _replace_outdated_build(self, name: str, files: Mapping[str, bytes] | None) -> None:
+        """Cancel the source's deploy if a newer commit arrives before its builds have finished."""
+        await self._ledger.wait_until(
+            lambda now: find_deploy_still_building_images(now, name) is not None
+        )
+        last = ""
+        await asyncio.sleep(delay_before_superseding_build_s(self._replaced_builds))
+        try:
+            while True:
+                await self.wait_for_next_poll()
+                self.timer.wake.clear()
+                state = self._ledger.state
+                source, deploy = (
+                    state.sources.get(name),
+                    find_deploy_still_building_images(state, name),
+                )
+                if source is None or deploy is None:
+                    return
+                # The newer commit of a gated source may never pass, so it replaces no build.
+                if self._is_suspended(source) or source.gates is not None:
+                    continue
+                head = reject_unapproved_commit(
+                    state,
+                    source,
+                    await self._repositories.poll(source, last or deploy.origin.commit),
+                )
+                if not isinstance(head, CommitManifests):
+                    continue
+                last, command = head.sha, make_supersede_deploy_command(deploy, files, head)
+                if command is not None and find_deploy_still_building_images(
+                    self._ledger.state, name
+                ):
+                    log.info("source_build_replaced", source=name, deploy=deploy.id, commit=last)
+                    self._replaced_builds += 1
+                    await self._ledger.propose_command(command)
+                    return
+        except Exception:
+            log.exception("source_look_broke", source=name)
+        finally:
+            # the main loop has yet to act on the wake-ups and commits seen here
+            self.timer.wake.set()
+
+    def _remember(self, **changes: object) -> None:
+        self._memory = replace(self._memory, **changes)
+
+    def _get_source(self) -> Source:
+        return get_source(self._ledger.state, self._name)
+
+    def _is_suspended(self, source: Source) -> bool:
+        return source.is_suspended or self.is_suspending
+
+    async def _record_pending_sync(self, name: str, commit: str, options: SyncOptions) -> None:
+        """Record the options that a commit is yet to be deployed with, for the next leader."""
+        pending: PendingSync | None = PendingSync(
+            commit=commit,
+            retry=options.forced,
+            allow_empty=options.allow_empty,
+            no_cache=options.no_cache,
+        )
+        if pending == PendingSync(commit=commit):
+            pending = None
+        state = self._ledger.state
+        if (
+            name in state.sources
+            and state.sources[name].pending_sync != pending
+            and state.all_nodes_support_format(PENDING_SYNC_FORMAT)
+        ):
+            await self._ledger.propose_command(RecordPendingSync(name, pending))
+
+    async def _record_crash(self, name: str, error: Exception) -> None:
+        """Record an unexpected error in a source's status, which would otherwise stay `synced`."""
+        source = self._ledger.state.sources.get(name)
+        if source is None or find_running_deploy(self._ledger.state, name) is not None:
+            return
+        reason = (
+            f"the sync failed with an unexpected {type(error).__name__}; see "
+            "source_look_broke in the leader's log"
+        )
+        try:
+            await self._record(make_source_status_command(source, "unreachable", reason))
+        except MillError as rejected:
+            log.warning("source_not_recorded", source=name, reason=str(rejected))
+
+    async def _record_rewrite(self, source: Source, poll_result: PollResult) -> None:
+        """Record, once, that the branch was rewritten. The new head is still deployed."""
+        if isinstance(poll_result, CommitManifests) and poll_result.rewrites not in (
+            "",
+            source.rewritten,
+        ):
+            try:
+                await self._ledger.propose_command(
+                    RecordSourcePoll(
+                        name=source.name,
+                        status=source.status,
+                        reason=source.reason,
+                        rewritten=poll_result.rewrites,
+                    )
+                )
+            except MillError as error:  # for example while an older node cannot read this field
+                log.warning("rewrite_not_recorded", source=source.name, reason=str(error))
+
+    async def _record_deploying(self, name: str, sha: str) -> None:
+        """Record the status `deploying` once the deploy is in the log, so that a rejected deploy
+        leaves no trace.
+        """
+        state = self._ledger.state
+        while (deploy := find_running_deploy(state, name)) is None or deploy.origin.commit != sha:
+            state = await self._ledger.wait_for_change(state)
+        source = state.sources.get(name)
+        if source is not None:
+            await self._record(make_source_status_command(source, "deploying", deploy.id, head=sha))
+
+    async def _record(self, command: RecordSourcePoll | None) -> None:
+        if command is None:
+            return
+        source = self._ledger.state.sources.get(command.name)
+        if source is not None and (
+            source.status == "suspended"
+            or (self._is_suspended(source) and not can_store_suspensions(self._ledger.state))
+        ):
+            # Only the status records this suspension, so the deploy's result must not replace it.
+            command = make_source_status_command(
+                source,
+                "suspended",
+                source.reason if source.status == "suspended" else "",
+                head=command.head,
+                applied=command.applied,
+                quarantine=command.quarantine,
+            )
+            if command is None:
+                return
+        await self._ledger.propose_command(command)
+        log.info(
+            "source_observed",
+            source=command.name,
+            status=command.status,
+            reason=command.reason,
+            head=command.head,
+        )
+
+
+def get_source(state: State, name: str) -> Source:
+    """Return the source with this name. Raises NotFound if there is none."""
+    source = state.sources.get(name)
+    if source is None:
+        raise NotFound(f"source {name} not found", hint="list them with: mill git list")
+    return source
