@@ -1,8 +1,10 @@
-"""Detect optional host software that is missing, such as BuildKit. `mill doctor` lists it, and no
-alarm is raised.
+"""Detect host software that is missing or outdated, such as BuildKit or runc. `mill doctor` lists
+it, and no alarm is raised.
 """
 
 from __future__ import annotations
+
+import threading
 
 from reconciler.executor.builds.sandbox import (
     INSTALL_BUILDKIT_COMMAND,
@@ -12,6 +14,7 @@ from reconciler.executor.builds.sandbox import (
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR, AppArmor
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.net.ipv6_addresses import is_ipv6_enabled
+from reconciler.node.runc_fixes import check_runc
 from reconciler.util.clock import Clock
 
 MAX_RESULT_AGE_S = 10.0
@@ -20,20 +23,23 @@ MAX_RESULT_AGE_S = 10.0
 
 class OptionalFeatureCache:
     """Caches the missing optional features, because every heartbeat reports them and the search
-    takes over a hundred system calls.
+    takes over a hundred system calls. It may run a program, so a thread refreshes the result.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._expires_at = float("-inf")
-        self._missing: tuple[MachineFault, ...] = ()
+        self._expires_at = clock.monotonic() + MAX_RESULT_AGE_S
+        self._missing = find_missing_optional_features()
 
     def list_missing(self) -> tuple[MachineFault, ...]:
         """Return a recent result of `find_missing_optional_features`."""
         if (now := self._clock.monotonic()) >= self._expires_at:
-            self._missing = find_missing_optional_features()
             self._expires_at = now + MAX_RESULT_AGE_S
+            threading.Thread(target=self._refresh, daemon=True).start()
         return self._missing
+
+    def _refresh(self) -> None:
+        self._missing = find_missing_optional_features()
 
 
 def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[MachineFault, ...]:
@@ -70,4 +76,6 @@ def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[
                 "record for this machine",
             )
         )
+    if outdated_runc := check_runc():
+        advisories.append(outdated_runc)
     return tuple(advisories)

@@ -23,7 +23,7 @@ def test_firewall_that_drops_tunnel_traffic_is_reported_with_fix(
     machines.init(1, "--clear")
     machines.join(2)
     machines.wait_until(lambda: machines.is_ready({1, 2}, voters=1))
-    assert machines.run_mill(1, "doctor").stdout == "  no problems found\n"
+    assert machines.run_mill(1, "doctor").stdout.startswith("  no problems found\n")
     _check_blocked_ports_diagnosed(machines, "4789", "4789")
     machines.mill(1, "encrypt")
     machines.wait_until(lambda: machines.get_json(1, "status")["encryption"]["encrypted"])
