@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import re
+import resource
 import signal
 import socket
 import ssl
@@ -155,6 +156,16 @@ async def test_killed_envoy_restarts_with_full_configuration(node: EdgeNode) -> 
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
     await web.backend.kill_node()
+
+
+async def test_reason_for_a_crash_of_envoy_is_reported(node: EdgeNode) -> None:
+    node.start(FakeLedger(State()))
+    await node.wait_until(lambda edge: node.envoy.pid is not None)
+    await node.envoy.wait_until_ready()
+    resource.prlimit(node.envoy.pid, resource.RLIMIT_CORE, (0, 0))
+    os.kill(node.envoy.pid, signal.SIGSEGV)
+    await node.wait_until(lambda edge: edge.last_error != "")
+    assert "Caught Segmentation fault" in node.edge.last_error
 
 
 async def test_restarted_node_with_older_state_waits_to_catch_up(node: EdgeNode) -> None:

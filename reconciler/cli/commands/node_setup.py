@@ -198,6 +198,7 @@ def _create_first_node(
         NodeInstallation,
         bootstrap_cluster,
         check_encryption_support,
+        check_envoy_runs,
         check_no_network_overlap,
         check_prerequisites,
         resolve_advertise_address,
@@ -205,6 +206,7 @@ def _create_first_node(
     from reconciler.net.addresses import ClusterAddressPlan, parse_cluster_prefix
 
     check_prerequisites()
+    check_envoy_runs()
     installation = NodeInstallation(data)
     addresses = parse_cluster_prefix(prefix) if prefix else ClusterAddressPlan()
     if start:
@@ -298,6 +300,7 @@ def join_existing_cluster(
     from reconciler.machine.existing_node import find_joined_node
     from reconciler.machine.installation import (
         NodeInstallation,
+        check_envoy_runs,
         check_prerequisites,
         resolve_advertise_address,
     )
@@ -306,6 +309,7 @@ def join_existing_cluster(
     if wait_ms is None:
         raise click.UsageError("--wait must be a duration such as 90s or 10m")
     check_prerequisites()
+    check_envoy_runs()
     token = settings.token or os.environ.get("MILL_TOKEN", "")
     if not token:
         raise Malformed(

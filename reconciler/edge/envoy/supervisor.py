@@ -177,8 +177,11 @@ class EnvoySupervisor:
                 wait_s = RESTART_DELAY_S
                 while not await self._wait_for_exit():
                     await self._envoy.ensure_running()
-                self._set_status(error="Envoy exited and is being restarted")
-            except (EnvoyError, OSError) as error:
+                reason = self._envoy.describe_last_output()
+                self._set_status(error=f"Envoy exited and is being restarted; {reason}")
+            except EnvoyError as error:
+                self._set_status(error=f"{error}; {error.hint}" if error.hint else str(error))
+            except OSError as error:
                 self._set_status(error=str(error))
             log.warning("envoy_down", reason=self.error)
             await asyncio.sleep(wait_s)
