@@ -38,14 +38,17 @@ def iter_command_lines() -> Iterator[tuple[int, list[str]]]:
 
 
 def pids_in_cgroup(cgroup: str) -> list[int]:
-    """Return the host pids in a container's cgroup, or an empty list if the cgroup is gone."""
+    """Return the host pids in a container's cgroup, or an empty list if the cgroup is gone.
+
+    This includes child groups, into which systemd or Docker in a container move all processes.
+    """
     relative = cgroup.strip("/")
-    for directory in (
-        (CGROUP_ROOT / "memory" / relative, CGROUP_ROOT / relative) if relative else ()
-    ):
-        with suppress(OSError):
-            return [int(line) for line in (directory / "cgroup.procs").read_text().split()]
-    return []
+    pids: list[int] = []
+    for top in (CGROUP_ROOT / "memory" / relative, CGROUP_ROOT / relative) if relative else ():
+        for directory, _, _ in os.walk(top):
+            with suppress(OSError):
+                pids += map(int, Path(directory, "cgroup.procs").read_text().split())
+    return pids
 
 
 async def terminate_processes(pids: Iterable[int]) -> None:
