@@ -30,7 +30,7 @@ from tests.end_to_end.conftest import run_cluster
 from tests.end_to_end.service_callers import ServiceCaller
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.registry import local_registry
-from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, build_postgres_layer
+from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, build_postgres_layer
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ service "caller" { image = "REG/round-trip:v1"; replicas = 4 }
 service "db" {
   image = "REG/postgres:15"; port = 5432
   entrypoint = ["su", "-p", "postgres", "-c", <<-EOT
-    cd /usr/lib/postgresql/15/bin
+    cd /usr/lib/postgresql/*/bin
     ./initdb --no-sync --auth=trust /tmp/data
     echo host all all all trust >> /tmp/data/pg_hba.conf
     exec ./postgres -D /tmp/data -h 0.0.0.0 -k /tmp
@@ -62,9 +62,7 @@ def publish_images(url: str, program: Path) -> None:
     subprocess.run(["gcc", "-static", "-O2", "-o", program, source], check=True)
     layer = build_layer([LayerFile("round_trip", program.read_bytes(), 0o755)])
     push_image(url, "round-trip", "v1", build_image([layer], {"Cmd": ["/round_trip"]}))
-    layer = build_postgres_layer(
-        DEBIAN_BIN_DIR, Path("/usr/share/postgresql/15"), DEBIAN_BIN_DIR.with_name("lib")
-    )
+    layer = build_postgres_layer(DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, DEBIAN_BIN_DIR.with_name("lib"))
     push_image(url, "postgres", "15", build_image([layer], {"Env": ["PATH=/bin"]}))
 
 

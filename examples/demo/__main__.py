@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from examples.demo.bad_release import show_bad_release
-from examples.demo.output import DemoError, print_line
+from examples.demo.output import DemoError, describe_failure, print_line
 from examples.demo.source import publish_base_image, show_deploy_from_source
 from examples.demo.stack import publish_stack_images, show_shop_stack
 from examples.demo.total_loss import prepare_for_total_loss, show_rebuild
@@ -310,8 +310,8 @@ async def main() -> int:
                 print_line("\n# start three empty nodes, and bring everything back")
                 async with demo.run_cluster():
                     await show_rebuild(demo, token)
-    except DemoError as error:
-        print(f"error: {error}", file=sys.stderr)
+    except Exception as error:  # noqa: BLE001  # a traceback does not help someone who tries mill
+        print(f"error: {describe_failure(error)}", file=sys.stderr)
         return 1
     print_line(
         f"\ndemo done in {time.monotonic() - started_at:.0f} s; everything it created was removed"

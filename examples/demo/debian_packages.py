@@ -9,18 +9,16 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
-import os
 import re
 import shutil
-import subprocess
 import tarfile
 import tempfile
 from pathlib import Path
 
 from tests.images.build import digest_of
 from tests.images.compile import IMAGE_CACHE_DIR
+from tests.images.system_packages import run_apt, run_package_tool
 
-_COMMAND_TIMEOUT_S = 300
 _EXCLUDED_PATH_RE = re.compile(
     r"usr/share/(doc|man|locale|lintian|bug|info|i18n)/|usr/lib/[^/]+/gconv/"
     r"|usr/lib/postgresql/\d+/lib/bitcode/|var/(?!run$)|.*/__pycache__/"
@@ -50,17 +48,24 @@ def _download_as_tar(
 ) -> bytes:
     root = directory / "root"
     root.mkdir()
-    try:
-        _run("apt-get", "download", "-q", *names, directory=directory)
-    except subprocess.CalledProcessError:  # the package index is older than the mirror
-        _run("apt-get", "update", "-q")
-        _run("apt-get", "download", "-q", *names, directory=directory)
+    run_apt("apt-get", "download", "-q", *names, directory=directory)
     for package in sorted(directory.glob("*.deb")):
-        _run("dpkg-deb", "-x", str(package), str(root))
+        run_package_tool("dpkg-deb", "-x", str(package), str(root))
+    _merge_into_usr(root)
     for path, target in links:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).symlink_to(target)
     return _create_tar(root)
+
+
+def _merge_into_usr(root: Path) -> None:
+    """Make /bin and /lib links into /usr. Newer packages rely on that, and older ones allow it."""
+    for name in ("bin", "lib", "lib64", "sbin"):
+        (root / "usr" / name).mkdir(parents=True, exist_ok=True)
+        if (root / name).exists():
+            shutil.copytree(root / name, root / "usr" / name, symlinks=True, dirs_exist_ok=True)
+            shutil.rmtree(root / name)
+        (root / name).symlink_to(f"usr/{name}")
 
 
 def _create_tar(root: Path) -> bytes:
@@ -81,18 +86,3 @@ def _create_tar(root: Path) -> bytes:
             else:
                 tar.addfile(entry)
     return raw.getvalue()
-
-
-def _run(*command: str, directory: Path | None = None) -> str:
-    env = {**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"}
-    if shutil.which(command[0]) is None:
-        raise FileNotFoundError(f"{command[0]} is missing: this needs Debian")
-    return subprocess.run(
-        command,
-        cwd=directory,
-        check=True,
-        capture_output=True,
-        text=True,
-        env=env,
-        timeout=_COMMAND_TIMEOUT_S,
-    ).stdout

@@ -6,65 +6,9 @@ from pathlib import Path
 
 from examples.demo.debian_packages import build_packages_layer
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
+from tests.images.system_packages import find_default_version, list_libraries
 
 SHOP_APP_DIR = Path(__file__).parents[2] / "examples/stack/app"
-_BASE_PACKAGES = (
-    "busybox-static",
-    "libc6",
-    "libcom-err2",
-    "libffi8",
-    "libgcc-s1",
-    "libgmp10",
-    "libgnutls30",
-    "libgssapi-krb5-2",
-    "libhogweed6",
-    "libidn2-0",
-    "libk5crypto3",
-    "libkeyutils1",
-    "libkrb5-3",
-    "libkrb5support0",
-    "libldap-2.5-0",
-    "liblz4-1",
-    "liblzma5",
-    "libnettle8",
-    "libp11-kit0",
-    "libpq5",
-    "libreadline8",
-    "libsasl2-2",
-    "libssl3",
-    "libtasn1-6",
-    "libtinfo6",
-    "libunistring2",
-    "libuuid1",
-    "libzstd1",
-    "tzdata",
-    "zlib1g",
-)
-_POSTGRES_PACKAGES = (
-    "libaudit1",
-    "libcap-ng0",
-    "libcap2",
-    "libgcrypt20",
-    "libgpg-error0",
-    "libicu72",
-    "libpam0g",
-    "libpcre2-8-0",
-    "libselinux1",
-    "libstdc++6",
-    "libsystemd0",
-    "libxml2",
-    "postgresql-15",
-    "postgresql-client-15",
-)
-_PYTHON_PACKAGES = (
-    "libbz2-1.0",
-    "libcrypt1",
-    "libexpat1",
-    "libpython3.11-minimal",
-    "libpython3.11-stdlib",
-    "python3-psycopg2",
-    "python3.11-minimal",
-)
 _BUSYBOX_APPLETS = (
     "cat",
     "chmod",
@@ -80,14 +24,13 @@ _BUSYBOX_APPLETS = (
     "su",
     "true",
 )
-_PG_BIN = "/usr/lib/postgresql/15/bin"
-_PATH_ENV = f"PATH={_PG_BIN}:/usr/local/bin:/usr/bin:/bin"
+_PATH = "/usr/local/bin:/usr/bin:/bin"
 
-POSTGRES_ENTRYPOINT = f"""\
+POSTGRES_ENTRYPOINT = """\
 #!/bin/sh
 # What the official image does at its first start, by the same variables.
 set -e
-export PGDATA="${{PGDATA:-/var/lib/postgresql/data}}" PGUSER="${{POSTGRES_USER:-postgres}}"
+export PGDATA="${PGDATA:-/var/lib/postgresql/data}" PGUSER="${POSTGRES_USER:-postgres}"
 if [ "$(id -u)" = 0 ]; then
   mkdir -p "$PGDATA" /run/postgresql
   chown postgres "$PGDATA" /run/postgresql
@@ -96,17 +39,29 @@ if [ "$(id -u)" = 0 ]; then
 fi
 if [ ! -s "$PGDATA/PG_VERSION" ]; then
   echo "$POSTGRES_PASSWORD" > /tmp/password
-  {_PG_BIN}/initdb -N -U "$PGUSER" --pwfile /tmp/password -E UTF8 --locale C --auth-local trust \\
+  "$PG_BIN"/initdb -N -U "$PGUSER" --pwfile /tmp/password -E UTF8 --locale C --auth-local trust \\
     --auth-host scram-sha-256 > /dev/null
   rm /tmp/password
   echo "listen_addresses = '*'" >> "$PGDATA/postgresql.conf"
   echo "host all all all scram-sha-256" >> "$PGDATA/pg_hba.conf"
-  if [ "${{POSTGRES_DB:-postgres}}" != postgres ]; then
-    echo "create database \\"$POSTGRES_DB\\"" | {_PG_BIN}/postgres --single -j postgres > /dev/null
+  if [ "${POSTGRES_DB:-postgres}" != postgres ]; then
+    echo "create database \\"$POSTGRES_DB\\"" | "$PG_BIN"/postgres --single -j postgres > /dev/null
   fi
 fi
-exec {_PG_BIN}/"$@"
+exec "$PG_BIN"/"$@"
 """
+
+
+def _shared_libraries() -> set[str]:
+    return list_libraries("python3-psycopg2")
+
+
+def _build_program_layer(
+    *packages: str, links: tuple[tuple[str, str], ...] = ()
+) -> tuple[bytes, str]:
+    """Return a layer with `packages` and the libraries that the base layers lack."""
+    libraries = list_libraries(*packages) - _shared_libraries()
+    return build_packages_layer(*sorted({*packages, *libraries}), links=links)
 
 
 def _base_layers() -> list[tuple[bytes, str]]:
@@ -117,7 +72,7 @@ def _base_layers() -> list[tuple[bytes, str]]:
     )
     groups = b"root:x:0:\npostgres:x:999:\nnogroup:x:65534:\n"
     return [
-        build_packages_layer(*_BASE_PACKAGES, links=links),
+        build_packages_layer("busybox-static", "tzdata", *sorted(_shared_libraries()), links=links),
         build_layer(
             [
                 LayerFile("etc", is_directory=True, mode=0o755),
@@ -131,15 +86,18 @@ def _base_layers() -> list[tuple[bytes, str]]:
 
 
 def postgres_image() -> BuiltTestImage:
-    """Return a PostgreSQL 15 image that starts like the official one."""
+    """Return an image of this system's PostgreSQL version that starts like the official one."""
+    version = find_default_version("postgresql", r"postgresql-(\d+)")
+    bin_dir = f"/usr/lib/postgresql/{version}/bin"
+    programs = _build_program_layer(f"postgresql-{version}", f"postgresql-client-{version}")
     top_layer = build_layer([LayerFile("start", POSTGRES_ENTRYPOINT.encode(), mode=0o755)])
     return build_image(
-        [*_base_layers(), build_packages_layer(*_POSTGRES_PACKAGES), top_layer],
+        [*_base_layers(), programs, top_layer],
         {
             "Entrypoint": ["/start"],
             "Cmd": ["postgres"],
             "StopSignal": "SIGINT",
-            "Env": [_PATH_ENV],
+            "Env": [f"PATH={bin_dir}:{_PATH}", f"PG_BIN={bin_dir}"],
             "Volumes": {"/var/lib/postgresql/data": {}},
         },
     )
@@ -162,19 +120,23 @@ def shop_image(overrides: dict[str, str] | None = None) -> BuiltTestImage:
     )
     return build_image(
         [*_python_layers(), top_layer],
-        {"Entrypoint": ["python3"], "Cmd": ["/app/api.py"], "User": "nobody", "Env": [_PATH_ENV]},
+        {
+            "Entrypoint": ["python3"],
+            "Cmd": ["/app/api.py"],
+            "User": "nobody",
+            "Env": [f"PATH={_PATH}"],
+        },
     )
 
 
 def python_image() -> BuiltTestImage:
     """Return a Python base image."""
     return build_image(
-        _python_layers(), {"Entrypoint": ["python3"], "User": "nobody", "Env": [_PATH_ENV]}
+        _python_layers(), {"Entrypoint": ["python3"], "User": "nobody", "Env": [f"PATH={_PATH}"]}
     )
 
 
 def _python_layers() -> list[tuple[bytes, str]]:
-    return [
-        *_base_layers(),
-        build_packages_layer(*_PYTHON_PACKAGES, links=(("usr/bin/python3", "python3.11"),)),
-    ]
+    python = "python" + find_default_version("python3", r"python(3\.\d+)")
+    packages = (f"{python}-minimal", f"lib{python}-stdlib", "python3-psycopg2")
+    return [*_base_layers(), _build_program_layer(*packages, links=(("usr/bin/python3", python),))]

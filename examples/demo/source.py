@@ -30,7 +30,7 @@ class Hello(BaseHTTPRequestHandler):
 HTTPServer(("", int(os.environ["PORT"])), Hello).serve_forever()
 """
 DOCKERFILE = """\
-FROM REGISTRY/python:3.11
+FROM REGISTRY/python:3
 COPY hello.py /
 CMD ["/hello.py"]
 """
@@ -38,7 +38,7 @@ CMD ["/hello.py"]
 
 def publish_base_image(url: str) -> None:
     """Push the Python base image that the program's Dockerfile uses."""
-    push_image(url, "python", "3.11", python_image())
+    push_image(url, "python", "3", python_image())
 
 
 async def show_deploy_from_source(demo: Demo) -> None:

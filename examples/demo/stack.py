@@ -29,7 +29,7 @@ BUG = ("select count(*) from orders", "select count(nota) from orders")
 
 def publish_stack_images(url: str) -> None:
     """Push PostgreSQL, the shop at v1, and a broken v2."""
-    push_image(url, "postgres", "15", postgres_image())
+    push_image(url, "postgres", "system", postgres_image())
     push_image(url, "shop", "v1", shop_image())
     api = (SHOP_APP_DIR / "api.py").read_text().replace(*BUG)
     push_image(url, "shop", "v2", shop_image({"api.py": api, "migrations/002_note.sql": MIGRATION}))
@@ -48,7 +48,7 @@ async def show_shop_stack(demo: Demo) -> None:
     downtime.
     """
     text = MANIFEST.read_text().replace("registry.example.com", demo.registry)
-    text = text.replace('"postgres:15"', f'"{demo.registry}/postgres:15"')
+    text = text.replace('"postgres:15"', f'"{demo.registry}/postgres:system"')
     (demo.directory / "shop.mill").write_text(text)
     # The failure shows immediately, so shorten the health deadline.
     text = text.replace("/shop:v1", "/shop:v2").replace('deadline = "15s"', 'deadline = "6s"')

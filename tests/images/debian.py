@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import platform
 import re
 import subprocess
 import tarfile
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer, digest_of
 
-SUITE = "bookworm"
+SUITE = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
 _CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 _UNNEEDED_PATH_RE = re.compile(
     r"^\./usr/share/(doc|man|info|locale|lintian|zoneinfo/right|nodejs/@types|nodejs/@babel)/"

@@ -22,9 +22,11 @@ from tests.docs.pages import read_page
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.registry import local_registry
+from tests.images.system_packages import find_installed_postgres
 from tests.support.conda_programs import require_conda_program
 
-DEBIAN_BIN_DIR = Path("/usr/lib/postgresql/15/bin")
+DEBIAN_BIN_DIR = find_installed_postgres()
+DEBIAN_SHARE_DIR = Path("/usr/share/postgresql", DEBIAN_BIN_DIR.parent.name)
 PROGRAMS = ("postgres", "initdb", "psql", "pg_dump", "pg_dumpall", "pg_restore", "vacuumdb")
 ENTRYPOINT = """set -e
 if [ "$(id -u)" = 0 ]; then
@@ -71,7 +73,7 @@ def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tu
 def publish_postgres_images(url: str) -> None:
     conda = require_conda_program("postgres").parent.parent
     installations = {
-        "15": (DEBIAN_BIN_DIR, Path("/usr/share/postgresql/15"), DEBIAN_BIN_DIR.with_name("lib")),
+        "15": (DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, DEBIAN_BIN_DIR.with_name("lib")),
         "18": (conda / "bin", conda / "share", conda / "lib"),
     }
     for tag, (bin_dir, share_dir, module_dir) in installations.items():
@@ -127,7 +129,7 @@ class Operator:
         return (await self.run(psql, sql)).split()
 
 
-@pytest.mark.skipif(not DEBIAN_BIN_DIR.exists(), reason="needs Debian's PostgreSQL 15")
+@pytest.mark.skipif(not DEBIAN_BIN_DIR.exists(), reason="needs Debian's PostgreSQL")
 async def test_guide_upgrades_postgres_and_keeps_the_way_back(tmp_path: Path) -> None:
     old, new = guide_blocks("hcl")
     take_dump, load_dump, delete_old = guide_blocks("sh")

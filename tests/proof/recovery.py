@@ -35,7 +35,7 @@ from tests.proof.outside_services import (
     OutsideServices,
     run_outside_services,
 )
-from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, build_postgres_layer
+from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, build_postgres_layer
 from tests.ui.oidc_provider import CLIENT_SECRET
 
 TIMEOUT_S = 600.0
@@ -211,7 +211,7 @@ def without_index(response: dict[str, Any]) -> dict[str, Any]:
 
 def push_images(site: Site) -> None:
     postgres = build_postgres_layer(
-        DEBIAN_BIN_DIR, Path("/usr/share/postgresql/15"), DEBIAN_BIN_DIR.with_name("lib")
+        DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, DEBIAN_BIN_DIR.with_name("lib")
     )
     env = [f"PATH={DEBIAN_BIN_DIR}:/bin", f"BIN={DEBIAN_BIN_DIR}", "PGHOST=/tmp"]
     env += ["PGDATA=/var/lib/postgresql/data"]
@@ -355,7 +355,7 @@ def rebuild_onto_one_machine(site: Site) -> None:
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     if container_skip_reason() or not DEBIAN_BIN_DIR.exists():
-        pytest.skip(container_skip_reason() or "needs Debian's PostgreSQL 15")
+        pytest.skip(container_skip_reason() or "needs Debian's PostgreSQL")
     with Lab(3) as lab, run_outside_services(lab, tmp_path / "outside") as outside:
         monkeypatch.setenv("SSL_CERT_FILE", str(outside.ca_file))
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:

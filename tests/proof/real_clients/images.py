@@ -8,7 +8,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
-from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, ENTRYPOINT, build_postgres_layer
+from tests.proof.postgres_upgrade import (
+    DEBIAN_BIN_DIR,
+    DEBIAN_SHARE_DIR,
+    ENTRYPOINT,
+    build_postgres_layer,
+)
 
 MARIADB, REDIS = Path("/usr/sbin/mariadbd"), Path("/usr/bin/redis-check-rdb")
 """Debian's `redis-server` is a link to the latter, which acts according to its name."""
@@ -43,9 +48,7 @@ def find_missing_files() -> list[Path]:
 
 def build_postgres_image() -> BuiltTestImage:
     """Return PostgreSQL with the official image's data path and stop signal, open to all hosts."""
-    layer = build_postgres_layer(
-        DEBIAN_BIN_DIR, Path("/usr/share/postgresql/15"), DEBIAN_BIN_DIR.with_name("lib")
-    )
+    layer = build_postgres_layer(DEBIAN_BIN_DIR, DEBIAN_SHARE_DIR, DEBIAN_BIN_DIR.with_name("lib"))
     script = f"{ENTRYPOINT.rstrip()} -c hba_file=/pg_hba.conf"
     settings = [
         LayerFile("entrypoint", script.encode()),
