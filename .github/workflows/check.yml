@@ -13,7 +13,7 @@ jobs:
     # Debian 12 as root, which `make install` needs, with the Node.js that actions need on Gitea and Forgejo.
     container: node:22-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests run earlier releases from the history
           persist-credentials: false

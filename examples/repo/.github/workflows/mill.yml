@@ -1,5 +1,6 @@
 # Checks each pull request, and each commit on main for `mill git gate prod --checks manifests`.
-# Works unchanged on GitHub, Gitea and Forgejo.
+# For GitHub, Gitea and Forgejo. The container supplies what their runners may lack: Python 3.11 or newer,
+# and the Node.js that actions need. If an old runner rejects `node24`, use actions/checkout@v4.
 name: mill
 on:
   pull_request:
@@ -8,9 +9,15 @@ on:
 jobs:
   manifests:
     runs-on: ubuntu-latest
+    container: node:22-bookworm
     steps:
-      - uses: actions/checkout@v4
-      - run: pip install git+https://git.example.com/team/mill
+      - uses: actions/checkout@v5
+      - name: Install mill
+        run: |
+          apt-get update -qq && apt-get install -y -qq python3-venv
+          python3 -m venv /opt/mill
+          /opt/mill/bin/pip install git+https://git.example.com/team/mill
+          ln -s /opt/mill/bin/mill /usr/local/bin/
       - name: Validate manifests
         run: mill validate -f . && mill fmt --check .
       # Show the plan, if the runner can reach the cluster. The token needs only the `read` role:
