@@ -8,6 +8,7 @@
 # make check     check the formatting, and run the linter and the type checker
 # make unit      run the fast tests that need no containers
 # make test      run the checks and all tests, including those with real containers
+# make test LANES="edge git"  run only some lanes of the tests; an unknown name lists them
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
 # make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
@@ -23,12 +24,12 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
 BIN := .venv/bin
 STAMP := .venv/.installed
-PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go apt-utils
+PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns bind9-dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go apt-utils zstd
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
-CLIENT_PACKAGES := postgresql-15 mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
+CLIENT_PACKAGES := postgresql mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
+SOAK_PACKAGES = $(CLIENT_PACKAGES) haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
@@ -70,7 +71,7 @@ test: $(STAMP)
 	$(BIN)/ruff check .
 	@BENCH_PACKAGES="$(TEST_PACKAGES)" bash scripts/install.sh
 	@PYTHON="$(PYTHON)" bash scripts/docs.sh --install
-	@$(BIN)/python -m tests.runner.parallel
+	@$(BIN)/python -m tests.runner.parallel --lanes "$(LANES)"
 
 bench: $(STAMP)
 	@BENCH_PACKAGES="$(BENCH_PACKAGES)" bash scripts/install.sh

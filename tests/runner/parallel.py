@@ -1,8 +1,8 @@
 """Run the whole test suite in parallel lanes. Cluster tests mostly wait, while the rest use the
 CPU.
 
-`python -m tests.runner.parallel [PYTEST OPTIONS]` prints each lane's output when it finishes, then
-the durations, the reasons for failures and the overall result. After all lanes finish, a test
+`python -m tests.runner.parallel [--lanes NAMES] [PYTEST OPTIONS]` prints each lane's output when it
+finishes, then the durations, the reasons for skips and failures, and the overall result. A test
 that timed out or could not be set up is retried in isolation; if it passes, it is reported as flaky
 and does not fail the run. Nothing is retried after any other failure (`retry_policy.py`), if more
 than two tests failed, or if a lane aborted.
@@ -10,6 +10,7 @@ than two tests failed, or if a lane aborted.
 
 from __future__ import annotations
 
+import argparse
 import compileall
 import json
 import math
@@ -80,12 +81,7 @@ LANES = {
 """The directories and files of each lane. Lanes that others wait for come first, then the longest,
 so that all finish together and no core idles.
 """
-MAX_PARALLEL_LANES = 5
-"""Lanes often wait for timers and process starts. The summary line reports the CPU utilization."""
-MAX_PARALLEL_CLUSTER_LANES = 3
-"""Their nodes run in real time. With more lanes, a restarting node is so slow that it is considered
-down.
-"""
+CORES = len(os.sched_getaffinity(0))
 SLOWEST_TESTS_SHOWN = 25
 MAX_RETRIED_FAILURES = 2
 """Failed tests are only retried if a run has at most this many."""
@@ -117,7 +113,7 @@ class Lane:
     crash: str = ""
     collected: int = 0
     finished: dict[str, Timing] = field(default_factory=dict)
-    skipped: set[str] = field(default_factory=set)
+    skipped: dict[str, str] = field(default_factory=dict)
     failed: dict[str, FailedTest] = field(default_factory=dict)
 
     def read_record(self, record: str) -> None:
@@ -132,8 +128,8 @@ class Lane:
                         earlier = self.failed.get(test)
                         if earlier is None or (no_retry and not earlier.no_retry):
                             self.failed[test] = FailedTest(reason, no_retry)
-                    case {"skipped": test}:
-                        self.skipped.add(test)
+                    case {"skipped": test, "why": reason}:
+                        self.skipped[test] = reason
                     case {"ended": test, "duration_s": duration_s, "cpu_s": cpu_s}:
                         self.finished[test] = Timing(self.name, duration_s, cpu_s)
 
@@ -192,6 +188,16 @@ def build_lanes() -> list[Lane]:
     return result
 
 
+def select_lanes(lanes: Sequence[Lane], names: str) -> list[Lane]:
+    """Return the lanes in `names`, which spaces or commas separate, or all lanes if it is empty."""
+    selected, known = set(names.replace(",", " ").split()), [lane.name for lane in lanes]
+    if unknown := selected.difference(known):
+        raise SystemExit(
+            f"error: no lane is named {', '.join(sorted(unknown))}; the lanes are {' '.join(known)}"
+        )
+    return [lane for lane in lanes if not selected or lane.name in selected]
+
+
 def order_lanes(lanes: Sequence[Lane], timings: Mapping[str, Timing]) -> list[Lane]:
     """Return the cluster lanes and then the others, each with the longest first, so that all finish
     together. Lanes without stored timings keep their order, and come first.
@@ -230,6 +236,8 @@ def run(
                 break
             flaky.append(test)
     print("\n" + "\n".join(map(str, lanes)))
+    for line in _format_skipped_tests(lanes):
+        print(line)
     for test, (reason, no_retry) in failed.items():
         status = "flaky, passed in isolation" if test in flaky else "failed"
         remark = f" ({no_retry}: not retried)" if no_retry else ""
@@ -245,10 +253,26 @@ def run(
     return 0 if passed else 1
 
 
+def _format_skipped_tests(lanes: Sequence[Lane]) -> list[str]:
+    """Return one line for each reason to skip, with the number of such tests in each file."""
+    files_by_reason: dict[str, Counter[str]] = {}
+    for lane in lanes:
+        for test, reason in lane.skipped.items():
+            files_by_reason.setdefault(reason, Counter())[test.partition("::")[0]] += 1
+    return [
+        f"skipped: {reason}: {', '.join(f'{count} in {file}' for file, count in files.items())}"
+        for reason, files in sorted(files_by_reason.items())
+    ]
+
+
 def run_and_store_timings(lanes: Sequence[Lane], options: Sequence[str], root: Path = ROOT) -> int:
     """Run the lanes in the order of their last durations, and store the new ones."""
     code = run(order_lanes(lanes, load_timings(root)), options, root=root)
-    save_timings(root, {test: row for lane in lanes for test, row in lane.finished.items()})
+    names = {lane.name for lane in lanes}
+    timings = {test: row for test, row in load_timings(root).items() if row.lane not in names}
+    save_timings(
+        root, timings | {test: row for lane in lanes for test, row in lane.finished.items()}
+    )
     return code
 
 
@@ -296,11 +320,15 @@ def _start_lane(
         )
 
 
-def next_lane(waiting: Sequence[Lane], running: Sequence[Lane]) -> Lane | None:
-    """Return the first waiting lane that fits within the concurrency limits."""
-    if len(running) >= MAX_PARALLEL_LANES:
+def next_lane(waiting: Sequence[Lane], running: Sequence[Lane], cores: int = CORES) -> Lane | None:
+    """Return the first waiting lane for which the cores suffice.
+
+    Lanes often wait for timers and process starts, so a core serves two. It serves only one cluster
+    lane: nodes run in real time, and with more, a restarting node is considered down.
+    """
+    if len(running) > 2 * cores:
         return None
-    full = sum(lane.name in CLUSTER_LANES for lane in running) >= MAX_PARALLEL_CLUSTER_LANES
+    full = sum(lane.name in CLUSTER_LANES for lane in running) > cores
     return next((lane for lane in waiting if not (full and lane.name in CLUSTER_LANES)), None)
 
 
@@ -394,11 +422,15 @@ def end_at_the_first_signal() -> None:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--lanes", default="", help="the lanes to run; by default, all")
+    arguments, pytest_options = parser.parse_known_args()
+    selected_lanes = select_lanes(build_lanes(), arguments.lanes)
     end_at_the_first_signal()
     try:
         # In a fresh clone, the first lanes and their nodes would all compile the same modules.
         compileall.compile_dir(ROOT / "reconciler", quiet=2, workers=0)
-        code = run_and_store_timings(build_lanes(), sys.argv[1:])
+        code = run_and_store_timings(selected_lanes, pytest_options)
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT
     raise SystemExit(code)

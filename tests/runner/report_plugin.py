@@ -44,6 +44,16 @@ def _summarize_failure(report: pytest.TestReport) -> str:
     )
 
 
+def _write_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
+    reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else "expected to fail"
+    _write_event(skipped=report.nodeid, why=" ".join(reason.removeprefix("Skipped: ").split()))
+
+
+def pytest_collectreport(report: pytest.CollectReport) -> None:
+    if report.skipped:
+        _write_skip(report)
+
+
 def pytest_collection_finish(session: pytest.Session) -> None:
     _write_event(collected=len(session.items))
 
@@ -60,7 +70,7 @@ def pytest_runtest_makereport(
             no_retry=explain_refused_retry(item, call),
         )
     if report.skipped:
-        _write_event(skipped=report.nodeid)
+        _write_skip(report)
     return report
 
 

@@ -13,8 +13,6 @@ import pytest
 
 from tests.runner.parallel import (
     CLUSTER_LANES,
-    MAX_PARALLEL_CLUSTER_LANES,
-    MAX_PARALLEL_LANES,
     ROOT,
     Lane,
     build_lanes,
@@ -22,6 +20,7 @@ from tests.runner.parallel import (
     order_lanes,
     run,
     run_and_store_timings,
+    select_lanes,
 )
 from tests.runner.timings import load_timings
 
@@ -208,6 +207,24 @@ def test_run_fails_if_a_lane_fails_or_aborts(
     assert any(line.startswith(f"other: {why}") for line in lines[-5:])
 
 
+def test_summary_lists_skipped_tests_with_their_reason(
+    root: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    text = (
+        "import pytest\n@pytest.mark.parametrize('n', [1, 2])\ndef test(n): pytest.skip('no GPU')"
+    )
+    assert run_with_passing_lane(root, text) == 0
+    assert capfd.readouterr().out.splitlines()[-2] == "skipped: no GPU: 2 in test_other.py"
+
+
+def test_lanes_are_selected_by_name_and_unknown_name_lists_them() -> None:
+    lanes = build_lanes()
+    assert select_lanes(lanes, "") == lanes
+    assert [lane.name for lane in select_lanes(lanes, "git, edge")] == ["edge", "git"]
+    with pytest.raises(SystemExit, match=r"no lane is named egde; the lanes are .* edge "):
+        select_lanes(lanes, "git egde")
+
+
 def test_summary_shows_where_a_lane_crashed(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert (
         run_with_passing_lane(root, "import ctypes\ndef test_crashes():\n    ctypes.string_at(0)\n")
@@ -266,15 +283,18 @@ def test_ctrl_c_stops_all_lanes_and_second_one_does_not_interrupt_cleanup(root: 
     assert not any(marker.exists() for marker in markers)
 
 
-def test_cluster_lanes_are_limited_and_other_lanes_fill_remaining_slots() -> None:
+@pytest.mark.parametrize(("cores", "lanes", "clusters"), [(1, 3, 2), (2, 5, 3), (3, 7, 4)])
+def test_cluster_lanes_are_limited_by_the_cores_and_other_lanes_fill_remaining_slots(
+    cores: int, lanes: int, clusters: int
+) -> None:
     waiting, running = build_lanes(), []
-    while lane := next_lane(waiting, running):
+    while lane := next_lane(waiting, running, cores):
         waiting.remove(lane)
         running.append(lane)
-    assert len(running) == MAX_PARALLEL_LANES
-    assert sum(lane.name in CLUSTER_LANES for lane in running) == MAX_PARALLEL_CLUSTER_LANES
-    assert next_lane(waiting, running[1:]).name in CLUSTER_LANES
-    assert next_lane(waiting, running[:-1]).name not in CLUSTER_LANES
+    assert len(running) == lanes
+    assert sum(lane.name in CLUSTER_LANES for lane in running) == clusters
+    assert next_lane(waiting, running[1:], cores).name in CLUSTER_LANES
+    assert next_lane(waiting, running[:-1], cores).name not in CLUSTER_LANES
 
 
 def test_every_test_file_is_in_exactly_one_lane() -> None:
