@@ -16,6 +16,7 @@ import hypothesis
 import pytest
 import structlog
 
+from tests.support.conda_programs import require_program
 from tests.support.fake_forge import FakeForge, running_forge
 from tests.support.shared_clusters import run_shared_cluster_tests_last
 
@@ -81,6 +82,12 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     finally:
         if was_enabled:
             gc.enable()
+
+
+@pytest.fixture(scope="session")
+def sops() -> Path:
+    """Skip a test that needs sops before it changes a shared cluster."""
+    return require_program("sops")
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.container_runtime import SHM_DIR
+from reconciler.executor.agent.container_runtime import find_tmpfs_directory
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.images.build import push_image, shell_image
 
@@ -74,8 +74,8 @@ async def test_container_gets_manifest_files_and_secret_never_reaches_disk(
             )
         ]
     assert events[-1].event == "done", events[-1]
-    run_dir = cluster.dev.run_dir
+    in_memory = find_tmpfs_directory(cluster.dev.run_dir.name.removeprefix("mill-"))
     assert find_files_containing(SECRET, cluster.dev.data_dir) == []
-    assert len(find_files_containing(SECRET, SHM_DIR / run_dir.name)) == 1
+    assert len(find_files_containing(SECRET, in_memory)) == 1
     await cluster.deploy("", prune=True)
-    await eventually(lambda: find_files_containing(SECRET, SHM_DIR / run_dir.name) == [])
+    await eventually(lambda: find_files_containing(SECRET, in_memory) == [])

@@ -85,6 +85,7 @@ service "vault" {
 """
 
 
+@pytest.mark.usefixtures("sops")
 async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:

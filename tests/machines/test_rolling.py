@@ -14,11 +14,12 @@ from tests.machines.rolling import (
     upgrade_node,
     upgrade_order,
 )
-from tests.upgrade.versions import extract_first_release
+from tests.upgrade.versions import extract_first_release, needs_first_release_node
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
 
+@needs_first_release_node
 def test_rolling_upgrade_fails_no_request_and_loses_no_data(
     make_machines: LabClusterFactory, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

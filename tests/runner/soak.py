@@ -65,6 +65,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module("tests.proof.disk --builds 300")],
         "ageing": [_module("tests.proof.ageing")],
+        "fresh-servers": [_module("tests.packaging.fresh_server")],
         "boxes": [_module("tests.vm.soak")],
         "vm": [_module("tests.vm.machine")],
         "ansible": [

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,11 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Upgrading from it must work without downtime."""
+needs_first_release_node = pytest.mark.skipif(
+    sys.version_info >= (3, 13),
+    reason="the DNS process of release 0.1.0 does not start on Python 3.13 or newer",
+)
+"""From that version on, asyncio checks the path of a Unix socket, which 0.1.0 has made invalid."""
 
 
 def extract_first_release(directory: Path) -> Path:
