@@ -8,12 +8,13 @@ from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
+from reconciler.fsm.unknown_runs import blocks_deploys
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
-_OVERLAP_SUFFIXES = (" was still running", " still ran")
-"""Stored reasons for a run that was skipped because of overlap; 0.5.0 wrote the second."""
+_OVERLAP_SUFFIXES = (" was still running", " may still have been running", " still ran")
+"""Stored reasons for a run that was skipped because of overlap; 0.5.0 wrote the last."""
 
 
 def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Iterator[Alarm]:
@@ -24,6 +25,9 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
     runs: dict[str, list[TaskRun]] = {}
     for run in sorted(state.runs.values(), key=lambda run: (run.scheduled_ms, run.id)):
         runs.setdefault(run.name, []).append(run)
+    for name in sorted(runs):
+        with contain("task", name):
+            yield from _unknown_run_alarms(state, runs[name])
     for name, task in sorted(state.tasks.items()):
         with contain("task", name):
             if task.owner in state.previewed:
@@ -66,6 +70,32 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
                 )
 
 
+def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
+    """Yield an alarm for each unknown run that deploys or a schedule have to wait for.
+
+    It has no cause, because it would then be shown without its command.
+    """
+    for run in runs:
+        task, deploy = state.tasks.get(run.name), state.deploys.get(run.deploy)
+        owner = task.owner if task else deploy.origin.source if deploy else ""
+        if not (run.is_unknown and blocks_deploys(state, run) and (task or run.deploy)):
+            continue
+        if owner not in state.previewed:
+            summary = f"run {run.id} of task {run.name} {run.reason}"
+            yield Alarm(
+                kind=AlarmKind.TASK,
+                subject=run.name,
+                part=run.id,
+                severity="failed",
+                since_ms=run.ended_ms,
+                what=summary,
+                told=(f"{summary}; if it may run again, give it up with: mill kill {run.id}",),
+                hint=f"it may still be running, so the task waits until {run.node} reports. If "
+                "the machine is off and the task may run again, give up the run",
+                line=f"mill kill {run.id}",
+            )
+
+
 def _find_failure(
     state: State, task: Task, runs: list[TaskRun], failed_deploys: Collection[str]
 ) -> TaskRun | None:
@@ -75,7 +105,7 @@ def _find_failure(
     A retry clears the failure only by succeeding.
     """
     for run in reversed(runs):
-        if run.has_succeeded:
+        if run.has_succeeded or (run.is_unknown and blocks_deploys(state, run)):
             return None
         if (
             run.status in ("failed", "lost")

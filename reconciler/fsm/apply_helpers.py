@@ -77,9 +77,8 @@ def find_free_host_in_node_subnet(state: State, node: Node) -> int | None:
 
     Numbers are assigned round-robin, so that an address is reused as late as possible.
     """
-    used = {
-        int(holder.address.rpartition(".")[2]) for holder in state.active_allocs_and_runs(node.name)
-    }
+    holders = (*state.active_allocs_and_runs(node.name), *state.unknown_containers(node.name))
+    used = {int(holder.address.rpartition(".")[2]) for holder in holders}
     start = node.next_host if 2 <= node.next_host <= 254 else 2
     hosts: list[int] = [*range(start, 255), *range(2, start)]
     for host in hosts:

@@ -425,6 +425,8 @@ class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
     - `node_fault`: its node could not start it, so another node may.
     - `terminal`: a user is attached, and the run ends when they disconnect.
     - `piped`: a client is attached to its input and output.
+    - `last_known_status`: its status when its node went down, while its result is unknown.
+    - `was_unknown`: its node has returned, and no deploy has used the result yet.
     """
 
     id: str
@@ -452,6 +454,13 @@ class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
     node_fault: bool = False
     terminal: bool = added_in_format(3, False)
     piped: bool = added_in_format(5, False)
+    last_known_status: AllocStatus | None = added_in_format(12, None)
+    was_unknown: bool = added_in_format(12, False)
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the run is `lost` only because its node is down, and so may still be running."""
+        return self.last_known_status is not None
 
     @property
     def service(self) -> str:

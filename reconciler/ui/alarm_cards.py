@@ -74,6 +74,8 @@ def _build_alarm_card(
     if len(symptoms) > MAX_SYMPTOMS:
         effects += f" And {len(symptoms) - MAX_SYMPTOMS} more."
     intro, command, description = traits.command_intro, root.line, traits.command_description
+    if intro == "Logs:" and not command.startswith("mill logs"):
+        intro = "Suggested command:"
     author, commit, change = (
         (deploy.author, deploy.commit, deploy.summary) if deploy else ("", "", "")
     )

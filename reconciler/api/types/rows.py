@@ -353,7 +353,8 @@ class TaskRunRow(msgspec.Struct, frozen=True, kw_only=True):
 
     `name` is its task or service. `exit_code` is null while it runs or if it is unknown. `logs` has
     the last lines, only for the newest failed runs. `piped` is as requested, but false while the
-    cluster has a node of an older version."""
+    cluster has a node of an older version. If `unknown`, the run is `lost` because its node is
+    down: it may still be running, and its status changes again once the node reports."""
 
     id: str
     name: str
@@ -371,6 +372,7 @@ class TaskRunRow(msgspec.Struct, frozen=True, kw_only=True):
     ended_at: str | None
     logs: tuple[str, ...] = ()
     piped: bool = False
+    unknown: bool = False
 
 
 class TaskRunResponse(TaskRunRow, frozen=True, kw_only=True):

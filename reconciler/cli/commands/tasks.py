@@ -257,7 +257,8 @@ def start_background_task(
 def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
     """Stop task runs.
 
-    Sends SIGTERM, and SIGKILL 10 seconds later.
+    Sends SIGTERM, and SIGKILL 10 seconds later. A run whose node is down is given up: deploys and
+    schedules no longer wait for it, and it is stopped if its node returns.
 
     Arguments:
       RUN: Run names, from `mill tasks NAME`
@@ -333,6 +334,7 @@ def list_tasks(
         row
         for row in response.runs
         if row.status not in FINISHED_STATUSES
+        or row.unknown
         or (row.name not in task_names and row.cause == "manual")
     ]
     if others and not settings.quiet:
@@ -598,6 +600,8 @@ def _format_schedule(row: TaskRow) -> str:
 
 
 def _format_run_result(run: TaskRunRow) -> str:
+    if run.unknown:
+        return "unknown"
     if run.status not in FINISHED_STATUSES:
         return run.status
     return "ok" if run.exit_code == 0 and run.status == "stopped" else run.reason or run.status
@@ -609,7 +613,7 @@ def _format_run_table(settings: CliSettings, runs: list[TaskRunRow]) -> list[str
         [
             (
                 row.id,
-                row.status,
+                "unknown" if row.unknown else row.status,
                 row.node,
                 format_age(row.started_at),
                 _format_run_duration(row),
@@ -628,7 +632,7 @@ def _format_run_table(settings: CliSettings, runs: list[TaskRunRow]) -> list[str
 
 
 def _format_run_duration(row: TaskRunRow) -> str:
-    if not row.started_at or not row.ended_at:
+    if row.unknown or not row.started_at or not row.ended_at:
         return "-"
     duration = datetime.fromisoformat(row.ended_at) - datetime.fromisoformat(row.started_at)
     return f"{duration.total_seconds():.1f}s"

@@ -35,6 +35,7 @@ from reconciler.executor.agent.health_probes import (
     run_probe,
 )
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
+from reconciler.executor.agent.start_permits import StartPermits
 from reconciler.executor.agent.start_request_store import (
     list_allocs_not_stopped,
     load_start_requests,
@@ -88,6 +89,7 @@ class AllocSupervisor:
         """Those among them whose container was gone at startup, with their local restarts."""
         self._are_acks_required = False
         self._lease = SingletonLease(now, lease_path_for(requests_dir), lease_s)
+        self.start_permits = StartPermits(send_report, now)
         self._runtime = runtime
         self._requests_dir = requests_dir
         self._send_report = send_report
@@ -377,6 +379,7 @@ class AllocSupervisor:
             self._lease,
             self._pause_counts,
             self._make_room,
+            self.start_permits,
             None if request is not None and request.once else self._sync_stop_mark,
             self._dependencies,
         )
@@ -451,6 +454,7 @@ class AllocRunner(msgspec.Struct):
     lease: SingletonLease
     pause_counts: Counter[str]
     make_room: Callable[[], bool]
+    permits: StartPermits
     sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
     dependencies: DependencyGate | None = None
     local_restart_reason: str = ""
@@ -548,10 +552,17 @@ class AllocRunner(msgspec.Struct):
             return
         if request.leased and not await self._wait_unless_superseded(self.lease.wait_until_held()):
             return
-        if not await self._acquire_start_slot():
+        if request.needs_permit and not await self._wait_unless_superseded(
+            self.permits.wait_for_permit(self.alloc)
+        ):
+            return
+        has_slot = await self._acquire_start_slot()
+        is_permitted = not request.needs_permit or self.permits.use_permit(self.alloc)
+        if not has_slot:
             return
         try:
-            await self._start_now(request)
+            if is_permitted:  # otherwise the caller tries again
+                await self._start_now(request)
         finally:
             self.start_slots.release()
 

@@ -291,6 +291,12 @@ class NodeContainerRuntime:
             self._logs.kill_alloc_on_lease_expiry(
                 request.alloc, self._lease_path, f"{self._cgroup_prefix}/{request.alloc}"
             )
+        elif request.once and request.timeout_ms:
+            self._logs.kill_alloc_after(
+                request.alloc,
+                (request.timeout_ms + request.stop_timeout_ms) / 1000,
+                f"{self._cgroup_prefix}/{request.alloc}",
+            )
         await self._logs.mark_container_restart(request.alloc)
 
     def _limit_total_memory(self) -> None:

@@ -37,7 +37,10 @@ from reconciler.executor.agent.logfile import (
     read_last_lines_including_stderr,
 )
 from reconciler.executor.agent.logsearch import LogLineFilter, MatchContext
-from reconciler.executor.agent.singleton_lease import mark_alloc_to_kill_on_lease_expiry
+from reconciler.executor.agent.singleton_lease import (
+    mark_alloc_to_kill_on_lease_expiry,
+    write_lease_expiry,
+)
 from reconciler.util.aligned_timers import sleep_until_next_tick
 
 RESPONSE_TIMEOUT_S = 10.0
@@ -137,6 +140,14 @@ class LogStore:
         mark_alloc_to_kill_on_lease_expiry(
             self._directory / _validate_alloc_id(alloc), lease_path, cgroup
         )
+
+    def kill_alloc_after(self, alloc: str, delay_s: float, cgroup: str) -> None:
+        """Make the log writer process kill an allocation shortly after a delay, even if the agent
+        is down. This gives the allocation a lease of its own, which nothing extends.
+        """
+        lease_path = self._directory / _validate_alloc_id(alloc) / "deadline"
+        write_lease_expiry(lease_path, time.monotonic() + delay_s)
+        self.kill_alloc_on_lease_expiry(alloc, lease_path, cgroup)
 
     async def start_capturing_output(self, alloc: str) -> tuple[str, str]:
         """Start logging an allocation, and return the paths of its stdout and stderr FIFOs.

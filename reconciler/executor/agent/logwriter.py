@@ -6,7 +6,8 @@ writing, so a writer's exit is not an EOF and a restart in place needs no action
 is down, a container blocks once its pipe is full, but never sees a broken pipe, because the shim
 holds a read end too.
 
-It also kills singletons whose lease has expired while the agent is down (`singleton_lease.py`).
+While the agent is down, it also kills singletons whose lease has expired, and task runs that have
+exceeded their timeout (`singleton_lease.py`).
 
 Requests arrive on the Unix socket `DIR/.control`, one per connection (see `logs.py`). A newer
 version takes over by requesting a handover, in which unfinished lines are passed in a file.

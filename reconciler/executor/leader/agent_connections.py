@@ -30,6 +30,8 @@ from reconciler.executor.rpc.messages import (
     NodeInventory,
     PullReport,
     SessionHello,
+    StartPermit,
+    StartPermitQuery,
     decode_report,
     encode,
 )
@@ -92,6 +94,8 @@ class AgentConnection(msgspec.Struct):
     removed_allocs: set[str] = msgspec.field(default_factory=set)
     killed_allocs: set[str] = msgspec.field(default_factory=set)
     """The removed allocations that had to be stopped with SIGKILL."""
+    awaiting_permit: set[str] = msgspec.field(default_factory=set)
+    """The runs that were refused a permit to start."""
     pulls: dict[tuple[str, str], PullReport] = msgspec.field(default_factory=dict)
     images: set[tuple[str, str]] = msgspec.field(default_factory=set)
     edge_index: int = 0
@@ -151,12 +155,14 @@ class AgentConnection(msgspec.Struct):
                 self.allocs = {r.alloc: r for r in report.allocs}
                 self.removed_allocs.clear()
                 self.killed_allocs.clear()
+                self.awaiting_permit.clear()
                 self.images = set(report.images)
                 self.format, self.version = report.format, report.version
                 self.pulls.clear()
                 self.connected, self.connection_error = True, ""
             case AllocReport():
                 subject = report.alloc
+                self.awaiting_permit.discard(report.alloc)
                 previous = self.allocs.get(report.alloc)
                 if report.phase != "starting" and (
                     previous is None or previous.phase == "starting"
@@ -180,6 +186,9 @@ class AgentConnection(msgspec.Struct):
                 self.clock_offset_ms = report.at_ms - self.seen_at * 1000
                 self.edge_index = max(self.edge_index, report.edge_index)
                 self.heartbeat = report
+            case StartPermitQuery():
+                subject = report.alloc
+                self.awaiting_permit.add(report.alloc)
             case _:
                 assert_never(report)
         if subject != "" or self._watched_fields() != before:
@@ -441,9 +450,23 @@ class AgentPool:
                 self.wake_alloc_watchers(agent.handle_report(report))
                 if isinstance(report, Heartbeat) and report.number:
                     agent.send(HeartbeatAck(term, report.number))
+                elif isinstance(report, StartPermitQuery):
+                    self._answer_permit_query(agent, report, term)
         finally:
             sender.cancel()
             call.cancel()
+
+    def _answer_permit_query(
+        self, agent: AgentConnection, query: StartPermitQuery, term: int
+    ) -> None:
+        run = self._ledger.state.runs.get(query.alloc)
+        if run is not None and run.status == "pending":
+            agent.awaiting_permit.discard(run.id)
+            agent.send(StartPermit(term, run.id, query.queried_at_s))
+        else:
+            # The agent reports nothing else before a start, and what it has not reported is never
+            # stopped.
+            agent.allocs.setdefault(query.alloc, AllocReport(alloc=query.alloc, phase="starting"))
 
 
 async def _send_requests(

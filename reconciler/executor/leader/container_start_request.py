@@ -16,6 +16,7 @@ from reconciler.executor.rpc.messages import (
     PlainTextValue,
     ProbeConfig,
     PullRequest,
+    StartPermit,
     StartRequest,
     ValuePart,
 )
@@ -103,6 +104,7 @@ def task_run_start_request(state: State, run: TaskRun, term: int) -> StartReques
     return msgspec.structs.replace(
         request,
         once=True,
+        needs_permit=state.all_nodes_support_format(StartPermit.__since__),
         timeout_ms=spec.timeout_ms,
         terminal=run.terminal,
         piped=run.piped,

@@ -20,6 +20,8 @@ AGENT_SERVICE = "mill.agent.v1.Agent"
 SESSION_METHOD = "Session"
 EXEC_METHOD = "Exec"
 MAX_MESSAGE_BYTES = 16 << 20
+DEAD_PEER_TIMEOUT_MS = 20_000
+"""How long a peer may leave data or a ping unacknowledged. A node is down after 15 s."""
 
 
 class EncryptedSecret(VersionedStruct, frozen=True, tag="sealed"):
@@ -183,6 +185,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     """The services that the start waits for. An older agent ignores this, and starts at once."""
     fresh_root: bool = added_in_format(12, False)
     """Discard the files that earlier starts wrote outside their volumes."""
+    needs_permit: bool = added_in_format(12, False)
+    """Start the container only with a recent StartPermit."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
@@ -202,7 +206,22 @@ class HeartbeatAck(VersionedStruct, frozen=True, tag="heard", since=3):
     beat: int
 
 
-AgentRequest = SessionHello | PullRequest | StartRequest | StopRequest | HeartbeatAck
+class StartPermitQuery(VersionedStruct, frozen=True, tag="permit_query", since=12):
+    """An agent's question whether a run is still to start. `queried_at_s` is its monotonic time."""
+
+    alloc: str
+    queried_at_s: float
+
+
+class StartPermit(VersionedStruct, frozen=True, tag="permit", since=12):
+    """The leader's response to a StartPermitQuery, if the run is still to start."""
+
+    term: int
+    alloc: str
+    queried_at_s: float
+
+
+AgentRequest = SessionHello | PullRequest | StartRequest | StopRequest | HeartbeatAck | StartPermit
 
 AllocPhase = Literal["absent", "starting", "running", "exited", "error"]
 
@@ -443,7 +462,7 @@ class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True)
     version: str = added_in_format(1, "")
 
 
-AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory
+AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory | StartPermitQuery
 
 
 MAX_TAIL_LINES = 10_000

@@ -13,7 +13,7 @@ from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.events import ClusterEventData, Event
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, TaskRun
 from reconciler.plan.resource_reservations import running_deploy_resource_claims
 from tests.sim.invariants import InvariantViolationError, RaftInvariants
 
@@ -75,6 +75,7 @@ class ClusterInvariants:
         )  # number of running deploys -> number of entries
         self.moves = 0
         self.runs = 0
+        self.given_up_runs: set[str] = set()  # by a user
 
     # -- states ----------------------------------------------------------------------------
 
@@ -363,6 +364,7 @@ class ClusterInvariants:
             self._fail(f"{node} starts the run {request.alloc}, which is not its own")
         if self.starts[request.alloc]:
             self._fail(f"{node} starts the run {request.alloc} again")
+        self._check_no_overlapping_run(node, run)
         self.starts[request.alloc] += 1
         self.runs += 1
         if run.deploy:
@@ -373,6 +375,30 @@ class ClusterInvariants:
             ]
             if len(twice) > 1:
                 self._fail(f"{run.deploy} runs {run.name} as {twice}")
+
+    def _check_no_overlapping_run(self, node: str, run: TaskRun) -> None:
+        """Check that the run was not given up, and that no machine runs a task that must not
+        overlap, whatever the log believes.
+        """
+        if run.status == "lost":
+            self._fail(f"{node} starts the run {run.id}, which was given up")
+        spec = self.newest.task_specs.get(run.spec_hash)
+        if not (run.deploy or (run.due_ms and spec is not None and spec.overlap != "allow")):
+            return
+        for machine in self._world.all_nodes.values():
+            if machine.process is None or machine.frozen:
+                continue  # the log process, which then enforces timeouts, is not simulated
+            for name, other in machine.containers.by_alloc.items():
+                record = self.newest.runs.get(name)
+                if (
+                    other.exit_status is None
+                    and other.request.service == run.name
+                    and name not in self.given_up_runs
+                    and (record is None or record.status == "lost")
+                ):
+                    self._fail(
+                        f"{node} starts the run {run.id} while {name} runs on {machine.name}"
+                    )
 
     def _check_exclusive(self, node: str, request: StartRequest) -> None:
         """Check that no other container of an exclusive service runs on any machine.

@@ -210,6 +210,7 @@ def build_task_run_row(run: TaskRun) -> TaskRunRow:
         ended_at=responses.format_optional_timestamp(run.ended_ms),
         logs=run.logs,
         piped=run.piped,
+        unknown=run.is_unknown,
     )
 
 

@@ -36,11 +36,13 @@ from reconciler.executor.requests import (
     find_matching_idempotency_key,
 )
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.events import DeployWarningEvent, ImagePullProgressEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure
+from reconciler.fsm.unknown_runs import check_no_blocking_run
 from reconciler.language.read import ManifestReadResult
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
@@ -450,6 +452,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
             if existing_id:
                 return existing_id
             admitted = await admit(state)
+            _check_no_blocking_run(state, admitted)
             # A generated secret exists only once its deploy does, and a build may read it.
             if build is not None and admitted.unbuilt_specs and not admitted.start.secrets:
                 await build.build_images(admitted)
@@ -499,3 +502,11 @@ class DeployOperations(msgspec.Struct, frozen=True):
             *map(self.ledger.propose_command, specs), self.ledger.propose_command(start)
         )
         return f"d-{index}"
+
+
+def _check_no_blocking_run(state: State, admitted: AdmittedDeploy) -> None:
+    """Raise Conflict before any build or log entry, since a waiting source retries at each poll."""
+    try:
+        check_no_blocking_run(state, admitted.start.tasks)
+    except CommandRejectedError as rejection:
+        raise Conflict(rejection.reason, hint=rejection.hint) from None

@@ -47,6 +47,7 @@ from reconciler.fsm.state_records import (
     AllocStatus,
     Node,
 )
+from reconciler.fsm.unknown_runs import UNKNOWN_CONTAINERS_FORMAT
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_replica_or_none
@@ -212,7 +213,10 @@ class AllocHealingController(msgspec.Struct):
                 unresponsive_s = now - agent.seen_at
                 if node.status != "down" and unresponsive_s > timeout_s:
                     reason = f"no heartbeat for {unresponsive_s:.0f} s"
-                    await self.ledger.propose_command(c.SetNodeStatus(node.name, "down", reason))
+                    unknown = self.ledger.state.all_nodes_support_format(UNKNOWN_CONTAINERS_FORMAT)
+                    await self.ledger.propose_command(
+                        c.SetNodeStatus(node.name, "down", reason, leaves_unknown=unknown)
+                    )
                     self.agents.wake_report_waiters()  # stop waiting for reports from this node
                 elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
                     await self.ledger.propose_command(

@@ -45,6 +45,7 @@ from reconciler.fsm.state_records import (
     TaskRun,
     TaskRunPhase,
 )
+from reconciler.fsm.unknown_runs import UNKNOWN_CONTAINERS_FORMAT, find_late_result, may_be_running
 from reconciler.language.spec import TaskSpec
 from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -87,7 +88,9 @@ class TaskRunController(msgspec.Struct):
         while True:
             next_report, state = self.agents.event_for_next_report, self.ledger.state
             active = [
-                run for run in state.runs.values() if not run.has_ended and run.status != "stopping"
+                run
+                for run in state.runs.values()
+                if (not run.has_ended and run.status != "stopping") or _can_resolve(state, run)
             ]
             await asyncio.gather(
                 *(await_contained("run", run.id, self._reconcile_run(run)) for run in active)
@@ -100,16 +103,23 @@ class TaskRunController(msgspec.Struct):
             await asyncio.sleep(DEBOUNCE_S)
 
     async def _wait_for_runs_change(self, state: State) -> None:
-        """Wait until the runs differ from those in `state`."""
-        await self.ledger.wait_until(lambda current: current.runs is not state.runs)
+        """Wait until the runs differ from those in `state`, or an unknown one can be resolved."""
+        unknown = [run for run in state.runs.values() if run.is_unknown]
+        await self.ledger.wait_until(
+            lambda current: (
+                current.runs is not state.runs or any(_can_resolve(current, run) for run in unknown)
+            )
+        )
 
     async def _reconcile_run(self, run: TaskRun) -> None:
         agent = self.agents.get_if_connected(run.node)
         if agent is None:
-            return  # an unreachable node eventually becomes `down`, and its runs `lost`
+            return  # an unreachable node eventually becomes `down`, and its runs unknown
         report = agent.allocs.get(run.id)
         try:
-            if report is not None:
+            if run.is_unknown:
+                await self._resolve_unknown_run(run, agent)
+            elif report is not None:
                 await self._apply_report(run, report)
             elif run.status == "running":
                 await self._finish_run(run, "lost", "its container disappeared", ran_ms=0)
@@ -123,6 +133,29 @@ class TaskRunController(msgspec.Struct):
             log.info("command_refused", run=run.id, reason=rejection.what)
         except MillError as error:
             log.warning("run_waits", run=run.id, reason=error.what)
+
+    async def _resolve_unknown_run(self, run: TaskRun, agent: AgentConnection) -> None:
+        """Record what became of a run whose node has returned."""
+        report = agent.allocs.get(run.id)
+        waits_for_dependency = report is not None and report.phase == "starting" and report.detail
+        if report is None or waits_for_dependency or run.id in agent.awaiting_permit:
+            reason = (
+                "its container disappeared"
+                if run.started_ms
+                else f"was not started: {run.node} was down"
+            )
+            await self._finish_run(run, "lost", reason)
+        elif report.phase == "running":
+            is_wanted = run.last_known_status != "stopping" and task_run_start_request(
+                self.ledger.state, run, self.ledger.raft_term
+            )  # None if its volume was given up meanwhile
+            await self.ledger.propose_command(
+                c.SetRunStatus(
+                    run=run.id, status="running" if is_wanted else "stopping", was="lost"
+                )
+            )
+        else:
+            await self._apply_report(run, report)
 
     async def _apply_report(self, run: TaskRun, report: AllocReport) -> None:
         match report.phase:
@@ -139,7 +172,7 @@ class TaskRunController(msgspec.Struct):
                 await self._finish_run(
                     run, "failed", f"cannot start: {report.error}", node_fault=report.node_fault
                 )
-                if report.node_fault and run.due_ms:
+                if report.node_fault and run.due_ms and not run.is_unknown:
                     await self._retry_on_other_node(run)
             case _:
                 assert_never(report.phase)
@@ -251,6 +284,17 @@ class TaskRunController(msgspec.Struct):
         return False
 
 
+def _can_resolve(state: State, run: TaskRun) -> bool:
+    """Return True if a run is unknown, but its node is up again.
+
+    Its deploy must have ended, because a rollback would stop the run.
+    """
+    if not run.is_unknown:
+        return False
+    node, deploy = state.nodes.get(run.node), state.deploys.get(run.deploy)
+    return node is not None and node.status != "down" and (deploy is None or deploy.is_finished)
+
+
 def deterministic_run_id(name: str, key: str) -> str:
     """Return a run id derived from the task's name and `key`, so that a repeat gets the same id."""
     number = int.from_bytes(hashlib.sha256(f"{name}/{key}".encode()).digest()[:8])
@@ -357,11 +401,9 @@ class TaskScheduleController(msgspec.Struct):
         if not newest or scheduled_run_id(task.name, newest) in state.runs:
             await self._advance_schedule(task, spec, newest or now_ms, now_ms)
             return
-        active_run = next(
-            (run.id for run in runs_of_workload(state, task.name) if not run.has_ended), ""
-        )
-        if active_run and spec.overlap == "skip":
-            await self._record_missed(task, spec, newest, now_ms, f"{active_run} was still running")
+        overlap = _describe_overlap(replace(state, time_ms=max(state.time_ms, now_ms)), task.name)
+        if overlap and spec.overlap == "skip":
+            await self._record_missed(task, spec, newest, now_ms, overlap)
             return
         if now_ms - newest > spec.start_within_ms:
             reason = self._blocked_reasons.get(
@@ -369,8 +411,8 @@ class TaskScheduleController(msgspec.Struct):
             )
             await self._record_missed(task, spec, newest, now_ms, reason)
             return
-        if active_run and spec.overlap == "queue":
-            self._blocked_reasons[task.name] = f"{active_run} was still running"
+        if overlap and spec.overlap == "queue":
+            self._blocked_reasons[task.name] = overlap
             return
         node = find_node_for_task_run(state, spec, task.digest)
         if not isinstance(node, str):
@@ -417,6 +459,14 @@ class TaskScheduleController(msgspec.Struct):
                 reason=reason,
             )
         )
+
+
+def _describe_overlap(state: State, task: str) -> str:
+    """Name the run that a new run of the task would overlap, or return ""."""
+    for run in runs_of_workload(state, task):
+        if may_be_running(state, run):
+            return f"{run.id} {'may still have been' if run.is_unknown else 'was still'} running"
+    return ""
 
 
 def _needs_schedule_update(task: Task, now_ms: int) -> bool:
@@ -469,7 +519,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
                     alloc=run.id,
                     node=run.node,
                     logs=run.logs,
-                    outside=run.status == "lost" or run.node_fault,
+                    outside=_may_be_retried(self.ctx.ledger.state, run),
                 )
             )
 
@@ -504,6 +554,11 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
                 run = await self._wait_for_run(runs[-1].id)
                 if not run.node_fault or len(runs) == MAX_PLACEMENTS:
                     return run
+                continue
+            state = self.ctx.ledger.state
+            if late := not runs and find_late_result(state, self.ctx.current_deploy_record, change):
+                reuse = c.ReuseRunResult(late.id, self.ctx.deploy_id)
+                rejections += not await self.ctx.try_propose_command(reuse)
                 continue
             node = self._choose_node(change, failed_node=runs[-1].node if runs else "")
             if node is None:
@@ -542,7 +597,17 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
         return target if isinstance(target, str) else None
 
 
+def _may_be_retried(state: State, run: TaskRun) -> bool:
+    """Return True if a source may deploy the commit again by itself after this run has failed."""
+    if run.status != "lost":
+        return run.node_fault
+    # With an older node in the cluster, nothing would make the retry wait for the run's result.
+    return state.all_nodes_support_format(UNKNOWN_CONTAINERS_FORMAT)
+
+
 def _describe_run_failure(run: TaskRun) -> str:
+    if run.is_unknown:
+        return f"{run.id} {run.reason}"
     if run.status == "lost":
         return f"{run.id} was lost: {run.reason}"
     return f"{run.id} on {run.node} {format_stored_reason_for_display(run.reason) or 'was stopped'}"

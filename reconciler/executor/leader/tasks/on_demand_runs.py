@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import Collection
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -93,11 +94,22 @@ class TaskOperations(msgspec.Struct, frozen=True):
         )
 
     async def stop(self, run_id: str, caller: str) -> TaskRun:
-        """Stop a run with SIGTERM, then SIGKILL after 10 s. Raises Conflict if it has finished."""
+        """Stop a run with SIGTERM, then SIGKILL after 10 s. Raises Conflict if it has finished.
+
+        An unknown run is given up: it is stopped if its node returns.
+        """
         for _ in range(MAX_PROPOSAL_ATTEMPTS):
             run = self.ledger.state.runs.get(run_id)
             if run is None:
                 raise NotFound(f"run {run_id[:64]} not found", hint="list them with: mill tasks")
+            if run.is_unknown:
+                reason = f"was given up by {caller} with an unknown result"
+                with suppress(ProposalRejectedError):  # its node has just reported
+                    await self.ledger.propose_command(
+                        c.SetRunStatus(run=run.id, status="lost", was="lost", reason=reason)
+                    )
+                    return self.ledger.state.runs[run_id]
+                continue
             if run.has_ended:
                 raise Conflict(f"cannot stop the task run: run {run.id} has already finished")
             if run.status == "stopping":

@@ -1,0 +1,230 @@
+"""A run whose node is silent is never repeated, stopped or started late."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+import pytest
+
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.rules import evaluate_alarms
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source, TaskRun
+from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.language.spec import ServiceSpec, TaskSpec
+from tests.sim.invariants import InvariantViolationError
+from tests.sim.whole import mutants, stories
+from tests.sim.whole.containers import TAG_OK
+from tests.sim.whole.process import SimManifestReader, SimProcess
+from tests.sim.whole.test_holds import send
+from tests.sim.whole.test_singletons import isolate_node
+from tests.sim.whole.users import PULL_BUDGET_MS, service, task
+from tests.sim.whole.world import SimClusterNode
+
+WEB = service("web", depends_on=())
+MIGRATE = task("migrate", TAG_OK, run="before")  # it runs until the test ends it
+
+
+class SourceStory:
+    """A cluster that follows a git source, whose commits the test pushes."""
+
+    def __init__(self, recorder: stories.StoryRecorder) -> None:
+        self.recorder, self.world = recorder, recorder.world
+        self.world.registry_failure_rate = 0.0
+        self.world.leader_loops["sources"] = self._run_source_controller
+        self.commits: list[CommitManifests] = []
+        leader = recorder.wait_for_leader()  # only the next leader starts the new loop
+        self.world.kill(leader)
+        self.world.restart(leader)
+        self.wait(3)
+
+    @property
+    def state(self) -> State:
+        return self.world.cluster_invariants.newest
+
+    @property
+    def source(self) -> Source:
+        return self.state.sources["app"]
+
+    def push(self, *services: ServiceSpec, tasks: tuple[TaskSpec, ...] = ()) -> str:
+        files = {
+            "app.mill": msgspec.msgpack.encode(services),
+            "tasks.mill": msgspec.msgpack.encode(tasks),
+        }
+        self.commits.append(CommitManifests(f"{len(self.commits) + 1:04}" * 10, files))
+        if "app" not in self.state.sources:
+            source = Source(name="app", url="file:///app", poll_ms=1_000)
+            send(self.recorder, lambda process: process.ledger.propose_command(c.PutSource(source)))
+        return self.commits[-1].sha
+
+    def wait(self, duration_s: float) -> None:
+        until_s = self.world.now_s + duration_s
+        self.recorder.until(lambda: self.world.now_s >= until_s)
+
+    def cut_off_first_run(self) -> tuple[TaskRun, SimClusterNode]:
+        """Isolate the node of the first run, and wait until it is down."""
+        self.recorder.until(lambda: any(r.status == "running" for r in self.state.runs.values()))
+        (run,) = self.state.runs.values()
+        node = self.world.all_nodes[run.node]
+        isolate_node(self.recorder, node)
+        self.recorder.until(lambda: self.state.nodes[run.node].status == "down")
+        return run, node
+
+    async def _poll(
+        self, _: object, _branch: str, _path: str, last: str, **__: object
+    ) -> PollResult:
+        head = self.commits[-1]
+        return BranchUnchanged(last) if head.sha == last else head
+
+    async def _run_source_controller(self, process: SimProcess) -> None:
+        async def start_deploy(source: Source, commit: CommitManifests, _: SyncOptions) -> str:
+            origin = DeployTrigger(kind="git", source=source.name, commit=commit.sha)
+            return await process.deploys.start(
+                DeployRequest(
+                    files=commit.files, pull_budget_ms=PULL_BUDGET_MS, owner="app", origin=origin
+                )
+            )
+
+        async def count_services(_files: Mapping[str, bytes], _variables: Mapping[str, str]) -> int:
+            return 1
+
+        await SourceController(
+            process.ledger,
+            self._poll,
+            CommitDeployer(process.ledger, start_deploy, count_services),
+            lambda _: None,
+            chance=self.world.rng.random,
+            parse_manifests=SimManifestReader().parse_manifest,
+        ).run()
+
+
+def operations(process: SimProcess) -> TaskOperations:
+    return TaskOperations(process.ledger, process.deploys.admission)
+
+
+def make_migration_story(
+    exit_code: int, *, ends_while_cut_off: bool
+) -> Callable[[stories.StoryRecorder], None]:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story = SourceStory(recorder)
+        commit = story.push(WEB, tasks=(MIGRATE,))
+        run, node = story.cut_off_first_run()
+        story.wait(10)
+        assert story.source.status == "waiting"
+        assert f"mill kill {run.id}" in story.source.reason
+        container = node.containers.by_alloc[run.id]
+        if not ends_while_cut_off:
+            story.world.heal()
+            recorder.until(lambda: story.state.runs[run.id].status == "running")
+            story.wait(3)
+        assert container.exit_status is None
+        container.mark_exited(ContainerExit(exit_code, oom=False))
+        story.world.heal()
+        recorder.until(lambda: story.source.status in ("synced", "failing"))
+        assert story.source.applied == ("" if exit_code else commit)
+        assert [(run.id, run.exit_code) for run in story.state.runs.values()] == [
+            (run.id, exit_code)
+        ]
+
+    return tell
+
+
+@pytest.mark.parametrize(("exit_code", "ends_while_cut_off"), [(0, False), (0, True), (3, True)])
+def test_migration_on_a_cut_off_node_runs_once_and_decides_the_commit(
+    exit_code: int, ends_while_cut_off: bool
+) -> None:
+    stories.run_story(make_migration_story(exit_code, ends_while_cut_off=ends_while_cut_off))
+
+
+def test_command_of_the_alarm_gives_up_the_run_and_the_source_continues() -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story = SourceStory(recorder)
+        story.push(WEB, tasks=(MIGRATE,))
+        run, node = story.cut_off_first_run()
+        alarms = evaluate_alarms(story.state, AlarmEvaluationInputs(), story.state.time_ms)
+        assert [alarm.line for alarm in alarms if alarm.kind == "task"] == [f"mill kill {run.id}"]
+        story.world.cluster_invariants.given_up_runs.add(run.id)
+        recorder.until(lambda: not node.leads)
+        assert send(recorder, lambda process: operations(process).stop(run.id, "ada")) is None
+        recorder.until(lambda: any(r.status == "running" for r in story.state.runs.values()))
+        story.world.heal()
+        recorder.until(lambda: run.id not in node.containers.by_alloc)
+        assert story.state.runs[run.id].reason == "was given up by ada with an unknown result"
+
+    stories.run_story(tell)
+
+
+def skip_until_the_timeout(recorder: stories.StoryRecorder) -> None:
+    story = SourceStory(recorder)
+    story.push(WEB, tasks=(task("report", TAG_OK, schedule="* * * * *", timeout_ms=70_000),))
+    run, _ = story.cut_off_first_run()
+    recorder.until(lambda: story.world.cluster_invariants.runs == 2)
+    assert story.state.tasks["report"].missed == 1
+    assert story.state.runs[run.id].is_unknown
+
+
+def test_schedule_skips_an_unknown_run_until_its_timeout() -> None:
+    stories.run_story(skip_until_the_timeout)
+
+
+def order_reaches_a_frozen_agent(recorder: stories.StoryRecorder) -> None:
+    story, leader = SourceStory(recorder), recorder.wait_for_leader()
+    node = next(node for node in story.world.present if node is not leader)
+    story.push(WEB, tasks=(task("report", nodes=(node.name,)),))
+    recorder.until(lambda: "report" in story.state.tasks)
+
+    def start_run(key: str) -> None:
+        async def request(process: SimProcess) -> None:
+            spec = story.state.tasks["report"]
+            await process.ledger.propose_command(
+                c.StartRun(
+                    run=key,
+                    name="report",
+                    spec_hash=spec.spec_hash,
+                    digest=spec.digest,
+                    node=node.name,
+                )
+            )
+
+        assert send(recorder, request) is None
+
+    start_run("report-first")  # which pulls the image
+    recorder.until(lambda: story.state.runs["report-first"].has_ended)
+    node.freeze(20.0, 0.0)
+    start_run("report-late")
+    recorder.until(lambda: story.state.runs["report-late"].is_unknown)
+    recorder.until(lambda: not story.state.runs["report-late"].is_unknown)
+    story.wait(3)
+    assert story.state.runs["report-late"].reason == f"was not started: {node.name} was down"
+    assert story.world.cluster_invariants.runs == 1
+    assert not (node.directory / "report-late").exists()
+
+
+def test_order_that_waited_for_a_frozen_agent_never_starts() -> None:
+    stories.run_story(order_reaches_a_frozen_agent)
+
+
+@pytest.mark.parametrize(
+    ("mutant", "story", "noticed"),
+    [
+        (
+            mutants.take_silent_runs_for_ended,
+            make_migration_story(0, ends_while_cut_off=True),
+            "while migrate-.* runs on",
+        ),
+        (mutants.start_runs_without_permit, order_reaches_a_frozen_agent, "which was given up"),
+    ],
+    ids=["take_silent_runs_for_ended", "start_runs_without_permit"],
+)
+def test_story_detects_mutant(
+    mutant: mutants.Mutant, story: Callable[[stories.StoryRecorder], None], noticed: str
+) -> None:
+    with mutants.apply_mutant(mutant), pytest.raises(InvariantViolationError, match=noticed):
+        stories.run_story(story)
