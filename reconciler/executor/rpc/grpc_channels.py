@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import grpc
 import msgspec
 
-from reconciler.executor.rpc.messages import MAX_MESSAGE_BYTES
+from reconciler.executor.rpc.messages import DEAD_PEER_TIMEOUT_MS, MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from reconciler.executor.rpc.peer_client import LocalRpcDispatcher
@@ -78,6 +78,10 @@ class PeerCredentials:
                 ),
                 ("grpc.keepalive_time_ms", 5_000),
                 ("grpc.keepalive_timeout_ms", 5_000),
+                # Otherwise the pings stop during a call that only waits for its response, and one
+                # to a frozen agent, whose kernel acknowledges it, gets a minute.
+                ("grpc.http2.max_pings_without_data", 0),
+                ("grpc.http2.ping_timeout_ms", DEAD_PEER_TIMEOUT_MS),
                 *(_LOW_VOLUME_OPTIONS if low_volume else ()),
             ],
         )

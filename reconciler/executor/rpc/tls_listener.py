@@ -19,6 +19,7 @@ from typing import cast
 
 import structlog
 
+from reconciler.executor.rpc.messages import DEAD_PEER_TIMEOUT_MS
 from reconciler.net.connection_acceptor import ConnectionAcceptor
 from reconciler.util.aligned_timers import time_to_next_tick_s
 from reconciler.util.linux_syscalls import memfd_create
@@ -277,4 +278,7 @@ def _bind_socket(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return socket.create_server((host, int(port)), family=family)
+    listener = socket.create_server((host, int(port)), family=family)
+    # Accepted sockets inherit this. The kernel would otherwise retransmit for 15 minutes.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_MS)
+    return listener
