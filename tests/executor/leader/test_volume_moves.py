@@ -14,10 +14,18 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.agent.volumes import (
+    NodeVolumeManager,
+    SendVolumeRequest,
+    VolumeBusyError,
+    VolumeMounts,
+)
 from reconciler.executor.leader.nodes import control_loops
 from reconciler.executor.leader.volumes import move_and_delete as volumes_service
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.requests import VolumeMoveProgress
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import VolumeRecord
 from reconciler.language.spec import Volume
@@ -279,3 +287,33 @@ async def test_move_is_rejected_if_no_node_can_accept_volume(tmp_path: Path) -> 
         with pytest.raises((Conflict, MillError), match="no node can accept volume"):
             await move_volume(w)
         assert volume_record(w).move is None
+
+
+@pytest.mark.parametrize("fault", ["no new connections", "directory is missing"])
+async def test_move_that_cannot_work_is_refused_before_anything_stops(
+    tmp_path: Path, fault: str
+) -> None:
+    async with world(tmp_path) as w:
+        alloc = await deploy_db(w)
+        source = volume_record(w).node
+        if fault == "directory is missing":
+            volume_dir(w).rename(tmp_path / "elsewhere")
+        else:  # the leader's session stays open
+            w.nodes[source].server._listener._acceptor.close()
+        with pytest.raises(Conflict, match=f"cannot move data to node-.*{source}"):
+            await move_volume(w)
+        assert w.ledger.state.allocations[alloc].status == "healthy"
+        assert volume_record(w).move is None
+
+
+async def test_starting_container_cancels_a_copy_whose_receiver_is_silent(tmp_path: Path) -> None:
+    (tmp_path / "data.1").mkdir()
+    mounts = VolumeMounts(tmp_path)
+    sender = NodeVolumeManager(mounts, PeerCredentials(b"", b"", b""), lambda: None)
+    chunks = sender.stream_volume_archive(SendVolumeRequest(folder="data.1"))
+    await anext(chunks)
+    async with asyncio.timeout(30):
+        mount = ContainerMount(name="data", path="/data", folder="data.1")
+        await mounts.reserve_for_container("db-2", (mount,))
+    with pytest.raises(VolumeBusyError, match="its copy was cancelled"):
+        await anext(chunks)
