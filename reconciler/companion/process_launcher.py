@@ -84,14 +84,13 @@ async def spawn_companion_process(
     Loading first makes `start` quick. `label` is shown by `ps`. A companion that was not started is
     killed when the block exits. Raises TimeoutError if loading takes too long.
     """
-    path = os.pathsep.join(filter(None, (str(_PACKAGE_DIR.parent), os.environ.get("PYTHONPATH"))))
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
         "reconciler.companion",
         directory.module,
         *([label] if label else []),
-        env={**os.environ, "PYTHONPATH": path, VERSION: companion_process_code_digest()},
+        env={**build_companion_environment(), VERSION: companion_process_code_digest()},
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -104,6 +103,12 @@ async def spawn_companion_process(
         yield companion
     finally:
         await companion.close()
+
+
+def build_companion_environment() -> dict[str, str]:
+    """Return the environment in which a child process imports this copy of mill."""
+    path = os.pathsep.join(filter(None, (str(_PACKAGE_DIR.parent), os.environ.get("PYTHONPATH"))))
+    return {**os.environ, "PYTHONPATH": path}
 
 
 async def is_companion_process_outdated(directory: CompanionProcessDirectory) -> bool:

@@ -83,13 +83,17 @@ class DnsServer:
         self._draining = False
 
     async def serve(
-        self, control: socket.socket, udp: list[socket.socket], tcp: list[socket.socket]
+        self, control: socket.socket | None, udp: list[socket.socket], tcp: list[socket.socket]
     ) -> None:
         """Serve until the agent sends a stop request or another process takes over."""
         loop = asyncio.get_running_loop()
         # Not start_unix_server: since Python 3.13 it checks the socket's path, which is no longer
         # valid in this process.
-        servers = [await asyncio.start_server(self._handle_control_connection, sock=control)]
+        servers = []
+        if control is not None:
+            servers.append(
+                await asyncio.start_server(self._handle_control_connection, sock=control)
+            )
         with suppress(TimeoutError):
             await asyncio.wait_for(self._has_zone.wait(), FIRST_ZONE_TIMEOUT_S)
         transports: list[asyncio.DatagramTransport] = []
@@ -270,7 +274,7 @@ def _take_over_sockets(
 ) -> list[_SocketPair]:
     """Take over the running server's sockets and ask it to exit.
 
-    New queries queue in the sockets.
+    New queries queue in the sockets. A listener that the running server lacks is bound anew.
     """
     previous = companion.find_running_process()
     if previous is None:
@@ -278,13 +282,11 @@ def _take_over_sockets(
             f"cannot take over the DNS sockets: no running DNS server found for {companion.path}"
         )
     sockets = list(duplicate_bound_sockets(previous.pid))
-    bound = [
-        (
-            _find_listener_socket(sockets, listener, socket.SOCK_DGRAM),
-            _find_listener_socket(sockets, listener, socket.SOCK_STREAM),
-        )
-        for listener in config.listeners
-    ]
+    bound = []
+    for listener in config.listeners:
+        udp = _find_listener_socket(sockets, listener, socket.SOCK_DGRAM)
+        tcp = _find_listener_socket(sockets, listener, socket.SOCK_STREAM)
+        bound.append((udp, tcp) if udp and tcp else _bind_listener(listener))
     # A server that predates version tracking supports only an immediate stop. That drops the
     # queries it has forwarded, and their clients retry.
     exit_request = DrainDnsServer() if previous.version else StopDnsServer()
@@ -297,7 +299,7 @@ def _take_over_sockets(
 
 def _find_listener_socket(
     sockets: list[socket.socket], listener: DnsListenAddress, kind: int
-) -> socket.socket:
+) -> socket.socket | None:
     """Return the socket in `sockets` that has type `kind` and is bound to the listener's address
     and network namespace.
 
@@ -311,10 +313,7 @@ def _find_listener_socket(
             and is_in_netns(sock, listener.netns)
         ):
             return sock
-    raise LookupError(
-        "cannot take over the DNS sockets: the previous DNS server is not listening on "
-        f"{listener.address}:{listener.port}"
-    )
+    return None
 
 
 def _format_os_error(error: OSError) -> str:

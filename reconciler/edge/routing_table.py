@@ -22,6 +22,7 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.language.spec import ListenProtocol, ProxyProtocol, Route, ServiceSpec, Workload
 from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.plan.dependency_order import find_spec_of_alloc
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 
 WEB_UI_SERVICE = "api:pages"
@@ -549,7 +550,7 @@ def network_of_container(state: State, holder: AllocOrRun) -> str:
     """
     if isinstance(holder, Allocation):
         service_spec = (
-            state.live_spec(holder.service) if holder.live else state.spec_of_alloc(holder)
+            state.live_spec(holder.service) if holder.live else find_spec_of_alloc(state, holder)
         )
         return service_spec.network if service_spec else ""
     task_spec = state.task_specs.get(holder.spec_hash)

@@ -27,6 +27,10 @@ PRIVATE_NETWORKS = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 )
 """The address ranges that are not routed on the internet (RFC 1918, RFC 6598)."""
+NAME_SERVER_ADDRESS = "169.254.77.53"
+"""The address at which containers reach their own node's DNS server, in every cluster. Programs
+such as nginx need it in their configuration, so it must never change.
+"""
 _MIN_ROUTE_PREFIX_LENGTH = 8
 """Routes with a shorter prefix, such as the /1 routes of VPNs, are default routes in another form.
 """

@@ -479,7 +479,7 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
 
     @property
     def gateway(self) -> str:
-        """Return the bridge's address, which is the containers' default gateway and name server."""
+        """Return the bridge's address, which is the containers' default gateway."""
         return self.addresses.node_subnet_address(self.number, 1)
 
     @property

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import assert_never
 
 from reconciler.net import container_veth, host_uplink_and_routes, netns, network_policy, wireguard
+from reconciler.net.addresses import NAME_SERVER_ADDRESS
 from reconciler.net.firewall_rules import remove_firewall_rules
 from reconciler.net.netns import (
     DevClusterHubOverlay,
@@ -67,6 +68,7 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
         # As the second address of its subnet, only a socket that binds it has it as its source.
         f"addr replace {layout.probe_address}/24 dev {layout.bridge_name}",
         f"route replace local {layout.addresses.service_network} dev lo",
+        f"route replace local {NAME_SERVER_ADDRESS} dev lo",
     )
     await _update_running_containers(layout)
     match layout.overlay:

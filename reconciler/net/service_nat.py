@@ -21,6 +21,7 @@ from operator import itemgetter
 
 import msgspec
 
+from reconciler.net.addresses import NAME_SERVER_ADDRESS
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.nat_cache_removal import remove_nat_cache
@@ -186,7 +187,9 @@ def build_service_nat_rules(
     the table nor the time per connection grows much with their number.
     """
     lines = [f"add table {NAT_TABLE}", f"delete table {NAT_TABLE}"]
-    node_addresses = f"{layout.gateway}, {layout.probe_address}, {layout.overlay_address}"
+    node_addresses = ", ".join(
+        (layout.gateway, layout.probe_address, layout.overlay_address, NAME_SERVER_ADDRESS)
+    )
     nodes = layout.addresses.overlay_network
     rate = min(MAX_BYPASS_RATE, conntrack_limit // _CONNTRACK_ENTRIES_PER_RATE)
     is_syn = "tcp flags & (syn | ack) == syn"

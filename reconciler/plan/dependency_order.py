@@ -43,6 +43,18 @@ def is_meant_to_run(state: State, service: str) -> bool:
     return spec is not None and state.desired_replicas(spec) > 0
 
 
+def find_spec_of_alloc(state: State, alloc: Allocation) -> ServiceSpec | None:
+    """Return an allocation's spec, also while it stops after its service was removed.
+
+    Such a service has no revisions, but its specs are still stored.
+    """
+    spec = state.spec_of_alloc(alloc)
+    if spec is not None or alloc.status != "stopping":
+        return spec
+    key = alloc.service, alloc.image
+    return next((s for s in reversed(state.specs.values()) if (s.name, s.image) == key), None)
+
+
 def group_allocs_by_dependency_level(
     state: State, allocs: Iterable[Allocation]
 ) -> list[list[Allocation]]:

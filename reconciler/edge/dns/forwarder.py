@@ -19,6 +19,7 @@ import dns.name
 import dns.rcode
 
 from reconciler.edge.dns.control_messages import RESOLV_CONF, Address, parse_resolv_conf
+from reconciler.edge.dns.own_host_names import read_uplink_servers, remove_own_loopback_records
 from reconciler.edge.dns.zone_resolver import servfail_response
 from reconciler.errors import Unavailable
 
@@ -64,16 +65,29 @@ class DnsForwarder:
         """Return the encoded upstream response, or SERVFAIL if none arrives within
         FORWARD_TIMEOUT_S.
 
-        Servers are queried in order, and the first usable response wins.
+        Servers are queried in order, and the first usable response wins. If a local resolver gives
+        a loopback address for this machine's own name, the servers behind it are queried instead.
         """
+        deadline = time.monotonic() + FORWARD_TIMEOUT_S
+        response = await self._query_servers(self._upstream_servers(), query, tcp, deadline)
+        filtered = remove_own_loopback_records(response)
+        if filtered is None:
+            return response
+        uplinks = () if self._configured else read_uplink_servers()
+        response = await self._query_servers(uplinks, query, tcp, deadline)
+        if response[3] & 15 in _FAILOVER_RCODES:
+            return filtered
+        return remove_own_loopback_records(response) or response
+
+    async def _query_servers(
+        self, upstreams: tuple[Address, ...], query: bytes, tcp: bool, deadline: float
+    ) -> bytes:
         now = time.monotonic()
-        servers = [
-            server for server in self._upstream_servers() if server not in self._own_addresses
-        ]
+        servers = [server for server in upstreams if server not in self._own_addresses]
         attempts = deque((servers * MAX_ATTEMPTS)[:MAX_ATTEMPTS])
         pending: dict[asyncio.Task[bytes | None], Address] = {}
         failure = servfail_response(query)
-        deadline, interval_s = now + FORWARD_TIMEOUT_S, ATTEMPT_INTERVAL_S
+        interval_s = ATTEMPT_INTERVAL_S
         try:
             while now < deadline and (attempts or pending):
                 if attempts and self._in_flight < MAX_IN_FLIGHT:

@@ -3,8 +3,12 @@
 - `NAME.mill`: the service's virtual address. For its own containers that get no traffic, their own
   address, so that a health check by name tests the container itself.
 - `tasks.NAME.mill`: the replicas that serve. No allocation is called `tasks`, since IDs have a `-`.
+- `peers.NAME.mill`: those, and the replicas that are starting or unhealthy.
 - `ALLOC.NAME.mill`: an allocation's address; a task run's is at `ID.mill`.
 - `ALLOC.mill`, `HOSTNAME.mill`: a container's address, only in its own namespace and network.
+
+A service that was removed or scaled to zero has no address that works. A stopping container gets
+the addresses of that service's containers instead, which outlive those that depend on them.
 """
 
 from __future__ import annotations
@@ -14,7 +18,10 @@ from typing import NamedTuple
 
 from reconciler.edge.dns.control_messages import ContainerRole, DnsContainerRecord, DnsZone
 
-REPLICAS_LABEL = "tasks"
+ROLES_BY_REPLICAS_LABEL: dict[str, tuple[ContainerRole, ...]] = {
+    "tasks": ("serving",),
+    "peers": ("serving", "starting"),
+}
 TTL_S = 5
 
 _ROLES_BY_PREFERENCE: tuple[ContainerRole, ...] = ("serving", "starting", "standby", "stopping")
@@ -31,6 +38,7 @@ class DnsClient(NamedTuple):
     namespace: str = ""
     network: str = ""
     itself: DnsContainerRecord | None = None
+    is_stopping: bool = False
 
 
 class NameRecords(NamedTuple):
@@ -59,17 +67,25 @@ class ZoneNames:
         return {container.address: container for container in self._zone.containers.values()}
 
     @cached_property
-    def _serving_addresses(self) -> dict[str, list[str]]:
-        """The addresses of the serving replicas of each service that has any container."""
-        addresses: dict[str, list[str]] = {
+    def _containers_by_service(self) -> dict[str, list[DnsContainerRecord]]:
+        """The replicas of each service that has any container."""
+        replicas: dict[str, list[DnsContainerRecord]] = {
             alloc.service: [] for alloc in self._zone.allocations.values() if alloc.service
         }
         for container in self._zone.containers.values():
             if container.service:
-                serving = addresses.setdefault(container.service, [])
-                if container.role == "serving":
-                    serving.append(container.address)
-        return addresses
+                replicas.setdefault(container.service, []).append(container)
+        return replicas
+
+    @cached_property
+    def _services_by_kept_name(self) -> dict[tuple[str, str], str]:
+        """The ending service that had each name in each namespace."""
+        return {
+            (container.namespace, name): container.service
+            for container in self._zone.containers.values()
+            for name in container.kept_names
+            if container.namespace
+        }
 
     @cached_property
     def _containers_by_hostname(self) -> dict[tuple[str, str, str], list[DnsContainerRecord]]:
@@ -88,7 +104,9 @@ class ZoneNames:
         if container is None:
             return DnsClient(namespace=self._zone.inside.get(address, ""))
         itself = container if container.own_names else None
-        return DnsClient(True, container.namespace, container.network, itself)
+        return DnsClient(
+            True, container.namespace, container.network, itself, container.role == "stopping"
+        )
 
     def find_records(self, labels: tuple[str, ...], client: DnsClient) -> NameRecords | None:
         """Return the records of the name with these labels before `.mill`, or None if the name
@@ -104,15 +122,16 @@ class ZoneNames:
             case _:
                 return self.find_host(".".join(labels), client)
 
-    def find_replicas(self, name: str, client: DnsClient) -> NameRecords | None:
-        """Return the serving replicas of the service with this name, or None if there is no such
-        service.
-        """
+    def find_replicas(self, label: str, name: str, client: DnsClient) -> NameRecords | None:
+        """Return the replicas that `LABEL.NAME` lists, or None if there is no such service."""
         service = self._find_service_name(name, client)
-        addresses = self._serving_addresses.get(service)
-        if addresses is None:
+        if ending := self._find_ending_service(service, client):
+            return ending
+        replicas = self._containers_by_service.get(service)
+        if replicas is None:
             return _NO_RECORDS if service in self._zone.services else None
-        return NameRecords(tuple(addresses))
+        roles = ROLES_BY_REPLICAS_LABEL[label]
+        return NameRecords(tuple(item.address for item in replicas if item.role in roles))
 
     def find_host(self, name: str, client: DnsClient) -> NameRecords | None:
         """Return the addresses of the client's neighbours with this host name, or None."""
@@ -130,7 +149,14 @@ class ZoneNames:
         """
         if client.itself and name in client.itself.own_names:
             return client.itself.service
-        return self._zone.worlds.get(client.namespace, {}).get(name, name)
+        kept = client.is_stopping and self._services_by_kept_name.get((client.namespace, name))
+        return self._zone.worlds.get(client.namespace, {}).get(name, kept or name)
+
+    def _find_ending_service(self, service: str, client: DnsClient) -> NameRecords | None:
+        """Return the containers of a service that is ending, if the client is stopping too."""
+        replicas = self._containers_by_service.get(service, ()) if client.is_stopping else ()
+        addresses = tuple(item.address for item in replicas if item.kept_names)
+        return NameRecords(addresses, ttl_s=0) if addresses else None
 
     def _find_single_label(self, name: str, client: DnsClient) -> NameRecords | None:
         """Look up a name among services and containers. A service that the client may reach keeps
@@ -144,12 +170,14 @@ class ZoneNames:
 
     def _find_service(self, name: str, client: DnsClient) -> NameRecords | None:
         service = self._find_service_name(name, client)
+        if ending := self._find_ending_service(service, client):
+            return ending
         record = self._zone.services.get(service)
         if client.itself and client.itself.service == service:
             return NameRecords((client.itself.address,), record.port if record else None, ttl_s=0)
         if record is not None:
             return NameRecords((record.vip,) if record.vip else (), record.port)
-        if service not in self._serving_addresses:
+        if service not in self._containers_by_service:
             return None
         # The default host name of a single replica is its service's name. It leads to the service
         # even before that is healthy, since a program may keep the address beyond the next deploy.
@@ -168,8 +196,8 @@ class ZoneNames:
         return self.find_host(name, client)
 
     def _find_below_service(self, first: str, name: str, client: DnsClient) -> NameRecords | None:
-        if first == REPLICAS_LABEL:
-            return self.find_replicas(name, client)
+        if first in ROLES_BY_REPLICAS_LABEL:
+            return self.find_replicas(first, name, client)
         service = self._find_service_name(name, client)
         if first == "_tcp":
             record = self._zone.services.get(service)

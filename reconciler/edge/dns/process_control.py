@@ -77,6 +77,9 @@ class DnsProcess:
     After `ensure_running`, a background task restarts the process if it dies and sends it the
     newest zone. `close` cancels that task and leaves the process running. A process from another
     mill version is replaced as soon as there is a zone to start with.
+
+    An older process may lack `added_listeners`. They are not part of the fingerprint, so that such
+    a process is still replaced without a gap, and they may be used only while `is_current`.
     """
 
     def __init__(
@@ -84,10 +87,12 @@ class DnsProcess:
         directory: Path,
         listeners: tuple[DnsListenAddress, ...],
         upstreams: tuple[str, ...] = (),
+        added_listeners: tuple[DnsListenAddress, ...] = (),
     ) -> None:
         self._directory = directory.absolute()
         self._companion = dns_process_directory(self._directory)
         self._listeners = listeners
+        self._added_listeners = added_listeners
         self._upstreams = upstreams
         self._connecting = asyncio.Lock()
         self._starting = asyncio.Lock()
@@ -98,6 +103,8 @@ class DnsProcess:
         self._published = 0  # sequence number of the newest zone
         self._acked = 0  # sequence number of the newest acknowledged zone
         self._replacing = False  # the current process is expected to exit
+        self.is_current = True
+        """False while the process was started by another version of mill."""
         self.outdated_reason = ""
         """The reason why an outdated process has not been replaced, or "" if it is current."""
 
@@ -215,14 +222,13 @@ class DnsProcess:
 
     async def _send_zones(self, writer: asyncio.StreamWriter, sent: deque[int]) -> None:
         last = 0
-        is_outdated = await process_launcher.is_companion_process_outdated(self._companion)
         while True:
             async with self._changed:
                 while self._published == last:
                     await self._changed.wait()
                 last, newest = self._published, self._newest
             assert newest is not None
-            if is_outdated:
+            if not self.is_current:
                 newest = PublishZone(newest.index, convert_zone_for_older_process(newest.zone))
             sent.append(last)
             writer.write(encode_frame(newest))
@@ -255,6 +261,8 @@ class DnsProcess:
                     await self._start(fingerprint)
                 continue
             if hello.fingerprint == fingerprint:
+                is_outdated = await process_launcher.is_companion_process_outdated(self._companion)
+                self.is_current = not is_outdated
                 return reader, writer
             await self._stop_process(writer)
         raise DnsProcessError(
@@ -319,9 +327,10 @@ class DnsProcess:
             raise self._parse_start_error(str(error)) from error
 
     def _encode_config(self, fingerprint: str, initial_zone: PublishZone | None = None) -> bytes:
+        listeners = (*self._listeners, *self._added_listeners)
         return msgspec.json.encode(
             DnsServerConfig(
-                str(self._directory), fingerprint, self._listeners, self._upstreams, initial_zone
+                str(self._directory), fingerprint, listeners, self._upstreams, initial_zone
             )
         )
 

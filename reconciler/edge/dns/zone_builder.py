@@ -17,6 +17,7 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_differences import find_changed_and_removed
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.dependency_order import find_spec_of_alloc, is_meant_to_run
 
 T = TypeVar("T")
 
@@ -159,7 +160,9 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
     if alloc.status in ENDED_STATUSES:
         return None
     # `aliases` and `network` change without a new container.
-    spec = (state.live_spec(alloc.service) if alloc.live else None) or state.spec_of_alloc(alloc)
+    spec = (state.live_spec(alloc.service) if alloc.live else None) or find_spec_of_alloc(
+        state, alloc
+    )
     if spec is None:
         return None
     role = _find_role(state, alloc)
@@ -172,6 +175,7 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
         role,
         spec.dns_names if role in ("starting", "standby") else (),
         _find_address_of_service_hostname(state, spec),
+        spec.dns_names if role == "stopping" and not is_meant_to_run(state, spec.name) else (),
     )
 
 

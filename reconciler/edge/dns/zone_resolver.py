@@ -6,8 +6,8 @@
 
 A name without the requested record gets NODATA and an unknown name NXDOMAIN, both with the SOA
 whose minimum is the negative TTL (RFC 2308). Other names are forwarded, except for reverse lookups
-in the cluster's own subnets (RFC 6303) and `tasks.NAME`: musl does not append the search domain to
-a name with a dot.
+in the cluster's own subnets (RFC 6303), and a container's `NAME`, `tasks.NAME` and `peers.NAME`:
+nginx ignores the search domain, and musl does not append it to a name with a dot.
 """
 
 from __future__ import annotations
@@ -25,7 +25,13 @@ import dns.rrset
 import msgspec
 
 from reconciler.edge.dns.control_messages import DnsZone
-from reconciler.edge.dns.name_lookup import REPLICAS_LABEL, TTL_S, DnsClient, NameRecords, ZoneNames
+from reconciler.edge.dns.name_lookup import (
+    ROLES_BY_REPLICAS_LABEL,
+    TTL_S,
+    DnsClient,
+    NameRecords,
+    ZoneNames,
+)
 
 NO_RESPONSE = b""  # returned for a message that is not a query
 MAX_UDP_BYTES = 1232  # fits an IPv6 packet of minimum size: no fragments (DNS flag day 2020)
@@ -91,7 +97,7 @@ class ZoneResolver:
         """
         has_answer = response[6:8] != b"\0\0" or response[2] & _TC_MASK
         question = None if has_answer else _parse_question(query)
-        if question is None or len(question.labels) < 2:  # the search domain covers short names
+        if question is None or len(question.labels) < 2:  # short names are not forwarded
             return response
         client = self._names.identify_client(address)
         if not self._names.find_host(".".join(question.labels), client):
@@ -104,7 +110,7 @@ class ZoneResolver:
         question = _parse_question(query)
         if question is None:
             return self._build_response(query, tcp, client)
-        if not self._is_own_name(question.labels, client):
+        if not self._is_own_name(question.labels, question.record_type, client):
             return None
         if question.options is None:
             return self._build_response(query, tcp, client)
@@ -122,11 +128,18 @@ class ZoneResolver:
         end = question.end
         return query[:2] + cached[2:_HEADER_BYTES] + query[_HEADER_BYTES:end] + cached[end:]
 
-    def _is_own_name(self, labels: _Labels, client: DnsClient) -> bool:
+    def _is_own_name(self, labels: _Labels, record_type: int, client: DnsClient) -> bool:
         if labels[-1:] == (_MILL_LABEL,) or self._is_own_reverse_name(labels):
             return True
-        is_replica_list = len(labels) == 2 and labels[0] == REPLICAS_LABEL and client.is_container
-        return is_replica_list and self._names.find_replicas(labels[1], client) is not None
+        if not client.is_container or record_type in _DELEGATION_TYPES:
+            return False
+        match labels:
+            case (_,):
+                return self._names.find_records(labels, client) is not None
+            case (label, name) if label in ROLES_BY_REPLICAS_LABEL:
+                return self._names.find_replicas(label, name, client) is not None
+            case _:
+                return False
 
     def _is_own_reverse_name(self, labels: _Labels) -> bool:
         return labels[-1:] == ("arpa",) and labels[-6:][1:] in self._reverse_zones
@@ -142,9 +155,9 @@ class ZoneResolver:
             return _error_response(wire, dns.rcode.FORMERR)
         if len(query.question) != 1:
             return _error_response(wire, dns.rcode.FORMERR)
-        if not (
-            is_forwarded or self._is_own_name(_lowercase_labels(query.question[0].name), client)
-        ):
+        question = query.question[0]
+        labels = _lowercase_labels(question.name)
+        if not (is_forwarded or self._is_own_name(labels, question.rdtype, client)):
             return None
         response = dns.message.make_response(
             query, recursion_available=True, our_payload=MAX_UDP_BYTES
@@ -152,7 +165,6 @@ class ZoneResolver:
         limit = (
             MAX_TCP_BYTES if tcp else max(MAX_PLAIN_UDP_BYTES, min(query.payload, MAX_UDP_BYTES))
         )
-        question = query.question[0]
         if query.edns > 0:
             response.set_rcode(dns.rcode.BADVERS)
         elif question.rdclass != dns.rdataclass.IN or question.rdtype in _TRANSFER_TYPES:
@@ -211,6 +223,8 @@ class ZoneResolver:
 
 
 _TRANSFER_TYPES = (dns.rdatatype.AXFR, dns.rdatatype.IXFR)
+_DELEGATION_TYPES = (dns.rdatatype.NS, dns.rdatatype.SOA, dns.rdatatype.DS, dns.rdatatype.DNSKEY)
+"""A service named `app` must not hide that top-level domain from a resolver in a container."""
 _ADDRESS_TYPES = (dns.rdatatype.A, dns.rdatatype.ANY)
 _SRV_TYPES = (dns.rdatatype.SRV, dns.rdatatype.ANY)
 
@@ -306,6 +320,10 @@ class _ParsedQuestion(msgspec.Struct, frozen=True):
     question: bytes
     end: int
     options: bytes | None
+
+    @property
+    def record_type(self) -> int:
+        return int.from_bytes(self.question[-4:-2])
 
 
 def _parse_question(query: bytes) -> _ParsedQuestion | None:

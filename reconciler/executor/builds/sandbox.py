@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import shutil
+import socket
 import sys
 from collections.abc import AsyncGenerator, Iterable
 from ipaddress import IPv4Network
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import structlog
 
+from reconciler.companion.process_launcher import build_companion_environment
 from reconciler.errors import MillError
 from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagnose_machine_network
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
@@ -39,6 +41,7 @@ from reconciler.net.netns import (
     run_ip_commands,
     run_network_command,
 )
+from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
 
@@ -594,7 +597,10 @@ def _available_bytes(directory: Path) -> int:
 # -- the build network -----------------------------------------------------------------------------
 
 DNS_SERVER = "192.0.0.3"
-"""The DNS server of slirp4netns, inside the uplink's network."""
+"""The builds' name server, on the namespace's loopback interface.
+
+That of slirp4netns would pass on a loopback address for the machine's own name.
+"""
 LINK_LOCAL, LOOPBACK = "169.254.0.0/16", "127.0.0.0/8"
 ALWAYS_BLOCKED = (LINK_LOCAL, LOOPBACK, SLIRP_NETWORK)
 
@@ -615,8 +621,6 @@ def build_firewall_rules(blocked: Iterable[str]) -> tuple[str, ...]:
         f"add element inet build barred {{ {', '.join(networks)} }}",
         "add chain inet build out { type filter hook output priority filter; }",
         f'{out} oifname "lo" accept',
-        f"{out} ip daddr {DNS_SERVER} udp dport 53 accept",
-        f"{out} ip daddr {DNS_SERVER} tcp dport 53 accept",
         f"{out} ip daddr @barred reject",
         f"{out} meta nfproto ipv6 reject",
     )
@@ -634,17 +638,18 @@ async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Pa
     path = netns.namespace_path(name)
     await asyncio.to_thread(netns.remove_namespace, path)  # left by a process that was killed
     await asyncio.to_thread(netns.create_namespace, name)
-    slirp: asyncio.subprocess.Process | None = None
+    processes: list[asyncio.subprocess.Process] = []
     try:
-        await run_ip_commands(name, "link set lo up")
+        await run_ip_commands(name, "link set lo up", f"addr add {DNS_SERVER}/32 dev lo scope host")
         await apply_build_firewall(layout, ())
-        slirp = await _start_slirp4netns(path)
+        processes.append(await _start_name_server(path))
+        processes.append(await _start_slirp4netns(path))
         yield path
     finally:
-        if slirp is not None:
+        for process in processes:
             with contextlib.suppress(ProcessLookupError):
-                slirp.kill()
-            await slirp.wait()
+                process.kill()
+            await process.wait()
         await asyncio.to_thread(netns.remove_namespace, path)
 
 
@@ -664,6 +669,29 @@ async def apply_build_firewall(
 
 async def _cluster_addresses(layout: NodeNetworkLayout, node_ips: Iterable[str]) -> list[str]:
     return [*layout.addresses.all_networks, *node_ips, *await list_local_addresses()]
+
+
+async def _start_name_server(path: Path) -> asyncio.subprocess.Process:
+    """Start the name server for the namespace. It is killed when this process exits.
+
+    Its sockets are bound first, so early queries wait in them.
+    """
+    with (
+        create_ipv4_socket_in_netns(str(path), socket.SOCK_DGRAM) as udp,
+        create_ipv4_socket_in_netns(str(path), socket.SOCK_STREAM) as tcp,
+    ):
+        udp.bind((DNS_SERVER, 53))
+        tcp.bind((DNS_SERVER, 53))
+        tcp.listen()
+        fds = udp.fileno(), tcp.fileno()
+        return await asyncio.create_subprocess_exec(
+            *("setpriv", "--pdeathsig=KILL", sys.executable, "-m", "reconciler.companion"),
+            *("reconciler.edge.dns.build_resolver", *map(str, fds)),
+            env=build_companion_environment(),
+            pass_fds=fds,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.DEVNULL,
+        )
 
 
 async def _start_slirp4netns(path: Path) -> asyncio.subprocess.Process:

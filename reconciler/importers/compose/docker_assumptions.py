@@ -9,6 +9,7 @@ from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.compose.ports import read_mounted_files
 from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
+from reconciler.net.addresses import NAME_SERVER_ADDRESS
 
 START_DEADLINE = "5m"
 _DOCKER_ADDRESS_RE = re.compile(r"(?<![\d.])172\.(1[6-9]|2\d|3[01])\.\d+\.\d+")
@@ -68,8 +69,8 @@ def _add_docker_address_todos(service: ImportedService) -> None:
         )
     if names := [name for name, text in places.items() if _DOCKER_RESOLVER_RE.search(text)]:
         service.block.add_todo(
-            f"Docker's DNS server, 127.0.0.11, is named in {', '.join(names)}. Write the address "
-            "from the container's /etc/resolv.conf instead."
+            f"Docker's DNS server, 127.0.0.11, is named in {', '.join(names)}. Write "
+            f"{NAME_SERVER_ADDRESS} instead; the names of services stay the same."
         )
 
 

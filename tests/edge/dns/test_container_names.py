@@ -164,3 +164,48 @@ def test_zone_in_the_older_format_still_resolves_aliases() -> None:
     query = dns.message.make_query("web.mill", "A").to_wire()
     wire = ZoneResolver(convert_zone_for_older_process(zone), 1).resolve(query, False, "10.77.1.1")
     assert list_addresses(wire) == ["10.97.0.1"]
+
+
+def test_short_name_resolves_without_the_search_list_only_in_containers() -> None:
+    state = with_service(State(), "app", 1, "healthy", project="p", aliases=("api",), hostname="h")
+    state = with_service(state, "front", 2, "healthy", project="p")
+    answers = [resolve_in_state(state, name, "10.77.2.1") for name in ("app", "API", "h", "wiki")]
+    assert answers == [["10.97.0.1"], ["10.97.0.1"], ["10.77.1.1"], None]
+    assert resolve_in_state(state, "app-p") is None
+    resolver = ZoneResolver(build_dns_zone(state), 1)
+    ipv6, delegation = (
+        resolver.resolve(dns.message.make_query("app", kind).to_wire(), False, "10.77.2.1")
+        for kind in ("AAAA", "DS")
+    )
+    assert (dns.message.from_wire(ipv6).rcode(), delegation) == (dns.rcode.NOERROR, None)
+
+
+@pytest.mark.parametrize("name", ["peers.es.mill", "peers.es", "peers.es-p.mill"])
+def test_peers_include_replicas_that_are_not_healthy_yet(name: str) -> None:
+    state = with_service(State(), "es", 1, "pending", "running", "healthy", "stopping", project="p")
+    assert resolve_in_state(state, name, "10.77.1.2") == ["10.77.1.1", "10.77.1.2", "10.77.1.3"]
+
+
+@pytest.mark.parametrize("removed", [("db-p", "worker-p"), ("db-p",)])
+@pytest.mark.parametrize("name", ["db", "pg.mill", "db-p.mill", "tasks.pg"])
+def test_stopping_container_keeps_the_names_of_a_removed_service(
+    name: str, removed: tuple[str, ...]
+) -> None:
+    state = with_service(State(), "db", 9, "healthy")
+    state = with_service(state, "db", 1, "stopping", project="p", aliases=("pg",), hostname="h")
+    state = with_service(state, "worker", 2, "stopping", project="p", depends_on=("db-p",))
+    state = with_service(state, "web", 3, "healthy", project="p")
+    allocations = {
+        key: replace(alloc, image=state.spec_of_alloc(alloc).image)
+        for key, alloc in state.allocations.items()
+    }
+    services = {key: record for key, record in state.services.items() if key not in removed}
+    state = replace(state, services=services, allocations=allocations)
+    assert resolve_in_state(state, name, "10.77.2.1") == ["10.77.1.1"]
+    assert "10.77.1.1" not in (resolve_in_state(state, name, "10.77.3.1") or ())
+
+
+def test_stopping_container_reaches_a_service_that_is_scaled_to_zero() -> None:
+    state = with_service(State(), "db", 1, "stopping", replicas=0)
+    state = with_service(state, "worker", 2, "stopping", depends_on=("db",))
+    assert resolve_in_state(state, "db.mill", "10.77.2.1") == ["10.77.1.1"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from typing import cast
 
 import dns.message
@@ -13,9 +14,11 @@ import dns.rrset
 import pytest
 
 from reconciler.edge.dns import forwarder as dns_forward
+from reconciler.edge.dns import own_host_names
 from reconciler.edge.dns.control_messages import parse_resolv_conf
 from reconciler.edge.dns.forwarder import DnsForwarder
 from tests.edge.backends import next_loopback_address
+from tests.edge.dns.lookups import list_addresses
 
 ReplyFunction = Callable[[dns.message.Message], dns.message.Message | None]
 
@@ -149,3 +152,42 @@ async def test_lost_query_is_retried() -> None:
 
 def test_resolv_conf_without_nameserver_defaults_to_localhost() -> None:
     assert parse_resolv_conf("search example.com\n") == (("127.0.0.1", 53),)
+
+
+@pytest.mark.parametrize("has_uplink", [True, False])
+async def test_machines_own_name_never_resolves_to_loopback(
+    has_uplink: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first server stands for systemd-resolved, and the second for the server behind it."""
+    local = {
+        "web.example.com.": "127.0.0.1",
+        "web.cloud.internal.": "127.0.1.1",
+        "localhost.": "127.0.0.1",
+        "2.0.0.127.block.example.": "127.0.1.1",
+        "loop.example.": "127.0.0.1",
+    }
+    stub, uplink = next_loopback_address(), next_loopback_address()
+    (tmp_path / "hosts").write_text("127.0.0.1 localhost Web.example.com web # own\n\n")
+    (tmp_path / "stub").write_text(f"nameserver {stub}\n")
+    if has_uplink:
+        (tmp_path / "uplink").write_text(f"nameserver {uplink}\n")
+    monkeypatch.setattr(own_host_names, "HOSTS_FILE", tmp_path / "hosts")
+    monkeypatch.setattr(own_host_names, "UPLINK_RESOLV_CONF", tmp_path / "uplink")
+    monkeypatch.setattr(dns_forward, "RESOLV_CONF", tmp_path / "stub")
+    servers = {
+        stub: ScriptedNameServer(
+            lambda q: reply_with_address(local[str(q.question[0].name)])(q), 0
+        ),
+        uplink: ScriptedNameServer(reply_with_address("192.0.2.7"), 0),
+    }
+    async with AsyncExitStack() as stack:
+        for address, server in servers.items():
+            transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
+                lambda server=server: server, local_addr=(address, 53)
+            )
+            stack.callback(transport.close)
+        forwarder = DnsForwarder((), frozenset())
+        queries = (dns.message.make_query(name, "A").to_wire() for name in local)
+        answers = [list_addresses(await forwarder.forward(query, False)) for query in queries]
+    own = ["192.0.2.7"] if has_uplink else []
+    assert answers == [own, own, ["127.0.0.1"], ["127.0.1.1"], ["127.0.0.1"]]

@@ -74,12 +74,13 @@ async def test_dns_upgrade_under_load_answers_every_query(
     )
     before = companion_pids(dns_dir)
     load = LoadGenerator(*[partial(resolve_once, port, "web.mill")] * 4)
-    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],))
+    added = DnsListenAddress(HOST, free_port())
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],), (added,))
     try:
         with capture_logs() as logs:
             await process.ensure_running()
             await load.wait_for_results(50)
-            assert companion_pids(dns_dir) == before
+            assert (companion_pids(dns_dir), process.is_current) == (before, False)
             await process.publish(2, web_zone("10.97.0.9"))
             await wait_until(lambda: len(pids := companion_pids(dns_dir)) == 1 and pids != before)
             await load.wait_for_results(50)
@@ -89,6 +90,8 @@ async def test_dns_upgrade_under_load_answers_every_query(
         assert process.outdated_reason == ""
         await process.publish(3, web_zone("10.97.0.3"))
         assert await dig_short(port, "+tcp", "web.mill") == "10.97.0.3"
+        assert process.is_current
+        assert await resolve_once(added.port, "web.mill") == ["10.97.0.3"]
         assert not await is_companion_process_outdated(dns_process_directory(dns_dir)), (
             "the same version would be replaced"
         )

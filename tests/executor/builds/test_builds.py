@@ -829,6 +829,18 @@ async def test_image_is_pulled_from_a_mirror_or_else_from_the_registry(
 
 
 @module_event_loop
+async def test_step_uses_mills_name_server_which_knows_no_service(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    _, output = await build_dockerfile(
+        builder,
+        tmp_path / "app",
+        "FROM images.mill/base:v1\nRUN busybox nslookup -type=soa mill.\n",
+    )
+    assert "hostmaster.mill" in output
+
+
+@module_event_loop
 async def test_step_that_cannot_connect_explains_the_proxy_on_the_node(
     builder: ImageBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
