@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import shlex
+import signal
 import subprocess
 import time
 from collections.abc import (
@@ -23,11 +24,15 @@ from collections.abc import (
 )
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from reconciler.errors import MillError, printable
+from reconciler.executor.agent import restic_activity
+from reconciler.executor.agent.restic_activity import ResticActivity, find_last_retry_error
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.util.linux_syscalls import memfd_create
@@ -44,6 +49,22 @@ MAX_STDERR_LINE_CHARS = 600
 _TAIL_LINES = 6
 _DISK_FULL_MESSAGE = "no space left on device"
 _NO_BUCKET_MESSAGE = "bucket does not exist"
+_STORE_FULL_RE = re.compile(
+    rf"(?i){_DISK_FULL_MESSAGE}|quota|storage cap|insufficient storage|minimum free (disk|drive)"
+)
+_KEY_REFUSED_RE = re.compile(
+    r"(?i)access ?key ?id|signature (we calculated|validation failed)|SignatureDoesNotMatch"
+    r"|access denied"
+)
+_READ_ONLY_RE = re.compile(r"read-only file system|permission denied")
+_LASTING_ERROR_RES = (
+    re.compile(_NO_BUCKET_MESSAGE),
+    _STORE_FULL_RE,
+    _KEY_REFUSED_RE,
+    _READ_ONLY_RE,
+)
+"""Match the errors that no retry cures. restic 0.17 and newer retry them for 15 minutes."""
+_TEMPORARY_PACK_PREFIX = "restic-temp-pack-"
 _NO_REPOSITORY_MESSAGES = (
     "no such file or directory",
     "key does not exist",
@@ -56,6 +77,7 @@ _GO_TRACE_RE = re.compile(r"\.(go|s):\d+$|^(main|runtime|github\.com/[\w./-]+)\.
 _S3_OPTION_RE = re.compile(r"(?m)^[ \t]*([a-z][a-z0-9-]*)=([\w.-]+)[ \t\r]*$")
 """Matches the lines after an S3 key, which hold restic options that some providers need."""
 _SSH_ERROR_PREFIX = "subprocess ssh: "
+_SSH_FAILURE_RE = re.compile(r"sftp session|ssh command exited|connection lost|unexpected EOF")
 _FILE_ERROR_PREFIX = "ignoring error for "
 """Starts the line for each file that a restore fails on. The last line only counts them."""
 _SHORT_ID_CHARS = 8
@@ -67,7 +89,7 @@ _INCOMPLETE_WARNING = (
 )
 _EXIT_NOT_INSTALLED = 127
 """setpriv's exit code if restic is not installed."""
-_READING_COMMANDS = ("cat", "snapshots", "restore", "dump")
+_READING_COMMANDS = ("cat", "snapshots", "ls", "restore", "dump")
 _UNREADABLE_SNAPSHOT_RE = re.compile(r"(could not|failed to) load snapshot|^Ignoring ")
 """Matches the warning with which restic leaves a snapshot out of a listing, and still succeeds."""
 _NETWORK_FILE_SYSTEM_RE = re.compile(
@@ -114,9 +136,15 @@ class StoreLockedError(BackupStoreError):
 
 
 class StoreFullError(BackupStoreError):
-    """restic ran out of disk space."""
+    """The backup store has no space left."""
 
     problem_type = "no-room"
+
+
+class StoreTimeoutError(BackupStoreError):
+    """The backup store did not respond, or kept failing."""
+
+    problem_type = "store-timeout"
 
 
 @dataclass(frozen=True)
@@ -125,7 +153,8 @@ class ResticRepository:
 
     `key` grants access to the location: `ID:SECRET` followed by option lines for S3, or a private
     key for SFTP. `state_dir` is a local directory for restic's cache and the known hosts. With
-    `read_only`, restic takes no lock, and every operation that would write is refused.
+    `read_only`, restic takes no lock, and every operation that would write is refused. With
+    `keeps_all`, no snapshot is pruned. `on_status` gets the progress and retries of a slow command.
     """
 
     location: str
@@ -133,6 +162,8 @@ class ResticRepository:
     password: str = field(repr=False)
     key: str = field(default="", repr=False)
     read_only: bool = False
+    keeps_all: bool = field(default=False, compare=False)
+    on_status: Callable[[str], None] = field(default=lambda _: None, repr=False, compare=False)
 
     def in_subdirectory(self, name: str) -> ResticRepository:
         """Return the repository in a subdirectory of this location."""
@@ -161,11 +192,22 @@ class ResticSummary(msgspec.Struct, frozen=True):
     snapshot_id: str = ""
     total_bytes_processed: int = 0
     total_files_processed: int = 0
+    files_unmodified: int = 0
     message_type: str = ""
+    is_incomplete: bool = False
 
 
-async def ensure_repository(repository: ResticRepository, *, create: bool = True) -> None:
-    """Open the repository, creating it if needed.
+class ParentSnapshot(NamedTuple):
+    """The snapshot that must supply the content of `file_count` files, which match it in size and
+    modification time.
+    """
+
+    id: str
+    file_count: int
+
+
+async def ensure_repository(repository: ResticRepository, *, create: bool = True) -> bool:
+    """Open the repository, creating it if needed. Return True if it existed.
 
     Raises RepositoryNotFoundError if it is missing and `create` is false.
     """
@@ -175,6 +217,8 @@ async def ensure_repository(repository: ResticRepository, *, create: bool = True
         if not create:
             raise
         await _run_checked(repository, "init", timeout_s=OPEN_TIMEOUT_S)
+        return False
+    return True
 
 
 def is_remote_store(location: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> bool:
@@ -196,19 +240,40 @@ async def back_up_directory(
     tags: tuple[str, ...],
     *,
     in_use: bool = False,
+    reuse: ParentSnapshot | None = None,
 ) -> ResticSummary:
     """Back up the directory `name` in `parent`, with owners, modes and attributes.
 
     Files that vanish or change meanwhile are skipped if `in_use`, and are an error otherwise.
     """
-    args = ("backup", "--json", "--host", "mill", *_tag_args(tags), name)
+    options = ("--parent", reuse.id, "--ignore-inode") if reuse and reuse.id else ()
+    args = ("backup", "--json", "--host", "mill", *options, *_tag_args(tags), name)
     code, stdout, stderr_lines = await _run_restic(repository, args, cwd=parent)
-    if code and not (in_use and code == _EXIT_INCOMPLETE):
-        if code == _EXIT_INCOMPLETE:
-            # restic keeps the partial snapshot, which would count as the newest.
-            await _run_checked(repository, "forget", _parse_summary(stdout).snapshot_id)
+    if code not in (0, _EXIT_INCOMPLETE):
         raise _classify_error(repository, stderr_lines)
-    return _parse_summary(stdout)
+    summary = msgspec.structs.replace(_parse_summary(stdout), is_incomplete=bool(code))
+    lacks_content = reuse is not None and summary.files_unmodified < reuse.file_count
+    if lacks_content or (code and not in_use):
+        # restic keeps the partial snapshot, which would count as the newest.
+        await _run_checked(repository, "forget", summary.snapshot_id)
+        raise BackupStoreError(
+            "the backup is incomplete: "
+            + (_select_error_line(stderr_lines) if code else "its first pass missed some files"),
+            hint="try again; if it fails again, check the node's disk",
+        )
+    return summary
+
+
+async def list_files(repository: ResticRepository, snapshot: str) -> set[str]:
+    """Return the paths of the regular files in a snapshot."""
+    stdout = await _run_checked(replace(repository, read_only=True), "ls", "--json", snapshot)
+    nodes = msgspec.json.Decoder(_ResticNode).decode_lines(stdout)
+    return {node.path for node in nodes if node.type == "file"}
+
+
+class _ResticNode(msgspec.Struct):
+    type: str = ""
+    path: str = ""
 
 
 async def back_up_files(
@@ -263,9 +328,13 @@ async def list_snapshots(
     With `require_all`, raise DamagedSnapshotError if one is unreadable: it may be the newest.
     """
     warnings: list[str] = []
-    stdout = await _run_read_only(
-        repository, "snapshots", "--json", timeout_s=OPEN_TIMEOUT_S, warnings=warnings
-    )
+    args = ("snapshots", "--json")
+    try:
+        stdout = await _run_checked(repository, *args, timeout_s=OPEN_TIMEOUT_S, warnings=warnings)
+    except StoreLockedError:  # A node that died while pruning leaves a lock for half an hour.
+        if repository.read_only:
+            raise
+        return await list_snapshots(replace(repository, read_only=True), require_all=require_all)
     snapshots = msgspec.json.decode(stdout or b"[]", type=list[ResticSnapshot] | None) or []
     snapshots = sort_snapshots(snapshots, round(time.time() * 1000))
     if require_all and (warning := next(filter(_UNREADABLE_SNAPSHOT_RE.search, warnings), "")):
@@ -322,6 +391,8 @@ async def remove_stale_locks(repository: ResticRepository) -> None:
 
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:
     """Delete snapshots and prune the data that only they used."""
+    if ids and repository.keeps_all:
+        raise BackupStoreError("pruning is postponed, because a restore may need these backups")
     if ids:
         await _run_checked(repository, "forget", "--prune", *ids)
 
@@ -334,41 +405,15 @@ async def restore_directory(
     restic checks the hash of all that it downloads. With `verify`, it also reads the files back.
     """
     args = ("restore", snapshot, "--target", str(into), *(("--verify",) if verify else ()))
-    try:
-        await _run_read_only(repository, *args)
-    except StoreFullError as error:
-        raise BackupStoreError(
-            f"cannot restore: no space left on this node's disk at {into.parent}",
-            hint="free disk space: a restore needs room for both the current and the restored data",
-        ) from error
+    await _run_checked(replace(repository, read_only=True), *args)
 
 
 async def restore_stream(
     repository: ResticRepository, snapshot: str, consume: Callable[[bytes], Awaitable[object]]
 ) -> None:
     """Pass the content of a stream snapshot, which may be `latest`, to `consume` in chunks."""
-    await _run_read_only(repository, "dump", snapshot, _DUMP_PATH, consume=consume)
-
-
-async def _run_read_only(
-    repository: ResticRepository,
-    *args: str,
-    timeout_s: float = COMMAND_TIMEOUT_S,
-    consume: Callable[[bytes], Awaitable[object]] | None = None,
-    warnings: list[str] | None = None,
-) -> bytes:
-    """Run a read-only command, without a lock if the repository is locked.
-
-    A node that died while pruning leaves a lock that stays valid for half an hour.
-    """
-    try:
-        return await _run_checked(
-            repository, *args, timeout_s=timeout_s, consume=consume, warnings=warnings
-        )
-    except StoreLockedError:
-        return await _run_checked(
-            repository, *args, "--no-lock", timeout_s=timeout_s, consume=consume, warnings=warnings
-        )
+    repository = replace(repository, read_only=True)
+    await _run_checked(repository, "dump", snapshot, _DUMP_PATH, consume=consume)
 
 
 async def _run_checked(
@@ -382,7 +427,7 @@ async def _run_checked(
 
     If it succeeds, its last error lines are added to `warnings`.
     """
-    for may_retry in (True, False):
+    for may_retry in (not repository.read_only, False):
         code, stdout, stderr_lines = await _run_restic(
             repository, args, timeout_s=timeout_s, consume=consume
         )
@@ -420,9 +465,16 @@ async def _run_restic(
     repository.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     stderr_lines: list[str] = []
     stdout = bytearray()
+    verb = "read" if source else "restored" if args[0] in ("restore", "dump") else ""
+    activity = ResticActivity(stderr_lines, verb, writes_files=args[0] == "restore")
 
     async def collect(chunk: bytes) -> None:
-        stdout.extend(chunk)
+        if consume is None:
+            stdout.extend(chunk)
+            return
+        activity.transferred_bytes += len(chunk)
+        with activity.waiting_for_peer():
+            await consume(chunk)
 
     with _backend_options(repository) as options:
         process = await asyncio.create_subprocess_exec(
@@ -440,24 +492,28 @@ async def _run_restic(
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )
+        # An interrupted prune removes its lock, which would otherwise block the other nodes.
+        stop = partial(_interrupt if args[0] == "forget" else _kill, process)
+        watcher = asyncio.create_task(
+            activity.watch_until_stalled(process.pid, repository.on_status)
+        )
         try:
             async with asyncio.timeout(timeout_s):
+                watcher.add_done_callback(lambda task: task.cancelled() or _kill(process))
                 await asyncio.gather(
-                    _write_stdin(process.stdin, source),
-                    _read_stdout(process.stdout, consume or collect),
-                    _collect_stderr(process.stderr, stderr_lines, process),
+                    _write_stdin(process.stdin, source, activity),
+                    _read_stdout(process.stdout, collect),
+                    _collect_stderr(process.stderr, stderr_lines, stop),
                 )
                 code = await process.wait()
+            if code and watcher.done():
+                raise _describe_timeout(repository, stderr_lines, restic_activity.STALL_TIMEOUT_S)
         except TimeoutError:
-            raise BackupStoreError(
-                f"backup store {redact_repository_location(repository.location)} did not respond "
-                f"within {timeout_s:.0f} s" + (f": {stderr_lines[-1]}" if stderr_lines else ""),
-                hint="check the address, and that this node can reach it",
-            ) from None
+            raise _describe_timeout(repository, stderr_lines, timeout_s) from None
         finally:
+            watcher.cancel()
             if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
+                _kill(process)
                 await process.wait()
     if code == _EXIT_NOT_INSTALLED:
         raise BackupStoreError(
@@ -466,15 +522,50 @@ async def _run_restic(
     return code, bytes(stdout), stderr_lines
 
 
+def _kill(process: asyncio.subprocess.Process) -> None:
+    """Kill restic and its ssh, which would otherwise keep the error pipe open."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def _interrupt(process: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        process.send_signal(signal.SIGINT)
+
+
+def _describe_timeout(
+    repository: ResticRepository, stderr_lines: list[str], timeout_s: float
+) -> StoreTimeoutError:
+    location = redact_repository_location(repository.location)
+    if error := find_last_retry_error(stderr_lines):
+        return StoreTimeoutError(
+            f"backup store {location} kept failing for {timeout_s:.0f} s: {error}",
+            hint="check the store, its address and its key, and that this node can reach it",
+        )
+    return StoreTimeoutError(
+        f"backup store {location} did not respond within {timeout_s:.0f} s"
+        + (f": {stderr_lines[-1]}" if stderr_lines else ""),
+        hint="check the address, and that this node can reach it",
+    )
+
+
 async def _write_stdin(
-    stream: asyncio.StreamWriter | None, source: AsyncGenerator[bytes, None] | None
+    stream: asyncio.StreamWriter | None,
+    source: AsyncGenerator[bytes, None] | None,
+    activity: ResticActivity,
 ) -> None:
     """Write `source` to the stream. Send EOF only on success, so a failure never looks complete."""
     if stream is None or source is None:
         return
     async with contextlib.aclosing(source):
         try:
-            async for chunk in source:
+            while True:
+                with activity.waiting_for_peer():
+                    chunk = await anext(source, None)
+                if chunk is None:
+                    break
+                activity.transferred_bytes += len(chunk)
                 stream.write(chunk)
                 await stream.drain()
         except (BrokenPipeError, ConnectionResetError):
@@ -492,12 +583,9 @@ async def _read_stdout(
 async def _collect_stderr(
     stream: asyncio.StreamReader | None,
     stderr_lines: list[str],
-    process: asyncio.subprocess.Process,
+    stop: Callable[[], None],
 ) -> None:
-    """Collect the last useful error lines, and kill restic if the bucket does not exist.
-
-    Newer versions would otherwise retry for 15 minutes.
-    """
+    """Collect the last useful error lines, and stop restic if it retries in vain."""
     rest = b""
     while stream is not None and (chunk := await stream.read(CHUNK_BYTES)):
         *lines, rest = (rest + chunk).split(b"\n")
@@ -510,9 +598,10 @@ async def _collect_stderr(
             if line and not _GO_TRACE_RE.search(line)
         ]
         del stderr_lines[:-_TAIL_LINES]
-        if any(_NO_BUCKET_MESSAGE in line and "retrying" in line for line in stderr_lines):
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
+        # A key that may not delete can still write a backup, and only fails to remove its lock.
+        error = find_last_retry_error([line for line in stderr_lines if "Remove(" not in line])
+        if any(pattern.search(error) for pattern in _LASTING_ERROR_RES):
+            stop()
 
 
 class _ResticErrorDetail(msgspec.Struct):
@@ -580,6 +669,8 @@ def _backend_options(repository: ResticRepository) -> Iterator[tuple[str, ...]]:
         "-o",
         "BatchMode=yes",
         "-o",
+        "LogLevel=ERROR",  # no banner
+        "-o",
         "ConnectTimeout=15",
         "-o",
         "ServerAliveInterval=30",
@@ -626,20 +717,24 @@ def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> Ba
     """Convert restic's error output to the matching exception."""
     text, location = " ".join(stderr_lines), redact_repository_location(repository.location)
     reason = _select_error_line(stderr_lines)
-    if _DISK_FULL_MESSAGE in text:
-        return StoreFullError(
-            f"no space left in the backup store {location}",
-            hint="free space there, or keep fewer backups",
-        )
+    if error := _classify_lack_of_space(repository, stderr_lines):
+        return error
     if failed_files := [line for line in stderr_lines if line.startswith(_FILE_ERROR_PREFIX)]:
         return BackupStoreError(
             f"cannot restore from {location}: {failed_files[0].removeprefix(_FILE_ERROR_PREFIX)}",
             hint="if the backup is damaged, choose an earlier one with --at",
         )
+    if _KEY_REFUSED_RE.search(reason) and repository.location.startswith("s3:"):
+        return BackupStoreError(
+            f"the backup store {location} refused the key: {reason}",
+            hint="check the key, which has the form ID:KEY, and what it may do in this bucket",
+        )
     if any(message in text for message in _NO_REPOSITORY_MESSAGES):
         return RepositoryNotFoundError(
             f"no backups found at {location}: {reason}",
-            hint="check the location, and that its disk is mounted",
+            hint="check the bucket's name and the path"
+            if repository.location.startswith("s3:")
+            else "check the location, and that its disk is mounted",
         )
     if "wrong password or no key found" in text:
         return WrongStorePasswordError(
@@ -652,21 +747,54 @@ def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> Ba
         )
     hint = (
         "check that ssh can connect with this key; see the sshd log on that host"
-        if repository.location.startswith("sftp:")
+        if repository.location.startswith("sftp:") and _SSH_FAILURE_RE.search(text)
         else ""
     )
     return BackupStoreError(f"{location}: {reason}", hint=hint)
 
 
+def _classify_lack_of_space(
+    repository: ResticRepository, stderr_lines: list[str]
+) -> BackupStoreError | None:
+    """Return an error that names the machine which is out of space, or None if none is."""
+    location = redact_repository_location(repository.location)
+    local_paths = (str(repository.state_dir), _TEMPORARY_PACK_PREFIX)
+    for line in reversed(stderr_lines):
+        if _DISK_FULL_MESSAGE in line and (
+            repository.read_only or any(path in line for path in local_paths)
+        ):
+            return BackupStoreError(
+                f"no space left on this node's disk: {line.removeprefix(_FILE_ERROR_PREFIX)}",
+                hint="free disk space: a restore needs room for both the current and the restored "
+                "data"
+                if repository.read_only
+                else "free disk space on the node",
+            )
+        reason = find_last_retry_error([line]) or line.rpartition(": ")[2]
+        if _STORE_FULL_RE.search(reason) and not repository.read_only:
+            return StoreFullError(
+                f"no space left in the backup store {location}: {reason}",
+                hint="free space there, or keep fewer backups",
+            )
+    return None
+
+
 def _select_error_line(stderr_lines: list[str]) -> str:
-    """Return the most useful error line: one from ssh, else a fatal one, else the last."""
+    """Return the most useful error line: ssh's if the connection failed, else a fatal one, else the
+    last.
+    """
+    has_ssh_failed = any(map(_SSH_FAILURE_RE.search, stderr_lines))
     ssh = [
         line.removeprefix(_SSH_ERROR_PREFIX)
         for line in stderr_lines
-        if line.startswith(_SSH_ERROR_PREFIX) and "Permanently added" not in line
+        if line.startswith(_SSH_ERROR_PREFIX) and has_ssh_failed
     ]
     fatal = [line.removeprefix("Fatal: ") for line in stderr_lines if line.startswith("Fatal: ")]
-    specific = [line for line in stderr_lines if line != _INCOMPLETE_WARNING]
+    specific = [
+        find_last_retry_error([line]) or line
+        for line in stderr_lines
+        if line != _INCOMPLETE_WARNING and not line.startswith(_SSH_ERROR_PREFIX)
+    ]
     return (ssh or fatal or specific or stderr_lines or ["restic exited without an error message"])[
         -1
     ]

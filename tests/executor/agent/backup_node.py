@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -33,7 +33,7 @@ JOB_TIMEOUT_S = 120.0
 @dataclass
 class FakeVolumeContainers:
     """Fake containers whose dump output is set by the test. `paused_allocs` records the allocations
-    that were paused.
+    that were paused. `before_pause` and `after_pause` stand for what the containers write.
     """
 
     output_chunks: tuple[bytes, ...] = (b"rows",)
@@ -41,11 +41,20 @@ class FakeVolumeContainers:
     may_finish: asyncio.Event = field(default_factory=asyncio.Event)
     output_sent: asyncio.Event = field(default_factory=asyncio.Event)
     paused_allocs: list[str] = field(default_factory=list)
+    is_paused: bool = False
+    before_pause: Callable[[], object] = lambda: None
+    after_pause: Callable[[], object] = lambda: None
 
     @contextlib.asynccontextmanager
     async def pause(self, allocs: tuple[str, ...]) -> AsyncIterator[None]:
         self.paused_allocs += allocs
-        yield
+        self.before_pause()
+        self.is_paused = True
+        try:
+            yield
+        finally:
+            self.is_paused = False
+        self.after_pause()
 
     async def stream_output(
         self, alloc: str, command: tuple[str, ...]
@@ -74,6 +83,7 @@ class BackupTestNode:
         self.volumes.mkdir()
         self.store.mkdir()
         self.state_dir = directory / "home"
+        self.location, self.key = str(self.store), ""
         self.containers = FakeVolumeContainers()
         self.containers.may_finish.set()
         self.start()
@@ -99,7 +109,10 @@ class BackupTestNode:
             init_repository(self.store / name, PASSWORD_TEXT)
 
     def backup_location(self, name: str = "volumes/db") -> ResticRepositoryConfig:
-        return ResticRepositoryConfig(store=str(self.store), name=name, password=PASSWORD)
+        key = EncryptedSecret("k", NONCE, encrypt_secret_value(KEY, NONCE, "k", self.key))
+        return ResticRepositoryConfig(
+            store=self.location, name=name, password=PASSWORD, key=key if self.key else None
+        )
 
     async def run_job(self, request: BackupJobRequest) -> BackupJobReport:
         async with asyncio.timeout(JOB_TIMEOUT_S):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.agent import restic
+from reconciler.executor.agent import file_backups, restic, volume_mirror
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     ClusterBackupRequest,
@@ -440,3 +440,27 @@ exit 11
     assert locked.value.what == (
         "the backup store /store is locked by another process: repository is already locked by one"
     )
+
+
+async def test_file_that_the_first_pass_cannot_read_is_never_stored_as_a_hole(
+    node: BackupTestNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """This restic leaves a file out of the first pass, as after an I/O error."""
+    program = tmp_path / "restic"
+    program.write_text(f"""#!/bin/sh
+case "$*" in *mill-warm*) {shutil.which("restic")} "$@" --exclude table; exit $(cat {tmp_path}/code)
+esac
+exec {shutil.which("restic")} "$@"
+""")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(file_backups, "SMALL_VOLUME_FILES", 0)
+    monkeypatch.setattr(volume_mirror, "TIMESTAMP_RESOLUTION_NS", 0)  # as for older files
+    populate_volume(node.volumes / "db.1")
+    (node.volumes / "db.1/other").write_text("other")
+    (tmp_path / "code").write_text("3")
+    good = await node.back_up("one")
+    (tmp_path / "code").write_text("0")
+    assert "its first pass missed some files" in (await node.back_up("two")).error
+    assert (await node.restore("three")).snapshot == good.snapshot
+    assert describe_volume(node.volumes / "db.three") == describe_volume(node.volumes / "db.1")

@@ -30,8 +30,9 @@ def sshd_port(tmp_path: Path) -> Iterator[int]:
     (tmp_path / "config").write_text(
         f"ListenAddress 127.0.0.1\nPort {port}\nHostKey {tmp_path}/host\nStrictModes no\n"
         f"AuthorizedKeysFile {tmp_path}/key.pub\nPermitRootLogin yes\nPidFile none\nUsePAM no\n"
-        "Subsystem sftp internal-sftp\n"
+        f"Subsystem sftp internal-sftp\nBanner {tmp_path}/banner\n"
     )
+    (tmp_path / "banner").write_text("Authorized use only.\n")
     with (tmp_path / "log").open("w") as log:
         server = subprocess.Popen(
             ["/usr/sbin/sshd", "-D", "-e", "-f", tmp_path / "config"], stderr=log
@@ -71,3 +72,6 @@ async def test_directory_round_trips_over_sftp(sshd_port: int, tmp_path: Path) -
             restic.ResticRepository(location, tmp_path / "home", "a long password")
         )
     assert "check that ssh can connect with this key" in caught.value.hint
+    with pytest.raises(restic.BackupStoreError) as caught:
+        await restic.ensure_repository(repository.in_subdirectory("missing"), create=False)
+    assert "Authorized" not in caught.value.what

@@ -1,0 +1,220 @@
+"""Capture a directory's state on the local disk, so that its users need not wait for an upload.
+
+A mirror has the whole tree with its metadata, but the content of only the files that changed since
+`add_placeholders`. Every other file is a hole of the right size. restic takes the content of such a
+file from the parent snapshot, without reading it, if its size and modification time match.
+
+All methods block, so call them in a thread. They avoid pathlib, which would prolong the pause.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import stat
+import threading
+import time
+from collections.abc import Container, Iterator
+from pathlib import Path
+
+from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+
+CHUNK_BYTES = 4 << 20
+TIMESTAMP_RESOLUTION_NS = 20_000_000
+"""The kernel's file times advance in ticks of up to 10 ms, so a recent one may hide a change."""
+_SECOND_NS = 1_000_000_000
+_FICLONE = 0x40049409
+"""The ioctl that shares a file's blocks instead of copying them, as on XFS and Btrfs."""
+_UNKNOWN = 0
+"""The signature of an entry that must be mirrored again."""
+
+
+class VolumeMirror:
+    """A mirror of the directory `source` at `target`, which must not exist yet.
+
+    Paths are relative to the two, and start with a slash. Set `cancelled` to make a running method
+    raise InterruptedError. Running out of disk raises OSError with ENOSPC, while there is still
+    room for the node's containers.
+    """
+
+    def __init__(self, source: Path, target: Path) -> None:
+        self._source, self._target = str(source), str(target)
+        self._signatures: dict[str, int] = {}
+        self._placeholders: set[str] = set()
+        self._has_parent = False
+        self.cancelled = threading.Event()
+
+    @property
+    def placeholder_count(self) -> int:
+        """The number of files whose content must come from the parent snapshot."""
+        return len(self._placeholders)
+
+    def add_placeholders(self) -> None:
+        """Mirror the tree, which may be in use, without content. Call this before restic starts
+        the parent snapshot.
+        """
+        self._has_parent = True
+        self._update(with_content=False)
+
+    def keep_placeholders_in(self, paths: Container[str]) -> None:
+        """Have `copy_changes` copy each file that is not among the parent snapshot's `paths`."""
+        for path in self._placeholders:
+            if path not in paths:
+                self._signatures[path] = _UNKNOWN
+
+    def copy_changes(self) -> None:
+        """Copy everything that has changed. Nothing may write to the source meanwhile."""
+        self._update(with_content=True)
+
+    def _update(self, *, with_content: bool) -> None:
+        pending = [""]
+        directories: list[tuple[str, os.stat_result]] = []
+        hard_links: dict[tuple[int, int], tuple[list[str], os.stat_result]] = {}
+        while pending:
+            with self._working_on(path := pending.pop(), is_in_use=not with_content):
+                status = os.lstat(self._source + path)
+                if stat.S_ISDIR(status.st_mode):
+                    names = os.listdir(self._source + path)
+                    self._update_directory(path, names)
+                    directories.append((path, status))
+                    pending += (f"{path}/{name}" for name in names)
+                elif status.st_nlink > 1:
+                    inode = status.st_dev, status.st_ino
+                    hard_links.setdefault(inode, ([], status))[0].append(path)
+                else:
+                    self._update_file([path], status, with_content=with_content)
+        for paths, status in hard_links.values():
+            with self._working_on(paths[0], is_in_use=not with_content):
+                self._update_file(paths, status, with_content=with_content)
+        # Adding an entry changes a directory's time, and would give the entry its default ACL.
+        for path, status in reversed(directories) if with_content else ():
+            with self._working_on(path, is_in_use=False):
+                self._copy_metadata(path, status, status.st_mtime_ns)
+
+    @contextlib.contextmanager
+    def _working_on(self, path: str, *, is_in_use: bool) -> Iterator[None]:
+        """Name the entry in an error. If it is in use, leave it to `copy_changes` instead."""
+        self._check_cancelled()
+        try:
+            yield
+        except OSError as error:
+            if not is_in_use or error.errno in (errno.ENOSPC, errno.EINTR):
+                error.filename = self._source + path
+                raise
+
+    def _update_directory(self, path: str, names: list[str]) -> None:
+        if path in self._signatures:
+            self._remove(path)
+        try:
+            os.mkdir(self._target + path, 0o700)
+        except FileExistsError:
+            for name in set(os.listdir(self._target + path)).difference(names):
+                self._remove(f"{path}/{name}")
+
+    def _update_file(self, paths: list[str], status: os.stat_result, *, with_content: bool) -> None:
+        """Mirror a file that has these names, unless the mirror is up to date."""
+        signature = hash((status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size))
+        if all(self._signatures.get(path) == signature for path in paths):
+            return
+        for path in paths:
+            self._remove(path)
+            self._signatures[path] = _UNKNOWN
+        if not with_content and _is_recent(status):
+            return
+        source, target = self._source + paths[0], self._target + paths[0]
+        mtime_ns = status.st_mtime_ns
+        if stat.S_ISLNK(status.st_mode):
+            os.symlink(os.readlink(source), target)
+        elif not stat.S_ISREG(status.st_mode):
+            os.mknod(target, status.st_mode, status.st_rdev)
+        elif with_content:
+            self._copy_content(source, target, status)
+            # Make restic read it: the parent may have other content with this size and time.
+            mtime_ns += 1 if self._has_parent else 0
+        else:
+            self._check_room(0)
+            os.mknod(target)
+            os.truncate(target, status.st_size)
+            self._placeholders.update(paths)
+        self._copy_metadata(paths[0], status, mtime_ns)
+        for path in paths[1:]:
+            os.link(target, self._target + path, follow_symlinks=False)
+        self._signatures.update(dict.fromkeys(paths, signature))
+
+    def _copy_content(self, source: str, target: str, status: os.stat_result) -> None:
+        with (
+            open(source, "rb", buffering=0, opener=_open_without_following) as reader,
+            open(target, "xb") as writer,
+        ):
+            with contextlib.suppress(OSError):
+                fcntl.ioctl(writer, _FICLONE, reader.fileno())
+                return
+            used_bytes = status.st_blocks * 512
+            self._check_room(used_bytes)
+            while chunk := reader.read(CHUNK_BYTES):
+                self._check_cancelled()
+                if used_bytes < status.st_size and chunk == bytes(len(chunk)):
+                    writer.seek(len(chunk), os.SEEK_CUR)
+                else:
+                    writer.write(chunk)
+            writer.truncate()
+
+    def _copy_metadata(self, path: str, status: os.stat_result, mtime_ns: int) -> None:
+        """Set the owner first, because that clears setuid bits and capabilities."""
+        source, target = self._source + path, self._target + path
+        os.lchown(target, status.st_uid, status.st_gid)
+        if not stat.S_ISLNK(status.st_mode):
+            os.chmod(target, stat.S_IMODE(status.st_mode))
+        try:
+            for name in os.listxattr(source, follow_symlinks=False):
+                value = os.getxattr(source, name, follow_symlinks=False)
+                os.setxattr(target, name, value, follow_symlinks=False)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+        os.utime(target, ns=(status.st_atime_ns, mtime_ns), follow_symlinks=False)
+
+    def _remove(self, path: str) -> None:
+        pending, directories = [path], []
+        while pending:
+            self._check_cancelled()
+            path = pending.pop()
+            self._signatures.pop(path, None)
+            self._placeholders.discard(path)
+            try:
+                os.unlink(self._target + path)
+            except FileNotFoundError:
+                pass
+            except IsADirectoryError:
+                directories.append(path)
+                pending += (f"{path}/{name}" for name in os.listdir(self._target + path))
+        for directory in reversed(directories):
+            os.rmdir(self._target + directory)
+
+    def _check_room(self, size_bytes: int) -> None:
+        """Leave half of the disk's reserve, in bytes and in inodes."""
+        disk = os.statvfs(self._target)
+        reserve_bytes = min(
+            disk.f_blocks * disk.f_frsize // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+        )
+        if (
+            disk.f_bavail * disk.f_frsize - size_bytes < reserve_bytes // 2
+            or disk.f_favail < disk.f_files // DISK_RESERVE_DIVISOR // 2
+        ):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _check_cancelled(self) -> None:
+        if self.cancelled.is_set():
+            raise InterruptedError(errno.EINTR, "the copy was cancelled")
+
+
+def _is_recent(status: os.stat_result) -> bool:
+    """Return True if another change of the file could leave its times as they are."""
+    resolution_ns = TIMESTAMP_RESOLUTION_NS if status.st_ctime_ns % _SECOND_NS else 2 * _SECOND_NS
+    return abs(time.time_ns() - status.st_ctime_ns) < resolution_ns
+
+
+def _open_without_following(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)

@@ -1,0 +1,177 @@
+"""Backups and restores with a store that is slow, silent, full, read-only or refuses the key.
+
+`make soak` repeats these tests with each version of restic; see `tests/proof/store_faults.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import stat
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from reconciler.executor.agent import file_backups, restic_activity, volume_mirror
+from reconciler.executor.rpc.messages import VolumeRestoreRequest
+from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
+from tests.support import faulty_s3
+from tests.support.faulty_s3 import FaultyS3, serve_s3
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[BackupTestNode]:
+    node = BackupTestNode(tmp_path)
+    node.init_repositories("volumes/db")
+    yield node
+    await node.jobs.close()
+
+
+@pytest.fixture
+def s3(node: BackupTestNode) -> Iterator[FaultyS3]:
+    with serve_s3(node.store) as server:
+        node.location, node.key = server.location, server.key
+        yield server
+
+
+@pytest.fixture
+def volume(node: BackupTestNode) -> Path:
+    (directory := node.volumes / "db.1").mkdir()
+    (directory / "page").write_text("saved")
+    return directory
+
+
+def describe_tree(directory: Path) -> dict[str, tuple[object, ...]]:
+    described = {}
+    for path in (directory, *directory.rglob("*")):
+        status = path.lstat()
+        is_file = stat.S_ISREG(status.st_mode)
+        described[str(path.relative_to(directory))] = (
+            (status.st_mode, status.st_uid, status.st_gid),
+            path.readlink() if path.is_symlink() else status.st_mtime_ns // 1000_000_000,
+            (path.read_bytes(), status.st_nlink, sorted(os.listxattr(path))) if is_file else None,
+        )
+    return described
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_backup_holds_the_files_as_they_were_during_the_pause(
+    node: BackupTestNode,
+    s3: FaultyS3,
+    volume: Path,
+    is_large: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(file_backups, "SMALL_VOLUME_FILES", 0 if is_large else 100)
+    for name in ("cold", "hot", "disguised", "deleted", "old/file", "becomes-directory", "\udcff"):
+        (volume / name).parent.mkdir(exist_ok=True)
+        (volume / name).write_bytes(os.urandom(100))
+    os.chown(volume / "cold", 70, 71)
+    (volume / "cold").chmod(0o4750)
+    os.setxattr(volume / "cold", "user.kept", b"yes")
+    (volume / "old/cold").hardlink_to(volume / "cold")
+    (volume / "twin").hardlink_to(volume / "hot")
+    (volume / "link").symlink_to("/etc")
+    os.mkfifo(volume / "pipe")
+    monkeypatch.setattr(volume_mirror, "TIMESTAMP_RESOLUTION_NS", 0)  # as for older files
+    expected, requests_in_pause = {}, []
+
+    def write_before_pause() -> None:
+        (volume / "hot").write_text("changed")
+        status = (volume / "disguised").stat()
+        (volume / "disguised").write_bytes(os.urandom(100))
+        os.utime(volume / "disguised", ns=(status.st_atime_ns, status.st_mtime_ns))
+        (volume / "deleted").unlink()
+        (volume / "old").rename(volume / "new")
+        (volume / "old").write_text("was a directory")
+        (volume / "becomes-directory").unlink()
+        (volume / "becomes-directory").mkdir(mode=0o710)
+        with (volume / "sparse").open("wb") as file:
+            file.truncate(5 << 20)
+        expected.update(describe_tree(volume))
+
+    node.containers.before_pause = write_before_pause
+    node.containers.after_pause = lambda: shutil.rmtree(volume)
+    s3.fault = lambda *request: (
+        requests_in_pause.append(request) if node.containers.is_paused else None
+    )
+    assert (await node.back_up("one")).error == ""
+    assert requests_in_pause == []
+    assert (await node.restore("two")).error == ""
+    assert describe_tree(node.volumes / "db.two") == expected
+    assert list((node.volumes / ".restoring").iterdir()) == []
+
+
+async def test_silent_store_fails_the_backup_but_prolongs_no_pause(
+    node: BackupTestNode, s3: FaultyS3, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic_activity, "POLL_INTERVAL_S", 0.05)
+    s3.fault = s3.stall_uploads
+    backup = asyncio.create_task(node.back_up("one"))
+    assert await asyncio.to_thread(s3.has_stalled.wait, JOB_TIMEOUT_S)
+    assert (node.containers.paused_allocs, node.containers.is_paused) == (["db-aaaaaa"], False)
+    monkeypatch.setattr(restic_activity, "STALL_TIMEOUT_S", 0.1)
+    assert f"backup store {s3.location}/volumes/db did not respond" in (await backup).error
+
+
+async def test_full_bucket_is_named_and_still_restored_from(
+    node: BackupTestNode, s3: FaultyS3, volume: Path
+) -> None:
+    assert (await node.back_up("one")).error == ""
+    for refusal, expected in (
+        (faulty_s3.OVER_QUOTA, "no space left in the backup store"),
+        (faulty_s3.ACCESS_DENIED, "refused the key"),
+    ):
+        s3.fault = lambda method, _, refusal=refusal: None if method in ("GET", "HEAD") else refusal
+        assert expected in (await node.back_up(refusal.code)).error
+        assert (await node.restore(f"r{refusal.code}")).error == ""
+        assert (node.volumes / f"db.r{refusal.code}/page").read_text() == "saved"
+
+
+async def test_mistyped_key_is_blamed_instead_of_the_address(
+    node: BackupTestNode, s3: FaultyS3, volume: Path
+) -> None:
+    node.key = "mistyped:secret"
+    assert "refused the key: " in (await node.back_up("one")).error
+
+
+@pytest.mark.soak
+async def test_restore_shows_bytes_and_the_stores_error_and_goes_on_with_a_new_key(
+    node: BackupTestNode, s3: FaultyS3, volume: Path
+) -> None:
+    (volume / "large").write_bytes(data := os.urandom(40 << 20))
+    assert (await node.back_up("one")).error == ""
+    packs = sorted((node.store / "volumes/db/data").glob("*/*"), key=lambda p: p.stat().st_size)
+    s3.fault = lambda _, key: faulty_s3.UNAVAILABLE if key.endswith(packs[-1].name) else None
+    request = VolumeRestoreRequest(term=1, job="r", place=node.backup_location(), into="db.r")
+    async with asyncio.timeout(JOB_TIMEOUT_S):
+        async for report in node.jobs.stream_reports(request):
+            assert not report.done
+            if re.search(r"MB restored; .*The service is unavailable", report.doing):
+                break
+    node.key = s3.key = "second:secret"
+    s3.fault = lambda *_: None
+    assert (await node.restore("r")).error == ""
+    assert (node.volumes / "db.r/large").read_bytes() == data
+
+
+@pytest.mark.containers
+async def test_pause_is_limited_if_the_node_has_no_room_for_a_copy(
+    node: BackupTestNode, s3: FaultyS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", node.volumes], check=True)
+    try:
+        (node.volumes / "db.1").mkdir()
+        (node.volumes / "db.1/large").write_bytes(os.urandom(2 << 20))
+        assert (await node.back_up("one")).error == ""
+        monkeypatch.setattr(file_backups, "MAX_PAUSE_S", 0.5)
+        s3.fault = s3.stall_uploads
+        (node.volumes / "db.1/new").write_text("new")
+        assert "would have paused db-aaaaaa" in (await node.back_up("two")).error
+        assert not node.containers.is_paused
+    finally:
+        subprocess.run(["umount", "--lazy", node.volumes], check=True)
