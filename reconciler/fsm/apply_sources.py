@@ -44,6 +44,7 @@ from reconciler.fsm.state_records import (
     RefUpdate,
     Service,
     Source,
+    SourceResume,
     SourceSuspension,
     Task,
     hosted_repository_name,
@@ -181,6 +182,28 @@ def release_source_hold(state: State, command: c.ReleaseSourceHold) -> State:
         "",
         ClusterEventData(kind="source_resumed", subject=source.name),
     )
+
+
+def resume_held_source(state: State, command: c.ResumeHeldSource) -> State:
+    """End a source's hold, and let it retry the released commit. Does nothing if it has no hold."""
+    source = require_source(state, command.source)
+    if source.hold is None:
+        return state
+    if source.hold.at_ms != command.held_ms:
+        raise CommandRejectedError(
+            f"cannot resume {source.name}: it has just been rolled back again",
+            f"review it with: mill git resume {source.name} --dry-run",
+        )
+    source = replace(
+        source,
+        resumed=source.hold.services,
+        resume=SourceResume(
+            commit=command.commit, running=source.applied, at_ms=state.time_ms, is_retry=True
+        ),
+        quarantined=tuple(commit for commit in source.quarantined if commit != command.commit),
+    )
+    note = ClusterEventData(kind="source_resumed", subject=source.name, by=command.by)
+    return emit_event(lift_source_deploy_hold(state, source), "", note)
 
 
 def record_image_updates(state: State, command: c.RecordImageUpdates) -> State:

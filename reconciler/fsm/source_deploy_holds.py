@@ -56,7 +56,9 @@ def hold_source_after_rollback(state: State, hold: SourceDeployHold | None) -> S
         return state
     earlier = source.hold.services if source.hold else source.resumed
     hold = replace(hold, at_ms=state.time_ms, services=tuple(sorted({*earlier, *hold.services})))
-    source = replace(source, hold=hold, resumed=(), applied=hold.commit or source.applied)
+    source = replace(
+        source, hold=hold, resumed=(), resume=None, applied=hold.commit or source.applied
+    )
     if source.status != "suspended":
         source = replace(
             source, status="held", reason=describe_source_hold(hold), since_ms=state.time_ms

@@ -608,6 +608,18 @@ class SourceDeployHold(ImmutableRecord, frozen=True, kw_only=True, since=6):
     """The id of the target release, because a commit may have run with several settings."""
 
 
+class SourceResume(ImmutableRecord, frozen=True, kw_only=True, since=12):
+    """A user's end of a hold, which released `commit`, the head of the branch; "" if unreadable.
+
+    `running` was the applied commit. `is_retry` is set until a deploy of `commit` starts.
+    """
+
+    commit: str = ""
+    running: str = ""
+    at_ms: int = 0
+    is_retry: bool = False
+
+
 class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
     """The inputs of a commit's deploy that its changes do not show.
 
@@ -972,6 +984,7 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     """The requests that the source in the gate `after` has served with its latest commits."""
     suspension: SourceSuspension | None = added_in_format(10, None)
     kept_tasks: tuple[KeptTaskVersion, ...] = added_in_format(10, ())
+    resume: SourceResume | None = added_in_format(12, None)
 
     @property
     def is_suspended(self) -> bool:
