@@ -17,6 +17,7 @@ from reconciler.fsm.statuses import NodeStatus as NodeStatus  # noqa: PLC0414
 from reconciler.fsm.statuses import OriginKind as OriginKind  # noqa: PLC0414
 from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
 from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
+from reconciler.fsm.statuses import WatchResult
 from reconciler.language.spec import AlarmSpec, LogExportSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,
@@ -348,6 +349,12 @@ class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
     """If the build produces this image, the commit has changed nothing, and the hotfix stays."""
     built_spec_hash: str = added_in_format(10, "")
     """For a built image, the hash of the spec without the inputs of the build."""
+    watch_without_standby: bool = added_in_format(12, False)
+    """Stop the old allocations at the commit, because a worker on standby would go on working."""
+
+    @property
+    def keeps_standby(self) -> bool:
+        return bool(self.watch_ms) and not self.watch_without_standby
 
 
 TaskRunPhase = Literal["", "before", "after"]
@@ -681,6 +688,23 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     checks_builds: bool = added_in_format(10, False)
     """Cancel the deploy if its builds produce a version that was rolled back."""
     watch_ended_early: bool = added_in_format(10, False)
+    watch_interruption: str = added_in_format(12, "")
+    """Why the watch ended early; "" if it did not, or an older format could not record it."""
+
+    @property
+    def watch_period_ms(self) -> int:
+        return max((change.watch_ms for change in self.changes), default=0)
+
+    @property
+    def watch_result(self) -> WatchResult | None:
+        """The result of the watch after the switch, or None if the deploy has had none."""
+        if self.reverted_by:
+            return "failed"
+        if self.watch_ended_early:
+            return "interrupted"
+        if self.watch_until_ms:
+            return "running"
+        return "passed" if self.committed and self.watch_period_ms else None
 
     @property
     def is_finished(self) -> bool:

@@ -16,6 +16,7 @@ AllocStatus = Literal[
 DeployOutcome = Literal[
     "running", "rolling_back", "deployed", "rolled_back", "rollback_failed", "cancelled"
 ]
+WatchResult = Literal["running", "passed", "failed", "interrupted"]
 ChangeAction = Literal["create", "update", "remove", "unchanged"]
 OriginKind = Literal["git", "manual", "rollback", "scale", "restart", "watch"]
 RunCause = Literal["manual", "schedule", "deploy"]

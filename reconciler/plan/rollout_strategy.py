@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
 
 RolloutStrategy = Literal["surge", "rolling", "recreate"]
+WATCH_RESULT_FORMAT = 12
+"""The first data format that extends a watch, records why it ended, and watches workers."""
 
 
 class StrategyChoice(msgspec.Struct, frozen=True):

@@ -43,13 +43,20 @@ from reconciler.plan.resource_reservations import (
     resource_claims_for_reverting_deploy,
 )
 from reconciler.plan.rollback import list_warnings_of_revert
-from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+from reconciler.plan.rollout_strategy import (
+    WATCH_RESULT_FORMAT,
+    old_allocs_kept_for_revert,
+    plan_deploy_revert,
+)
 
 
 def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeployWatch:
     """Return the command that ends a watch before its period has elapsed."""
     return EndDeployWatch(
-        watched.id, reason, is_early=state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+        watched.id,
+        reason,
+        is_early=state.all_nodes_support_format(SOURCE_STATE_FORMAT),
+        records_reason=state.all_nodes_support_format(WATCH_RESULT_FORMAT),
     )
 
 
