@@ -287,6 +287,12 @@ class HostnameMap:
             if old != new and old in mentioned
         ]
 
+    def find_unknown_hosts(self, text: str, variable: str = "") -> Iterator[str]:
+        """Yield each host in `text` that belongs to no service."""
+        hosts = (text[start:end] for start, end, _ in _find_host_mentions(text, variable))
+        known = {*self.by_name, *self.by_name.values()}
+        return (host for host in hosts if host not in known)
+
     def find_service_references(self, text: str, variable: str = "") -> Iterator[tuple[str, int]]:
         """Yield (service, port) for each known host in `text`. The port is 0 if none is given."""
         for start, end, port in _find_host_mentions(text, variable):

@@ -302,7 +302,6 @@ def test_cpu_limit_reserves_nothing_and_total_is_reported() -> None:
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ("", "no service has a route"),
         ("ports: ['53:53/udp']", "default TCP check would fail"),
         ("ports: ['81:80'], command: 'a --url http://localhost:81'", "the command has URLs"),
         ("expose: [80], labels: {caddy: a.localhost}", "a.localhost works only"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 
 import pytest
@@ -216,3 +217,55 @@ def test_application_gets_time_to_start_and_room_for_its_heap():
 def test_postgres_image_with_unknown_login_is_backed_up_as_files():
     text = stack("db: {image: 'example/my-postgresql:17', volumes: ['db:/var/lib/postgresql']}")
     assert "pg_dumpall" not in run_import(text).text
+
+
+@pytest.mark.parametrize(
+    ("settings", "external", "host"),
+    [
+        ("environment: [QUEUE_URL=redis://redis:6379]", "true", "redis"),
+        ("environment: ['DB=postgres://app:pw@pg_main/app']", "{name: other}", "pg_main"),
+        ("environment: [DB_HOST=mysql]", "true", "mysql"),
+        ("command: 'poll --from http://api:80/x'", "true", "api"),
+        ("external_links: ['stack_db_1:db']", "false", "db"),
+        ("environment: [QUEUE_URL=redis://redis:6379]", "false", ""),
+        ("environment: [A_URL=http://web, B_URL=https://a.org, C_HOST=localhost]", "true", ""),
+        ("environment: [DB_HOST=nas], extra_hosts: ['nas:192.0.2.1']", "true", ""),
+    ],
+)
+def test_host_of_another_stack_is_named_in_a_todo(settings: str, external: str, host: str) -> None:
+    text = stack(
+        "web: {image: a, ports: ['80:80']}", f"app: {{image: b, networks: [n], {settings}}}"
+    )
+    todos = import_todos(f"{text}networks: {{n: {{external: {external}}}}}")
+    assert f"does not define {host}," in todos if host else "does not define" not in todos
+
+
+@pytest.mark.parametrize("is_external", [True, False])
+def test_missing_route_is_a_todo_only_if_another_stack_may_have_had_a_proxy(is_external) -> None:
+    text = stack("bot: {image: a}") + f"networks: {{default: {{external: {is_external}}}}}"
+    assert "no service has a route" in run_import(text).text
+    assert ("no service has a route" in import_todos(text)) == is_external
+
+
+@pytest.mark.parametrize(
+    ("volumes", "has_watch"),
+    [("[]", True), ("['/var/cache/app']", True), ("['data:/data']", False), ("['up:/up']", False)],
+)
+def test_watch_is_set_only_if_old_containers_can_stand_by(volumes: str, has_watch: bool) -> None:
+    text = stack(
+        f"web: {{image: a, ports: ['80:80'], volumes: {volumes}}}",
+        "worker: {image: b, restart: always, volumes: ['up:/up']}",
+    )
+    assert bool(import_specs(text)["web"].watch_ms) == has_watch
+
+
+def test_todos_neither_repeat_nor_ask_for_certificates_that_are_to_be_removed() -> None:
+    mounts = "['./ssl:/etc/nginx/ssl:ro', './a.pem:/a.pem:ro', './site:/site:ro']"
+    todos = import_todos(
+        stack(
+            f"web: {{image: nginx, ports: ['80:80', '443:443'], volumes: {mounts}}}",
+            *(f"{name}: {{image: a, tty: true, command: bash, restart: always}}" for name in "ab"),
+        )
+    )
+    assert (todos.count("terminal"), todos.count("remove the certificates")) == (1, 1)
+    assert re.findall(r"could not read (\S+),", todos) == ["site"]

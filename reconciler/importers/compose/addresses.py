@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from reconciler.importers.compose.dockerfiles import dockerfile_base_images
+from reconciler.importers.compose.external_networks import list_external_networks
 from reconciler.importers.compose.jobs import declared_dependencies
 from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
 from reconciler.importers.known_images import DATASTORE_PORTS
@@ -337,7 +338,11 @@ def _share_scheme(service: ImportedService, scheme: str) -> str:
 
 
 def missing_route_comments(services: list[ImportedService]) -> list[str]:
-    """Return a TODO if nothing in the stack can be reached from outside the cluster."""
+    """Return a comment if nothing in the stack can be reached from outside the cluster.
+
+    That was so in Compose too, unless a proxy on an external network called a service. Only then
+    is it a TODO.
+    """
     blocks = [service.block for service in services if not service.is_task]
     if not blocks or any(
         any(inner.kind in ("route", "listen") for inner in block.blocks)
@@ -345,8 +350,12 @@ def missing_route_comments(services: list[ImportedService]) -> list[str]:
         for block in blocks
     ):
         return []
+    may_have_proxy = any(
+        list_external_networks(service) and service.known.port not in DATASTORE_PORTS
+        for service in services
+    )
     return [
-        f"{TODO_PREFIX}no service has a route, so none can be reached from outside the cluster. "
-        "To publish one, set its `port` and add:\n"
+        f"{TODO_PREFIX * may_have_proxy}no service has a route, so none can be reached from "
+        "outside the cluster. To publish one, set its `port` and add:\n"
         f'  route "app.{services[0].project.wishes.domain}" {{ }}'
     ]

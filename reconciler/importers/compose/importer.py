@@ -94,7 +94,7 @@ def import_compose(
     services = as_mapping(config.entries.get("services"))
     if not services.entries:
         raise _no_services_error(config, files[-1][0])
-    for key in ("volumes", "configs", "secrets"):
+    for key in ("volumes", "configs", "secrets", "networks"):
         project.top[key] = as_mapping(config.entries.get(key))
     selected, skipped = _select_services(project, services)
     for service in selected:

@@ -19,6 +19,7 @@ from reconciler.importers.compose.mounts import read_mounted_files_by_target
 from reconciler.importers.known_images import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
+    TODO_PREFIX,
     ImportedService,
     ManifestOutputBlock,
     replace_placeholders_with_readable_text,
@@ -479,7 +480,8 @@ def _add_routes(
                 route.attributes["port"] = port
             apply_traefik_middlewares(service, route, _read_labels(service))
             block.blocks.append(route)
-        block.attributes["watch"] = "1m"
+        if not _stops_before_its_replacement_starts(block):
+            block.attributes["watch"] = "1m"
     for published_port in others:
         _add_listen_block(service, published_port)
     for inner in block.blocks:
@@ -497,9 +499,25 @@ def _add_routes(
             )
 
 
+def _stops_before_its_replacement_starts(block: ManifestOutputBlock) -> bool:
+    """Return True if a service's updates leave no old container on standby for a `watch`."""
+    volumes = [inner.attributes for inner in block.blocks if inner.kind == "volume"]
+    return block.attributes.get("strategy") == "recreate" or any(
+        not volume.get("ephemeral") and not (volume.get("shared") and volume.get("read_only"))
+        for volume in volumes
+    )
+
+
 def _is_second_web_port(listen: ManifestOutputBlock) -> bool:
     port = listen.attributes.get("to")
     return isinstance(port, int) and (_is_web_port(port) or 3000 <= port < 4000)
+
+
+_MISSING_CERTIFICATES_RE = re.compile(
+    rf"{TODO_PREFIX}could not read .*, which was mounted at \S*"
+    r"(?:/(?:ssl|tls|certs?|certificates|letsencrypt|certbot)(?:/\S*)?|\.(?:pem|crt|key))\. "
+)
+"""A TODO to provide the certificates that the TODO about HTTPS says to remove."""
 
 
 def _add_https_todo(
@@ -516,6 +534,8 @@ def _add_https_todo(
         is_https_port = port in http_ports and {port.container_port, port.host_port} & {443, 8443}
         if has_https_url or is_https_port:
             public_port = 8443 if port.host_port in (0, 443) else port.host_port
+            notes = service.block.notes
+            notes[:] = [note for note in notes if not _MISSING_CERTIFICATES_RE.match(note)]
             service.block.add_todo(
                 "this service served HTTPS itself. Here the edge proxy terminates TLS and "
                 "forwards plain HTTP, so remove the certificates and the HTTPS redirect from "

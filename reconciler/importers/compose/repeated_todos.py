@@ -38,16 +38,20 @@ def merge_repeated_todos(workloads: list[ManifestOutputBlock]) -> None:
                 notes.append(pointer)
 
 
-def _list_todos(block: ManifestOutputBlock) -> Iterator[tuple[str, list[str], str]]:
+def _list_todos(
+    block: ManifestOutputBlock, is_nested: bool = False
+) -> Iterator[tuple[str, list[str], str]]:
     """Yield each TODO with its cause and the list that holds it.
 
-    The same text has the same cause, unless it is about "this" service or block.
+    The same text has the same cause, unless it is about "this" nested block.
     """
     for notes in (block.notes, *block.above.values()):
         for text in notes:
             if text in block.causes:
                 yield block.causes[text], notes, text
-            elif text.startswith(TODO_PREFIX) and not text.startswith(f"{TODO_PREFIX}this "):
+            elif text.startswith(TODO_PREFIX) and not (
+                is_nested and text.startswith(f"{TODO_PREFIX}this ")
+            ):
                 yield text, notes, text
     for inner in block.blocks:
-        yield from _list_todos(inner)
+        yield from _list_todos(inner, is_nested=True)

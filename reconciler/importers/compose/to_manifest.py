@@ -21,6 +21,7 @@ from reconciler.importers.compose import (
     unreached_variables,
 )
 from reconciler.importers.compose.container_settings import move_secrets_to_env
+from reconciler.importers.compose.external_networks import add_external_host_todos
 from reconciler.importers.compose.gpus import convert_gpus
 from reconciler.importers.compose.mounts import is_global_mode_service
 from reconciler.importers.compose.ports import find_upstream_services
@@ -83,6 +84,7 @@ def convert_services(services: list[ImportedService]) -> None:
     addresses.add_renamed_host_todos(services)
     for service in services:
         addresses.add_certificate_todos(service)
+    add_external_host_todos(services)
     addresses.add_skipped_dependency_todos(services)
     addresses.add_start_order_todos(services, dependencies)
     addresses.convert_local_urls(services)

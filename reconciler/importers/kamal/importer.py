@@ -598,8 +598,9 @@ class _KamalConverter:
             )
         if "asset_path" in self.config:
             notes.append(
-                "asset_path: old and new assets are not merged. `watch` keeps the old "
-                "version for a minute; use a CDN to keep its assets longer."
+                "TODO: asset_path: old and new assets are not merged, so a page that was loaded "
+                "before a deploy may miss its scripts. To keep them, see "
+                "docs/reference/ingress.md#fingerprinted-assets"
             )
         if "error_pages_path" in self.config:
             notes.append(
