@@ -10,7 +10,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -62,7 +62,6 @@ from reconciler.executor.agent.server import (
 from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts
 from reconciler.executor.builds.builder import ImageBuilder
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
-from reconciler.executor.containerd.cdi_devices import list_device_names
 from reconciler.executor.containerd.cgroups import ContainerUsage, read_container_usage
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import (
@@ -86,13 +85,7 @@ from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
-from reconciler.executor.rpc.messages import (
-    INGRESS_LOG,
-    AgentReport,
-    ClosedRouteReport,
-    FailureReport,
-    Heartbeat,
-)
+from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport
 from reconciler.executor.rpc.peer_client import (
     BACKUP_JOB_RPC,
     LocalRpcDispatcher,
@@ -112,7 +105,6 @@ from reconciler.executor.storage.image_push import (
     ImageRpcHandlers,
 )
 from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.fsm.images import digests_in_use
 from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
 from reconciler.fsm.state_records import Secret
 from reconciler.git.reader.repository_poller import RepositoryPoller
@@ -131,6 +123,7 @@ from reconciler.node.config import NodeConfig
 from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
 from reconciler.node.disk_cleanup import DiskCleanup
 from reconciler.node.firewall_monitor import FirewallMonitor
+from reconciler.node.heartbeat import HeartbeatBuilder, list_failure_reports
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
@@ -148,6 +141,7 @@ from reconciler.node.network_sync import (
     sync_peer_routes,
     watch_peer_reachability,
 )
+from reconciler.node.pruning import UnusedDataPruner
 from reconciler.node.resources.disk_reserve import NodeDiskReserves
 from reconciler.node.resources.monitor import ResourceMonitor
 from reconciler.node.restart_records import RestartRecordSyncer
@@ -164,10 +158,7 @@ log = structlog.get_logger()
 API_SOCKET_NAME = "api.sock"
 """The API's Unix socket, for webhooks that arrive through the ingress."""
 
-CLEANUP_INTERVAL_S = 60.0
 MAX_ENVOY_WORKERS = 16
-MAX_REPORTED_FAILURES = 100
-"""Keeps heartbeats small, but exceeds the number of loops. More failures share one cause."""
 LOOPBACK = "127.0.0.1"
 
 
@@ -249,7 +240,6 @@ class NodeServer:
         self.log_exports = LogExportLauncher(
             config, self.ledger, self.logs, self._decrypt_secret, self.clock
         )
-        self._containerd_outdated = ""
         self.containerd_supervisor = ContainerdSupervisor(
             config.containerd_dir, self._send_heartbeat_now
         )
@@ -323,7 +313,7 @@ class NodeServer:
         self.access_log_pipes = await open_access_log_pipes(self.logs)
         config = self.config
         if config.overlay != "hub":  # mill dev's may be starting another node's containers
-            self._containerd_outdated = await asyncio.to_thread(
+            self.containerd_supervisor.outdated_reason = await asyncio.to_thread(
                 stop_daemon_if_outdated, config.containerd_dir
             )
         await asyncio.to_thread(start_daemon, config.containerd_dir)
@@ -440,6 +430,9 @@ class NodeServer:
         self.drift = DriftCorrector(supervisor, runtime, self.clock, self._send_heartbeat_now)
         assert self.images is not None, "created with the runtime"
         client = self.images.store.client
+        pruner = UnusedDataPruner(
+            ledger, self.replica, runtime, self.images, self.repositories, self.log_exports
+        )
         watch_peers = partial(
             watch_peer_reachability, ledger, self.layout, edge, self._missed_pings
         )
@@ -465,7 +458,7 @@ class NodeServer:
             SupervisedLoop("restart records", self.restart_records.run, in_drill=True),
             SupervisedLoop("edge", partial(self._run_edge, edge), in_drill=True),
             SupervisedLoop("leadership", self.leadership.run, in_drill=True),
-            SupervisedLoop("pruning", partial(self._run_periodic_cleanup, runtime), in_drill=True),
+            SupervisedLoop("pruning", pruner.run, in_drill=True),
             SupervisedLoop(
                 "volume sizes", self.volumes.measure_and_clean_up_periodically, in_drill=True
             ),
@@ -698,86 +691,33 @@ class NodeServer:
         if self.agent is not None:
             self.agent.send_heartbeat()
 
-    def _build_contained_heartbeat(self) -> Heartbeat:
-        """Build a heartbeat, or else a bare one: without any, the node would count as down."""
-        with self.failures.track("heartbeat"), contain("", ""):
-            return self._build_heartbeat()
-        return Heartbeat(
-            at_ms=self.clock.wall_ms(),
-            edge_index=self.edge.served_log_index if self.edge else 0,
-            log_error=self.replica.disk_failure_reason,
-            runtime_error=self.containerd_supervisor.error,
-            cdi_devices=node.cdi_devices
-            if (node := self.ledger.state.nodes.get(self.config.name))
-            else (),
-            failures=self._list_failure_reports(),
+    def _create_heartbeat_builder(self) -> HeartbeatBuilder:
+        assert self.edge is not None, "created first"
+        return HeartbeatBuilder(
+            config=self.config,
+            clock=self.clock,
+            failures=self.failures,
+            ledger=self.ledger,
+            replica=self.replica,
+            identity_store=self.identity_store,
+            edge=self.edge,
+            dns=self.dns,
+            logs=self.logs,
+            log_exports=self.log_exports,
+            audit=self.audit,
+            containerd_supervisor=self.containerd_supervisor,
+            volumes=self.volumes,
+            resources=self.resources,
+            optional_features=self.optional_features,
+            overlap_monitor=self.overlap_monitor,
+            tunnels=self.tunnels,
+            uplink=self.uplink,
+            network_policy=self.network_policy,
+            port_monitor=self.port_monitor,
+            firewall_monitor=self.firewall_monitor,
+            host_monitor=self.host_monitor,
+            get_drift=lambda: self.drift,
         )
-
-    def _build_heartbeat(self) -> Heartbeat:
-        edge = self.edge
-        closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES] if edge else []
-        return Heartbeat(
-            at_ms=self.clock.wall_ms(),
-            edge_index=edge.served_log_index if edge else 0,
-            edge_error=edge.last_error if edge else "",
-            busy=tuple(sorted(edge.draining_ips_with_active_requests)) if edge else (),
-            log_error=self.replica.disk_failure_reason,
-            runtime_error=self.containerd_supervisor.error,
-            warnings=(
-                *self.overlap_monitor.warnings,
-                *self.tunnels.warnings,
-                *(edge.warnings if edge else ()),
-                *self._outdated_companion_warnings(),
-                *filter(
-                    None,
-                    [
-                        self.uplink.error,
-                        self.network_policy.error,
-                        self.drift.warning if self.drift else "",
-                        self.audit.write_failure_warning,
-                    ],
-                ),
-            ),
-            righted=tuple(
-                sorted(
-                    (
-                        *(self.drift.corrections if self.drift else ()),
-                        *self.host_monitor.corrections,
-                    ),
-                    key=lambda correction: correction.at_ms,
-                )
-            ),
-            held=self.port_monitor.ports_in_use,
-            space=self.volumes.report_disk_space(),
-            tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
-            use=self.resources.report(),
-            certificate_expires_ms=self.identity_store.expires_ms,
-            faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
-            advisories=self.optional_features.list_missing(),
-            cdi_devices=list_device_names(),
-            log_exports=self.log_exports.list_reports(),
-            ipv6_addresses=edge.list_ingress_ipv6_addresses() if edge else (),
-            failures=self._list_failure_reports(),
-            closed_routes=tuple(ClosedRouteReport(*route) for route in closed_routes),
-        )
-
-    def _list_failure_reports(self) -> tuple[FailureReport, ...]:
-        failures = self.failures.list_failures()[:MAX_REPORTED_FAILURES]
-        return tuple(FailureReport(*failure) for failure in failures)
-
-    def _outdated_companion_warnings(self) -> Iterator[str]:
-        """Yield a warning, with the reason, for each companion process (log process, DNS, Envoy or
-        containerd) that could not be upgraded.
-        """
-        reasons = {
-            "log process": self.logs.upgrade_error,
-            "DNS process": self.dns.outdated_reason,
-            "Envoy": self.edge.envoy_upgrade_blocked_reason if self.edge else "",
-            "containerd": self._containerd_outdated,
-        }
-        for companion, reason in reasons.items():
-            if reason:
-                yield f"{companion} is still running an older version: {reason}"
 
     def _on_log_closed(self, reason: str) -> None:
         """Report that the Raft log closed or reopened. The agent, the edge and stale reads keep
@@ -828,7 +768,7 @@ class NodeServer:
             self.config.name,
             supervisor,
             runtime,
-            self._build_contained_heartbeat,
+            self._create_heartbeat_builder().build,
             lambda: self.replica.term,
             nodes=lambda: self.ledger.state.nodes,
             term_store=LeaderTermStore(self.data / "agent.term"),
@@ -976,7 +916,7 @@ class NodeServer:
                 self.config.name,
                 lambda: self.replica.disk_failure_reason,
                 self.members.is_voter,
-                self._list_failure_reports,
+                partial(list_failure_reports, self.failures),
             ),
             nodes=NodeOperations(
                 self.ledger,
@@ -1013,37 +953,6 @@ class NodeServer:
             audit=self.audit,
             failures=self.failures,
         )
-
-    # -- housekeeping ----------------------------------------------------------------------
-
-    async def _run_periodic_cleanup(self, runtime: NodeContainerRuntime) -> None:
-        """Periodically remove logs whose allocation record is gone, and images that no retained
-        revision uses.
-        """
-        while True:
-            await asyncio.sleep(CLEANUP_INTERVAL_S)
-            state = self.ledger.state
-            if not state.cluster:
-                continue  # a state that has not caught up cannot show what is still needed
-            try:
-                await runtime.prune_logs_and_images(
-                    {
-                        *state.allocations,
-                        *state.runs,
-                        INGRESS_LOG,
-                        *self.log_exports.list_logs_to_keep(),
-                    },
-                    digests_in_use(state),
-                )
-                if (
-                    self.images is not None
-                    and self.ledger.leader
-                    and not self.replica.disk_failure_reason
-                ):
-                    await self.images.collect_garbage()
-                    await self.repositories.collect_garbage()
-            except (MillError, OSError) as error:
-                log.warning("tidy_failed", reason=str(error))
 
 
 def _envoy_worker_count(config: NodeConfig) -> int:

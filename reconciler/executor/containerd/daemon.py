@@ -437,6 +437,8 @@ class ContainerdSupervisor:
         self._directory = directory
         self._on_change = on_change
         self.error = ""
+        self.outdated_reason = ""
+        """Why an outdated daemon was left running."""
 
     async def run(self) -> None:
         delay_s = RETRY_DELAY_S

@@ -1,0 +1,143 @@
+"""Build a node's heartbeat from the status of its components."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from reconciler.api.server.audit_log import AuditLog
+from reconciler.edge.controller import EdgeController
+from reconciler.edge.dns.process_control import DnsProcess
+from reconciler.executor.agent.drift_correction import DriftCorrector
+from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.volumes import NodeVolumeManager
+from reconciler.executor.containerd.cdi_devices import list_device_names
+from reconciler.executor.containerd.daemon import ContainerdSupervisor
+from reconciler.executor.rpc.messages import ClosedRouteReport, FailureReport, Heartbeat
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.net.host_uplink_and_routes import SlirpUplink
+from reconciler.node.config import NodeConfig
+from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
+from reconciler.node.firewall_monitor import FirewallMonitor
+from reconciler.node.host_warnings import OptionalFeatureCache
+from reconciler.node.log_export_launcher import LogExportLauncher
+from reconciler.node.network_sync import NetworkPolicyController, TunnelController
+from reconciler.node.resources.monitor import ResourceMonitor
+from reconciler.pki.certificates import NodeIdentity
+from reconciler.raft.async_replica import RaftReplica
+from reconciler.util.clock import RealClock
+from reconciler.util.containment import FailureTracker, contain
+
+MAX_REPORTED_FAILURES = 100
+"""Keeps heartbeats small, but exceeds the number of loops. More failures share one cause."""
+
+
+class HeartbeatBuilder(msgspec.Struct, kw_only=True):
+    """The components whose status a heartbeat reports. Drift correction starts after the agent."""
+
+    config: NodeConfig
+    clock: RealClock
+    failures: FailureTracker
+    ledger: Ledger
+    replica: RaftReplica
+    identity_store: NodeIdentity
+    edge: EdgeController
+    dns: DnsProcess
+    logs: LogStore
+    log_exports: LogExportLauncher
+    audit: AuditLog
+    containerd_supervisor: ContainerdSupervisor
+    volumes: NodeVolumeManager
+    resources: ResourceMonitor
+    optional_features: OptionalFeatureCache
+    overlap_monitor: NetworkOverlapMonitor
+    tunnels: TunnelController
+    uplink: SlirpUplink
+    network_policy: NetworkPolicyController
+    port_monitor: PortUsageMonitor
+    firewall_monitor: FirewallMonitor
+    host_monitor: HostMonitor
+    get_drift: Callable[[], DriftCorrector | None]
+
+    def build(self) -> Heartbeat:
+        """Build a heartbeat, or else a bare one: without any, the node would count as down."""
+        with self.failures.track("heartbeat"), contain("", ""):
+            return self._build_full()
+        return Heartbeat(
+            at_ms=self.clock.wall_ms(),
+            edge_index=self.edge.served_log_index,
+            log_error=self.replica.disk_failure_reason,
+            runtime_error=self.containerd_supervisor.error,
+            cdi_devices=node.cdi_devices
+            if (node := self.ledger.state.nodes.get(self.config.name))
+            else (),
+            failures=list_failure_reports(self.failures),
+        )
+
+    def _build_full(self) -> Heartbeat:
+        edge, drift = self.edge, self.get_drift()
+        closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES]
+        return Heartbeat(
+            at_ms=self.clock.wall_ms(),
+            edge_index=edge.served_log_index,
+            edge_error=edge.last_error,
+            busy=tuple(sorted(edge.draining_ips_with_active_requests)),
+            log_error=self.replica.disk_failure_reason,
+            runtime_error=self.containerd_supervisor.error,
+            warnings=(
+                *self.overlap_monitor.warnings,
+                *self.tunnels.warnings,
+                *edge.warnings,
+                *self._outdated_companion_warnings(),
+                *filter(
+                    None,
+                    [
+                        self.uplink.error,
+                        self.network_policy.error,
+                        drift.warning if drift else "",
+                        self.audit.write_failure_warning,
+                    ],
+                ),
+            ),
+            righted=tuple(
+                sorted(
+                    (
+                        *(drift.corrections if drift else ()),
+                        *self.host_monitor.corrections,
+                    ),
+                    key=lambda correction: correction.at_ms,
+                )
+            ),
+            held=self.port_monitor.ports_in_use,
+            space=self.volumes.report_disk_space(),
+            tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
+            use=self.resources.report(),
+            certificate_expires_ms=self.identity_store.expires_ms,
+            faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
+            advisories=self.optional_features.list_missing(),
+            cdi_devices=list_device_names(),
+            log_exports=self.log_exports.list_reports(),
+            ipv6_addresses=edge.list_ingress_ipv6_addresses(),
+            failures=list_failure_reports(self.failures),
+            closed_routes=tuple(ClosedRouteReport(*route) for route in closed_routes),
+        )
+
+    def _outdated_companion_warnings(self) -> Iterator[str]:
+        """Yield a warning, with the reason, for each companion process (log process, DNS, Envoy or
+        containerd) that could not be upgraded.
+        """
+        reasons = {
+            "log process": self.logs.upgrade_error,
+            "DNS process": self.dns.outdated_reason,
+            "Envoy": self.edge.envoy_upgrade_blocked_reason,
+            "containerd": self.containerd_supervisor.outdated_reason,
+        }
+        for companion, reason in reasons.items():
+            if reason:
+                yield f"{companion} is still running an older version: {reason}"
+
+
+def list_failure_reports(failures: FailureTracker) -> tuple[FailureReport, ...]:
+    """Return the node's failing loops and items, up to MAX_REPORTED_FAILURES."""
+    return tuple(FailureReport(*item) for item in failures.list_failures()[:MAX_REPORTED_FAILURES])
