@@ -27,6 +27,7 @@ from reconciler.fsm.state_records import (
     BackupJobKind,
     BackupSnapshot,
     InactiveVolumeCopy,
+    PreviousStoreBackups,
     VolumeBackups,
     VolumeRecord,
     volume_dir_name,
@@ -40,6 +41,9 @@ NEW_VOLUME_RESTORE_FORMAT = 11
 """The first format version in which a restored cluster asks the store before it starts any volume
 empty.
 """
+STORE_HISTORY_FORMAT = 12
+"""The first format version that records which store a backup is in, and a cluster's rivals."""
+MAX_PREVIOUS_STORES = 3
 
 
 def set_backup_store(state: State, command: c.SetBackupStore) -> State:
@@ -68,20 +72,45 @@ def set_backup_store(state: State, command: c.SetBackupStore) -> State:
                 failed_ms=0,
             ),
         )
+    new = store.location if store else ""
     return emit_event(
-        replace(state, store=store),
-        "",
-        ClusterEventData(kind="store_set", subject=store.location if store else "none"),
+        replace(state, store=store), "", ClusterEventData(kind="store_set", subject=new or "none")
     )
+
+
+def _change_store(backups: VolumeBackups, old: str, new: str) -> VolumeBackups:
+    """Set aside the records of the backups at `old`, and bring back those at `new`. Either location
+    is "" for no store.
+    """
+    stores = {previous.location: previous.snapshots for previous in backups.previous_stores}
+    if old and backups.snapshots:
+        stores[old] = backups.snapshots
+    snapshots = stores.pop(new, () if old else backups.snapshots)
+    previous_stores = tuple(PreviousStoreBackups(*item) for item in stores.items())
+    return replace(
+        backups,
+        snapshots=snapshots,
+        previous_stores=previous_stores[-MAX_PREVIOUS_STORES:],
+        is_remote=None,
+    )
+
+
+def record_rival_clusters(state: State, command: c.RecordRivalClusters) -> State:
+    """Replace the cluster's rivals, and keep the time at which each was first noticed."""
+    backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
+    since_ms = {rival.name: rival.since_ms for rival in backups.rivals}
+    rivals = (replace(r, since_ms=since_ms.get(r.name, state.time_ms)) for r in command.rivals)
+    return _put_backups(state, CLUSTER_BACKUP_KEY, replace(backups, rivals=tuple(rivals)))
 
 
 def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
     """Record the start of a backup, restore or verification job.
 
-    A volume has one job at a time, and one job per scheduled time.
+    A volume has one job at a time, and one job per scheduled time. The first backup in a new store
+    is abandoned for any other job.
     """
     backups = state.backups.get(command.volume, VolumeBackups())
-    if backups.job is not None:
+    if backups.job is not None and (command.is_first_in_store or not backups.job.is_first_in_store):
         raise CommandRejectedError(
             f"cannot start another backup or restore job: a {backups.job.kind} of "
             f"{describe_backup_target(command.volume)} is already in "
@@ -123,6 +152,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
         like=command.like,
         preview=command.preview,
         by=command.by,
+        is_first_in_store=command.is_first_in_store,
     )
     return _put_backups(
         state,

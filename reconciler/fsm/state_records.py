@@ -419,6 +419,8 @@ class Task(ImmutableRecord, frozen=True, kw_only=True):
     missed_reason: str = ""
     pause: SchedulePause | None = added_in_format(10, None)
     """It lasts through deploys and rollbacks, until a user resumes the schedule."""
+    succeeded_ms: int = added_in_format(12, 0)
+    """When a `before` task last succeeded; 0 if that is unknown. It outlives the run's record."""
 
 
 class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
@@ -1302,6 +1304,8 @@ class BackupStore(ImmutableRecord, frozen=True, kw_only=True):
     password: EncryptedText
     key: EncryptedText | None = None
     at_ms: int = 0
+    returned_ms: int = added_in_format(12, 0)
+    """When the cluster changed to this store although it had backups already, as for a rescue."""
 
 
 class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
@@ -1346,6 +1350,28 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
     preview: str = added_in_format(4, "")
     by: str = added_in_format(6, "")
     """The user who requested a restore."""
+    is_first_in_store: bool = added_in_format(12, False)
+    """The leader started this backup after a change of store. It yields to a user's job."""
+
+
+class PreviousStoreBackups(ImmutableRecord, frozen=True, since=12):
+    """The backups that stayed in the store at `location` when the cluster left it."""
+
+    location: str
+    snapshots: tuple[BackupSnapshot, ...]
+
+
+class RivalCluster(ImmutableRecord, frozen=True, kw_only=True):
+    """Another cluster that runs the same workloads, because one was rebuilt from the other.
+
+    `is_replacement`: it is the rebuilt one. `backup_ms`: its newest backup in the store.
+    `since_ms`: when this cluster noticed it.
+    """
+
+    name: str
+    is_replacement: bool
+    backup_ms: int
+    since_ms: int = 0
 
 
 class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
@@ -1359,6 +1385,8 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     - `previous_lines`: the lineages of this volume in the clusters that this one was restored from;
       see `restore_lineages`.
     - `is_remote`: whether the last backup left its node; None if that is unknown.
+    - `previous_stores`: the backups that are not in the current store, newest store last.
+    - `rivals`: what the store's cluster backups show; only in the record of the cluster itself.
     """
 
     location: str = ""
@@ -1373,6 +1401,8 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     failure: str = ""
     previous_lines: tuple[str, ...] = added_in_format(10, ())
     is_remote: bool | None = added_in_format(10, None)
+    previous_stores: tuple[PreviousStoreBackups, ...] = added_in_format(12, ())
+    rivals: tuple[RivalCluster, ...] = added_in_format(12, ())
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:

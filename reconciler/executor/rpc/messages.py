@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitUsage, ResourceUser
-from reconciler.fsm.state_records import BackupSnapshot
+from reconciler.fsm.state_records import BackupSnapshot, RivalCluster
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
 from reconciler.versioned_structs import VersionedStruct, added_in_format
 
@@ -450,6 +450,8 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     failures: tuple[FailureReport, ...] = added_in_format(1, ())
     closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
     certificate_expires_ms: int = added_in_format(1, 0)
+    paused: tuple[str, ...] = added_in_format(1, ())
+    """The allocations that a backup has paused."""
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):
@@ -578,7 +580,7 @@ class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
 
     `store`: the backup store that contains it. `marked`: the store also contains the cluster's own
     repository, which distinguishes a mounted disk from an empty directory. `read_only`: write
-    nothing to it, not even a lock.
+    nothing to it, not even a lock. `keeps_all`: prune nothing.
     """
 
     store: str
@@ -587,6 +589,7 @@ class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
     key: EncryptedSecret | None = None
     marked: bool = False
     read_only: bool = added_in_format(10, False)
+    keeps_all: bool = added_in_format(1, False)
 
 
 class OpenBackupStoreRequest(VersionedStruct, frozen=True, tag="open", since=3, kw_only=True):
@@ -625,6 +628,8 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     owner: str = added_in_format(1, "")
     lines: tuple[str, ...] = added_in_format(1, ())
     cluster: ResticRepositoryConfig | None = added_in_format(1, None)
+    only_if_first: bool = added_in_format(12, False)
+    """Only list the backups if the store has one of this data already."""
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
@@ -643,6 +648,8 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     replaces: str = added_in_format(10, "")
     replaced_ms: int = added_in_format(10, 0)
     is_first: bool = added_in_format(1, False)
+    only_list: bool = added_in_format(12, False)
+    """Write nothing, and only report the rivals."""
 
 
 class FetchClusterBackupRequest(VersionedStruct, frozen=True, tag="fetch", since=3, kw_only=True):
@@ -755,3 +762,9 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     owner: str = added_in_format(1, "")
     no_backup: bool = added_in_format(1, False)
     is_remote: bool | None = added_in_format(1, None)
+    rivals: tuple[RivalCluster, ...] | None = added_in_format(1, None)
+    """The clusters that run the same workloads, if the cluster backups were listed."""
+    has_existed: bool = added_in_format(1, False)
+    """The store that was opened is not new."""
+    write_error: str = added_in_format(1, "")
+    """Why the store that was opened can only be read."""
