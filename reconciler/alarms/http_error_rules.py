@@ -34,13 +34,14 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
                 name,
                 "now",
                 f"{name} is failing requests: {episode.errors} of {episode.requests} "
-                f"({share}) ended in an HTTP error when it began or last changed{paths}",
+                f"({share}) {'hung or failed' if episode.has_hangs else 'failed'}{paths}",
                 since_ms=episode.since_ms,
                 cause=next(
                     (down[other] for other in (name, *spec.depends_on) if other in down), ""
                 ),
                 who=f"clients of {format_name_list(hosts)}",
-                hint="check its logs; if the last change caused the errors, roll it back",
+                hint=f"check its logs{', and the services that it waits for' * episode.has_hangs}; "
+                "if the last change caused the errors, roll it back",
                 line=f"mill logs {name}",
                 headline=f"{name} is failing {share} of its requests",
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reconciler.fsm.state_records import ImmutableRecord
+from reconciler.versioned_structs import added_in_format
 
 
 class HttpErrorEpisode(ImmutableRecord, frozen=True, kw_only=True):
@@ -17,3 +18,4 @@ class HttpErrorEpisode(ImmutableRecord, frozen=True, kw_only=True):
     errors: int
     paths: tuple[str, ...] = ()
     allocs: tuple[str, ...] = ()
+    has_hangs: bool = added_in_format(12, False)

@@ -44,6 +44,8 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     """Like `total_requests`. It is reported only for a single allocation."""
     dropped: int = added_in_format(1, 0)
     """The errors for which the service closed the connection without a response."""
+    has_hangs: bool = added_in_format(1, False)
+    """Some of the errors are requests that hung. Only the counts by allocation report this."""
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
@@ -51,7 +53,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
     sample clients and paths.
     """
     requests = errors = total_requests = dropped = 0
-    has_other_errors = False
+    has_other_errors = has_hangs = False
     clients: set[str] = set()
     paths: Counter[str] = Counter()
     for part in parts:
@@ -60,6 +62,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         dropped += part.dropped
         total_requests += part.total_requests
         has_other_errors |= part.has_other_errors
+        has_hangs |= part.has_hangs
         clients.update(part.clients)
         paths.update(dict(part.paths))
     return ResponseCounts(
@@ -70,6 +73,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         total_requests=total_requests,
         has_other_errors=has_other_errors,
         dropped=dropped,
+        has_hangs=has_hangs,
     )
 
 

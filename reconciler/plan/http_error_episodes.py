@@ -113,6 +113,7 @@ def _detect_episode(
                 errors=counts.errors,
                 paths=tuple(path for path, _ in counts.paths[:MAX_REPORTED_PATHS]),
                 allocs=history.allocs,
+                has_hangs=counts.has_hangs,
             )
     return None
 

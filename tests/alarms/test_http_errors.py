@@ -70,6 +70,22 @@ class Site:
                 self.edge.record(self.now_ms // 1000, entry)
             await self.recorder.poll()
 
+    async def stall(self, path: str, requests: int, polls: int = 1, status: int = 0) -> None:
+        """Let requests wait for 10 s before each poll. Without a `status`, the clients give up."""
+        (alloc,) = self.cluster.live_alloc_nodes("web")
+        for _ in range(polls):
+            self.now_ms += 10_000
+            for number in range(requests):
+                entry = AccessLogEntry(
+                    status=status,
+                    alloc=alloc,
+                    path=path.format("x" * number),
+                    duration_ms=10_000,
+                    upload_ms=0,
+                )
+                self.edge.record(self.now_ms // 1000, entry)
+            await self.recorder.poll()
+
     async def _query(self, node: str, query: ResponseCountsQuery) -> ResponseCountsReport:
         if node != "node-1":
             raise Unavailable(f"{node} is not responding")
@@ -95,10 +111,7 @@ async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> Non
     await site.serve(good=30, bad=15, polls=3)
     alarm = site.alarm
     assert alarm is not None
-    assert (
-        alarm.what == "web is failing requests: 45 of 135 (33%) ended in an HTTP error when it "
-        "began or last changed, mostly /pay"
-    )
+    assert alarm.what == "web is failing requests: 45 of 135 (33%) failed, mostly /pay"
     assert (alarm.severity, alarm.who) == ("now", "clients of shop.example.com")
     assert "web" in find_last_change_before_each_alarm(site.state, [alarm])[alarm.id].services
     await site.serve(good=45, polls=POLLS_PER_MINUTE + 1)
@@ -152,4 +165,35 @@ async def test_new_version_ends_the_alarm_only_if_it_serves(is_fixed: bool) -> N
 async def test_nothing_is_recorded_while_a_node_runs_an_older_format() -> None:
     site = Site(node_format=7)
     await site.serve(bad=20, polls=6)
+    assert site.writes == []
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_hangs_on_a_quick_path_raise_an_alarm_until_it_responds(is_replaced: bool) -> None:
+    site = Site()
+    await site.serve(good=10)
+    if is_replaced:
+        site.deploy(image="web:2")
+    await site.stall("/pay", 5, polls=3)
+    assert site.alarm.what.endswith("15 of 15 (100%) hung or failed, mostly /pay")
+    await site.stall("/pay", 5, polls=90 * POLLS_PER_MINUTE)
+    assert site.alarm is not None
+    await site.serve(good=10, polls=POLLS_PER_MINUTE + 1)
+    assert site.alarm is None
+
+
+async def test_hangs_on_all_paths_raise_an_alarm_even_if_none_is_known() -> None:
+    site = Site()
+    await site.stall("/blog/{}", 6, polls=3)
+    assert site.alarm is not None
+
+
+async def test_abandoned_long_polls_raise_no_alarm() -> None:
+    site = Site()
+    await site.serve(good=20)
+    await site.stall("/events", 10, polls=30)
+    await site.stall("/pay", 25, status=200)  # this path has become a long poll
+    for _ in range(30):
+        await site.stall("/pay", 10)
+        await site.serve(good=15)
     assert site.writes == []

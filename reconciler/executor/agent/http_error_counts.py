@@ -4,7 +4,8 @@ the `errors` alarm.
 Every allocation is counted, because any of them may become the old version of a watched deploy.
 
 A stall is a request that its client gave up waiting for. It is an error only if it cannot be a long
-poll or a stream: the old version served that path quickly, or the new one responds to nothing.
+poll or a stream: the old version served that path quickly, or the new one responds to nothing. The
+counts by allocation have no old version, and rely on `hang_detection.py` instead.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
+from reconciler.executor.agent.hang_detection import HangDetector
 from reconciler.executor.agent.request_outcomes import (
     MIN_STALL_MS,
     AccessLogEntry,
@@ -34,6 +38,7 @@ from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 MAX_ALLOCATIONS = 5_000
 """Each takes 2 to 10 KB, and more with errors. The one without traffic for longest is dropped."""
+MAX_SERVICES = 1_000
 RING_S = ERROR_WINDOW_S + 15
 """An old allocation still finishes requests after the switch. They must not erase its window."""
 PATH_SAMPLES = 50
@@ -112,6 +117,24 @@ class _AllocationResponses:
         self.slowness: dict[str, int] = {}
         """By path pattern: how many more quick responses it needs to count as quick."""
         self.stalls: dict[_StallKey, _StallGroup] = {}
+        self._hangs: _AllocationResponses | None = None
+        """The stalls that were hangs, as failed requests. Most allocations never have one."""
+
+    def add_hang(self, at_s: int, entry: AccessLogEntry) -> None:
+        self._hangs = self._hangs or _AllocationResponses()
+        self._hangs.add_request(at_s)
+        self._hangs.mark_failed(at_s, entry)
+        self.last_request_s = at_s
+
+    def count_with_hangs(self, window: range) -> ResponseCounts:
+        if self._hangs is None:
+            return self.count(window)
+        responses, hangs = self.count(window), self._hangs.count(window)
+        return replace(
+            merge_response_counts((responses, hangs)),
+            total_errors=responses.total_errors + hangs.total_errors,
+            has_hangs=hangs.errors > 0,
+        )
 
     def record_speed(self, pattern: str, *, is_slow: bool) -> None:
         slowness = self.slowness.pop(pattern, 0) + (QUICK_RESPONSES_PER_SLOW if is_slow else -1)
@@ -176,6 +199,7 @@ class RecentResponseCounter:
 
     def __init__(self) -> None:
         self._by_alloc: OrderedDict[str, _AllocationResponses] = OrderedDict()
+        self._hang_detectors: dict[str, HangDetector] = {}
 
     def record(self, at_s: int, entry: AccessLogEntry) -> None:
         """Count one request from the access log towards the allocation that it was sent to."""
@@ -189,13 +213,23 @@ class RecentResponseCounter:
                 self._by_alloc.popitem(last=False)
         self._by_alloc.move_to_end(entry.alloc)
         pattern = _path_pattern(entry.path)
-        responses.record_speed(pattern, is_slow=entry.waited_ms >= MIN_STALL_MS)
+        is_slow = entry.waited_ms >= MIN_STALL_MS
+        responses.record_speed(pattern, is_slow=is_slow)
+        if self._get_hang_detector(entry.service).is_hang(pattern, outcome, is_slow=is_slow):
+            responses.add_hang(at_s, entry)
         if outcome in ("unanswered", "unfinished"):
             responses.add_stall(_StallKey(at_s, pattern, outcome == "unfinished"), entry.visitor)
             return
         responses.add_request(at_s)
         if outcome == "failed":
             responses.mark_failed(at_s, entry)
+
+    def _get_hang_detector(self, service: str) -> HangDetector:
+        detectors = self._hang_detectors
+        detectors[service] = detectors.pop(service, None) or HangDetector()
+        if len(detectors) > MAX_SERVICES:
+            del detectors[next(iter(detectors))]
+        return detectors[service]
 
     def report(self, query: ResponseCountsQuery, now_s: int) -> ResponseCountsReport:
         """Return the HTTP request and error counts of the new and old allocations that `query`
@@ -229,7 +263,7 @@ class RecentResponseCounter:
             new=merge_response_counts((new_counts, *hangs)),
             old=merge_response_counts((old_counts, *old_hangs)),
             by_alloc={
-                alloc: responses.count(window)
+                alloc: responses.count_with_hangs(window)
                 for alloc, responses in self._by_alloc.items()
                 if query.by_alloc
                 and (responses.last_request_s in window or alloc in query.new_allocs)

@@ -31,7 +31,7 @@ from reconciler.util.containment import contain
 log = structlog.get_logger()
 
 POLL_INTERVAL_S = 10.0
-HTTP_ERRORS_FORMAT = 8
+HTTP_ERRORS_FORMAT, HANGS_FORMAT = 8, 12
 _QUERY = ResponseCountsQuery(new_allocs=(), old_allocs=(), switch_age_s=0, by_alloc=True)
 
 
@@ -70,6 +70,8 @@ class HttpErrorRecorder:
                     self._histories[name] = self._extend_history(state, name, reports, now_ms)
                     limit_percent = get_error_limit_percent(specs[name])
                     after = decide_episode(before, self._histories[name], limit_percent, now_ms)
+                if after is not None and not state.all_nodes_support_format(HANGS_FORMAT):
+                    after = replace(after, has_hangs=False)
                 if after != before:
                     await self._ledger.propose_command(RecordHttpErrors(name, after))
                     if after is None:  # The errors of this episode must not start the next one.
