@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +26,8 @@ RESOLVE_DELAY_S, MAX_RESOLVE_DELAY_S = 300.0, 3_600.0
 """How long an alarm must be absent to count as resolved. Doubles with each recurrence."""
 RECURRENCE_WINDOW_MS = 24 * 3_600_000
 """An alarm that fires again within a day of being resolved counts as a recurrence."""
+MIN_RECOVERY_S = 60.0
+"""An outage that keeps returning sooner than this is one flapping problem."""
 MAX_CAUSES, MAX_SYMPTOMS = 10, 5
 """Limits for one notification; further causes and symptoms are only counted."""
 MAX_RESOLVED = 100
@@ -70,15 +74,42 @@ class AlarmNotification(msgspec.Struct, frozen=True, kw_only=True):
         ).hexdigest()[:24]
 
 
+class ObservedOutage(NamedTuple):
+    """A period in which an alarm affected users, after `recovery_s` in which it did not."""
+
+    start_s: float
+    start_ms: int
+    recovery_s: float = math.inf
+    end_s: float | None = None
+
+
 class AlarmFirstAndLastSeen(msgspec.Struct):
     """When this leader first and last observed an alarm, by the monotonic clock.
 
-    `first_ms` is `first_s` by the wall clock.
+    `first_ms` is `first_s` by the wall clock. `outage` is the last period in which the alarm had
+    the severity `now`.
     """
 
     first_s: float
     last_s: float
     first_ms: int = 0
+    outage: ObservedOutage | None = None
+
+    def observe(self, alarm: Alarm | None, now_s: float, now_ms: int) -> None:
+        """Record the alarm as it is now, or None if it is absent."""
+        outage = self.outage
+        if alarm is not None and alarm.severity == "now":
+            if outage is None and self.first_s == now_s:
+                # It may have begun under an earlier leader. Other kinds have no stable start.
+                is_dated = alarm.kind in (AlarmKind.ERRORS, AlarmKind.NODE)
+                self.outage = ObservedOutage(now_s, alarm.since_ms if is_dated else 0)
+            elif outage is None or outage.end_s is not None:
+                recovery_s = now_s - (outage.end_s if outage and outage.end_s else self.first_s)
+                self.outage = ObservedOutage(now_s, now_ms, recovery_s)
+        elif outage is not None and outage.end_s is None:
+            self.outage = outage._replace(end_s=now_s)
+        if alarm is not None:
+            self.last_s = now_s
 
 
 def build_due_notification(
@@ -136,14 +167,18 @@ def build_due_notification(
             or now_s - observations[root.id].first_s < notify_delay_s
         ):
             continue
+        is_new_outage = previous is not None and _is_new_outage(
+            root, previous, observations[root.id].outage, now_s - notify_delay_s
+        )
         # The stored severity is a plain string, but always one of the three severities.
         if (
             previous
             and not previous.over_ms
+            and not is_new_outage
             and SEVERITY_RANK[root.severity] >= SEVERITY_RANK[previous.severity]  # type: ignore[index]
         ):
             continue
-        is_recurrence = (
+        is_recurrence = is_new_outage or (
             previous is not None
             and bool(previous.over_ms)
             and now_ms - previous.over_ms < RECURRENCE_WINDOW_MS
@@ -180,6 +215,27 @@ def build_due_notification(
         more=max(0, len(firing) - MAX_CAUSES),
         told=(*records, *resolved_records),
         occurrence=tuple(occurrence),
+    )
+
+
+def _is_new_outage(
+    alarm: Alarm, previous: SentNotification, outage: ObservedOutage | None, begun_by_s: float
+) -> bool:
+    """Return True if users are affected again, while the message about the last time is still open.
+
+    The `errors` alarm cannot flap, because it ends only on evidence.
+    """
+    return (
+        outage is not None
+        and alarm.severity == previous.severity == "now"
+        and not previous.over_ms
+        and outage.start_ms > previous.at_ms
+        and outage.start_s <= begun_by_s
+        and (
+            previous.times == 1
+            or outage.recovery_s >= MIN_RECOVERY_S
+            or alarm.kind == AlarmKind.ERRORS
+        )
     )
 
 

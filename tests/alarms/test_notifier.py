@@ -195,6 +195,27 @@ def test_flapping_alarm_is_notified_once_and_resolved_after_a_stable_period() ->
     assert evaluate(4_830, web, sample_alarm("new")) == "began"
 
 
+@pytest.mark.parametrize(
+    ("kind", "recovery_s", "messages"), [("errors", 10, 4), ("service", 90, 4), ("service", 10, 2)]
+)
+def test_outage_is_announced_again_before_the_last_one_is_resolved(
+    kind: str, recovery_s: int, messages: int
+) -> None:
+    alarm, spec = sample_alarm("web", "now", kind), AlarmSpec(name="team", slack="url")
+    seen, records, ids = AlarmFirstAndLastSeen(0, 0), {}, []
+    start_ms, period_s = alarm.since_ms, 60 + recovery_s
+    for at_s in range(0, 4 * period_s, 5):
+        active, now_ms = [alarm] * (at_s % period_s < 60), start_ms + 1000 * at_s
+        seen.observe(next(iter(active), None), at_s, now_ms)
+        if message := build_due_notification(
+            "team slack", spec, "mill", active, records, {alarm.id: seen}, (), now_ms, at_s, 30
+        ):
+            assert (at_s % period_s, message.over) == (30, ())
+            records.update({item.key: item for item in message.told})
+            ids.append(message.id)
+    assert len(set(ids)) == len(ids) == messages
+
+
 async def test_simultaneous_alarms_are_batched_into_one_notification(
     harness: NotifierHarness, webhook: FakeWebhookServer
 ) -> None:
