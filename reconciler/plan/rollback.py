@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
+from reconciler.fsm.declared_secrets import is_declared_by_source
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
@@ -45,6 +46,7 @@ from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
 
 _LASTING_EFFECT_RE = re.compile(r" is not (undone|rolled back|restored)\b")
+_RETURNING_SECRET_RE = re.compile(r"secret \S+ returns from version \d+ to version \d+")
 
 
 class CommitRollback(msgspec.Struct, frozen=True):
@@ -257,7 +259,8 @@ def has_rollback_effect(state: State, plan: DeployPlan) -> bool:
 def add_rollback_warnings(state: State, plan: DeployPlan, undone: Sequence[Deploy]) -> DeployPlan:
     """Return the plan of a user's rollback with the warnings that every rollback has."""
     secrets = [(c.name, c.previous_version, c.version) for c in plan.secrets if c.changes_value]
-    warnings = (*plan.warnings, *list_rollback_warnings(state, undone, plan.changes, secrets))
+    warnings = list_rollback_warnings(state, undone, plan.changes, secrets, is_manual=True)
+    warnings = (*plan.warnings, *warnings)
     return replace(plan, warnings=warnings, view=replace(plan.view, warnings=warnings))
 
 
@@ -266,6 +269,8 @@ def list_rollback_warnings(
     undone: Sequence[Deploy],
     changes: Sequence[ServiceChange],
     secrets: Iterable[tuple[str, int, int]] = (),
+    *,
+    is_manual: bool = False,
 ) -> tuple[str, ...]:
     """Return what a user must know about any rollback, manual or automatic, before it is applied.
 
@@ -297,10 +302,18 @@ def list_rollback_warnings(
         *(
             f"secret {name} returns from version {current} to version {restored}; check that "
             "this value is still valid, and has not leaked"
+            + (_format_keep_secrets_hint(state, name) if is_manual else "")
             for name, (current, restored) in sorted(versions.items())
         ),
         *restarts,
     )
+
+
+def _format_keep_secrets_hint(state: State, name: str) -> str:
+    secret = state.secrets.get(name)
+    if secret is None or not is_declared_by_source(state, secret):
+        return ""
+    return f"; to keep the current value, use: mill git rollback {secret.source} --keep-secrets"
 
 
 def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
@@ -339,8 +352,13 @@ def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]
 
 
 def list_lasting_effects(rollback: Deploy) -> list[str]:
-    """Return those of a rollback's recorded warnings that say what it has not undone."""
-    return [text for text in rollback.warnings if _LASTING_EFFECT_RE.search(text)]
+    """Return those of a rollback's recorded warnings that say what it has not undone, or
+    which secrets went back.
+    """
+    return [
+        *(text for text in rollback.warnings if _LASTING_EFFECT_RE.search(text)),
+        *(match[0] for text in rollback.warnings if (match := _RETURNING_SECRET_RE.match(text))),
+    ]
 
 
 def list_deploys_after(

@@ -39,6 +39,7 @@ class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
     route = Route("GET", "/v1/sources/{name}/rollback", role="read")
     name: str
     to: Annotated[str, Query("Commit or release to go to instead of the previous release")] = ""
+    keep_secrets: Annotated[bool, Query("Keep the current values of declared secrets")] = False
 
 
 class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):

@@ -117,12 +117,14 @@ class RollbackSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_un
 
     `to` is a deployed commit or the id of a release, by default the previous good release. `reason`
     is recorded with the hold that pauses the source's deploys. The request is rejected if
-    `expected_release` is no longer the live one.
+    `expected_release` is no longer the live one. With `keep_secrets`, declared secrets keep their
+    current values.
     """
 
     to: str = ""
     reason: str = ""
     expected_release: str | UnsetType = UNSET
+    keep_secrets: bool | UnsetType = UNSET
 
 
 class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from reconciler.api.calls.deploys import RollbackSource
 from reconciler.api.calls.releases import ListReleases
@@ -67,10 +68,21 @@ def _validate_target_option(
     metavar="TEXT",
     help="Reason for the rollback, shown while the git source's deploys are paused",
 )
+@click.option(
+    "--keep-secrets",
+    is_flag=True,
+    help="Keep the current values of declared secrets, such as a key that was rotated since",
+)
 @confirmation_options
 @pass_settings
 def rollback_source(
-    settings: CliSettings, name: str, to: str, reason: str, dry_run: bool, yes: bool
+    settings: CliSettings,
+    name: str,
+    to: str,
+    reason: str,
+    keep_secrets: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> int:
     """Roll all services of a source back to an earlier commit.
 
@@ -90,17 +102,15 @@ def rollback_source(
     from reconciler.api.calls.plans import PlanSourceRollback
     from reconciler.cli.commands.deploy import follow_deploy_stream
 
-    body = RollbackSourceRequest(to=to, reason=reason)
+    body = RollbackSourceRequest(to=to, reason=reason, keep_secrets=keep_secrets or UNSET)
     if dry_run or (can_ask(settings) and not yes):
-        plan, raw = send_call(settings, PlanSourceRollback(name, to=to))
+        plan, raw = send_call(settings, PlanSourceRollback(name, to=to, keep_secrets=keep_secrets))
         if dry_run:
             print_result(settings, raw, lambda: _format_rollback_plan(plan))
             return 0
         target = plan.target.commit[:SHORT_COMMIT_CHARS]
         confirm_plan(_format_rollback_plan(plan), sanitize_line(f"Roll {name} back to {target}?"))
-        body = RollbackSourceRequest(
-            to=plan.target.id, reason=reason, expected_release=plan.release or UNSET
-        )
+        body = replace(body, to=plan.target.id, expected_release=plan.release or UNSET)
     return follow_deploy_stream(
         settings, lambda client: client.start_deploy(RollbackSource(name, body, wait=True))
     )

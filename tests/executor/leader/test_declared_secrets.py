@@ -117,13 +117,11 @@ class SourceUnderTest:
         self.harness.cluster.submit(c.RollBackDeploy(deploy, failure))
         self.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
 
-    async def roll_back(self, commit: str = "") -> None:
-        state = self.harness.cluster.state
-        self.harness.execute(
-            await self.harness.admission.admit(
-                state, SourceRollbackRequest(self.name, commit, ROLLBACK)
-            )
-        )
+    async def roll_back(self, commit: str = "", *, keep_secrets: bool = False) -> AdmittedDeploy:
+        request = SourceRollbackRequest(self.name, commit, ROLLBACK, keep_secrets=keep_secrets)
+        admitted = await self.harness.admission.admit(self.harness.cluster.state, request)
+        self.harness.execute(admitted)
+        return admitted
 
 
 @pytest.fixture
@@ -240,6 +238,41 @@ async def test_failed_value_is_not_deployed_again_but_a_corrected_one_is(
         await shop.admit(FROM_FILE + WEB + OTHER, FILES[SECOND])
     await shop.push(FROM_FILE + WEB, FILES[THIRD])
     assert live_value(harness) == THIRD
+
+
+@pytest.mark.parametrize("changed", ["web", "other"])
+async def test_value_is_not_blamed_for_a_failed_commit_with_other_changes(
+    harness: AdmissionHarness, shop: SourceUnderTest, changed: str
+):
+    good = FROM_FILE + WEB + OTHER
+    bad = good.replace(f'service "{changed}" {{', f'service "{changed}" {{\nuser = "7"\n')
+    await shop.push(good, FILES[FIRST])
+    shop.fail(await shop.start(bad, FILES[SECOND]))
+    with pytest.raises(VersionAlreadyRolledBackError, match=f"this version of {changed}"):
+        await shop.admit(bad, FILES[SECOND])
+    await shop.push(good, FILES[SECOND])
+    assert current_value(harness) == SECOND
+
+
+@pytest.mark.parametrize("keep_secrets", [False, True])
+async def test_rollback_past_a_rotation_can_keep_the_value_and_never_blames_it(
+    harness: AdmissionHarness, shop: SourceUnderTest, keep_secrets: bool
+):
+    def make_manifest(user: int) -> str:
+        return FROM_FILE + service_manifest("web", extra=f'user = "{user}"\n{USES_KEY}')
+
+    good = await shop.push(make_manifest(1), FILES[FIRST])
+    await shop.push(make_manifest(2), FILES[FIRST])
+    await shop.push(make_manifest(2), FILES[SECOND])
+    rollback = await shop.roll_back(good.start.origin.commit, keep_secrets=keep_secrets)
+    state = harness.cluster.state
+    assert state.live_spec("web").user == "1"
+    assert current_value(harness) == (SECOND if keep_secrets else FIRST)
+    assert state.live_revision("web").secrets[0].version == (2 if keep_secrets else 1)
+    assert ("--keep-secrets" in " ".join(rollback.view.warnings)) != keep_secrets
+    harness.cluster.submit(c.ReleaseSourceHold("shop"))
+    await shop.push(make_manifest(3), FILES[SECOND])
+    assert current_value(harness) == SECOND
 
 
 async def test_git_rollback_restores_the_value_of_its_commit(

@@ -171,11 +171,14 @@ async def test_released_service_does_not_move_to_another_source(harness: Admissi
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_rollback_does_not_apply_a_secret_that_a_restart_is_refused(
+async def test_rollback_by_a_non_admin_keeps_the_secret_values_that_run(
     harness: AdmissionHarness, is_removed: bool
 ) -> None:
     def make_manifest(user: int) -> str:
         return service_manifest(extra=f'user = "{user}"\nenv {{ K = "${{secret(key)}}" }}')
+
+    def list_secret_versions(admitted: AdmittedDeploy) -> list[int]:
+        return [pin.version for change in admitted.start.changes for pin in change.secrets]
 
     async def roll_back_source(origin: DeployTrigger) -> AdmittedDeploy:
         request = SourceRollbackRequest("prod", "", origin)
@@ -188,14 +191,17 @@ async def test_rollback_does_not_apply_a_secret_that_a_restart_is_refused(
     protect(harness)
     await roll_back_source(ROLLBACK)
     harness.set_secret("key", "second")
-    with pytest.raises(SourceProtectedError, match="newer value of secret key"):
-        await roll_back_source(ROLLBACK)
-    await roll_back_source(replace(ROLLBACK, token=ROOT_TOKEN_ID))
+    admitted = await roll_back_source(ROLLBACK)
+    assert list_secret_versions(admitted) == [1]
+    assert any("an admin runs: mill restart web" in text for text in admitted.view.warnings)
+    assert list_secret_versions(await roll_back_source(replace(ROLLBACK, token=ROOT_TOKEN_ID))) == [
+        2
+    ]
     if not is_removed:
-        with pytest.raises(SourceProtectedError, match="newer value of secret key"):
-            await harness.rollback("web", None, ROLLBACK)
+        assert list_secret_versions(await harness.rollback("web", None, ROLLBACK)) == [1]
         harness.execute(await harness.restart("web", origin=replace(ADMIN, kind="restart")))
-        await roll_back_source(ROLLBACK)
+        harness.set_secret("key", "third")
+        assert list_secret_versions(await roll_back_source(ROLLBACK)) == [2]
 
 
 SHOP = 'project = "shop"\n'

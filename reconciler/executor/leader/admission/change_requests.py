@@ -46,6 +46,7 @@ class RollbackRequest(msgspec.Struct, frozen=True):
 class SourceRollbackRequest(msgspec.Struct, frozen=True):
     """A request to roll a git source back to a commit or a release ("" is the previous one), and to
     pause its deploys. `expected_release` is the live release that the user has reviewed.
+    `keep_secrets` leaves the source's declared secrets at their current values.
     """
 
     name: str
@@ -54,6 +55,7 @@ class SourceRollbackRequest(msgspec.Struct, frozen=True):
     key: str = ""
     reason: str = ""
     expected_release: str = ""
+    keep_secrets: bool = False
 
 
 class RemovalRequest(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     SourceRollbackRequest,
 )
+from reconciler.executor.leader.admission.source_protection import keep_running_secrets
 from reconciler.executor.leader.admission.stage_types import DeployIntent
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
@@ -21,7 +22,7 @@ from reconciler.plan.declared_secrets import (
     secret_versions_for_service_rollback,
     with_declared_secret_versions,
 )
-from reconciler.plan.diff import DesiredService
+from reconciler.plan.diff import DesiredService, latest_secret_versions
 from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
 from reconciler.plan.releases.rollback_targets import (
     check_live_release,
@@ -62,7 +63,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             "cannot roll back: a revision number applies to one service only",
             hint="for a commit, run: mill git rollback SOURCE --to COMMIT",
         )
-    desired_services, subjects, warnings, undone = zip(
+    desired_services, subjects, targets, undone = zip(
         *(_rollback_desired_state(state, service_name, to) for service_name in names),
         strict=True,
     )
@@ -91,17 +92,32 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
         f"this rollback; use --hold to prevent that"
         for source in sources
     ]
-    return DeployIntent(
+    intent = DeployIntent(
         origin,
         services=desired_services,
         hold=_build_hold(state, sources[0], origin, request.reason) if hold else None,
-        warnings=(*filter(None, warnings), *list_kept_task_warnings(state, passed), *notes),
+        warnings=(*list_kept_task_warnings(state, passed), *notes),
         undone=passed,
         error_if_unchanged=Conflict(
             f"nothing to roll back: {name} already runs the version of that revision",
             hint=f"choose another one with --to; list them with: mill services {name}",
         ),
     )
+    intent = keep_running_secrets(state, intent)
+    newer = (
+        f"{desired.spec.name} will use the latest version of secret {' and '.join(secrets)}, not "
+        f"the version from revision {target.number}"
+        for desired, target in zip(intent.services, targets, strict=True)
+        if (secrets := _list_newer_secrets(state, desired, target))
+    )
+    return replace(intent, warnings=(*newer, *intent.warnings))
+
+
+def _list_newer_secrets(state: State, desired: DesiredService, target: Revision) -> list[str]:
+    latest = latest_secret_versions(desired.spec, state)
+    return [
+        pin.name for pin in desired.secrets or () if pin in latest and pin not in target.secrets
+    ]
 
 
 def read_source_rollback(request: SourceRollbackRequest, state: State) -> DeployIntent:
@@ -128,10 +144,10 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     target = describe_commit(release.deploy.origin)
     if history.live and history.live.commit == release.commit and history.live != release:
         target += f" with its earlier settings (release {release.id})"
-    secrets = plan_secret_rollback(state, name, release.secrets)
+    secrets = plan_secret_rollback(state, name, () if request.keep_secrets else release.secrets)
     restored_state = state_with_secret_changes(state, secrets.changes)
     origin = replace(request.origin, subject=f"{name} back to {target}")
-    return DeployIntent(
+    intent = DeployIntent(
         origin,
         services=with_declared_secret_versions(
             rollback_plan.desired_services, secrets, restored_state
@@ -163,6 +179,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
             _format_hold_notice(name),
         ),
     )
+    return keep_running_secrets(state, intent)
 
 
 def require_live_service(state: State, name: str) -> tuple[Service, Revision, ServiceSpec]:
@@ -190,8 +207,8 @@ def _check_pinned_secrets_exist(
 
 def _rollback_desired_state(
     state: State, name: str, to: int | None
-) -> tuple[DesiredService, str, str, list[Deploy]]:
-    """Return an earlier revision to deploy, a description of the step, a warning or "", and the
+) -> tuple[DesiredService, str, Revision, list[Deploy]]:
+    """Return an earlier revision to deploy, a description of the step, its record, and the
     deploys that it goes back past.
 
     It gets the newest secrets, because other systems no longer accept older ones, unless the
@@ -206,20 +223,11 @@ def _rollback_desired_state(
         if only_secrets_differ
         else secret_versions_for_service_rollback(spec, target, state)
     )
-    newer = [pin.name for pin in pins if pin not in target.secrets]
-    warning = (
-        (
-            f"{name} will use the latest version of secret {' and '.join(newer)}, not the "
-            f"version from revision {target.number}"
-        )
-        if newer
-        else ""
-    )
     subject = describe_rollback(state, live, target)
     if release := find_release_of_revision(state, service, target):
         subject = f"back to {describe_commit(release.deploy.origin)}, {subject}"
     undone = list_deploys_after(state, service.owner, target.deploy, {name})
-    return DesiredService(spec, target.digest, secrets=pins), subject, warning, undone
+    return DesiredService(spec, target.digest, secrets=pins), subject, target, undone
 
 
 def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:

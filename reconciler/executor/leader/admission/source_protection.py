@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.admission.stage_types import PlannedDeploy
+from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -25,7 +25,7 @@ from reconciler.fsm.state_records import (
     Source,
 )
 from reconciler.plan.deploy_plan import DeployPlan
-from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.diff import ServiceDiff, latest_secret_versions
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold
@@ -149,7 +149,10 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
                 service.owner,
                 f"choose another version with --to, or run: mill git rollback {service.owner}",
             )
-        if new := {*diff.secrets} - {*planned.plan.secret_versions, *_iter_used_pins(state, diff)}:
+        if new := {*diff.secrets} - {
+            *planned.plan.secret_versions,
+            *_iter_used_pins(state, diff.service),
+        }:
             raise SourceProtectedError(
                 f"roll back {diff.service} with a newer value of secret {min(new).name}",
                 diff.owner,
@@ -157,16 +160,51 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
             )
 
 
-def _iter_used_pins(state: State, diff: ServiceDiff) -> Iterator[PinnedSecretVersion]:
-    """Yield the secret versions that a service runs with, or ran with in a good revision."""
+def _iter_used_pins(state: State, name: str) -> Iterator[PinnedSecretVersion]:
+    """Yield the secret versions that a service runs with, then those of its good revisions."""
     removed = (item for deploy in state.deploys.values() for item in deploy.removed)
-    for service in (state.services[diff.service],) if diff.action == "update" else removed:
-        if service.name == diff.service:
+    for service in (state.services[name],) if state.live_revision(name) else removed:
+        if service.name == name:
             for revision in (
                 service.find_revision(service.live),
                 *list_good_revisions(state, service),
             ):
                 yield from revision.secrets if revision else ()
+
+
+def keep_running_secrets(state: State, rollback: DeployIntent) -> DeployIntent:
+    """Return a rollback that applies no secret value which its user may not apply.
+
+    In a protected source, a value that was set since a service started needs an admin. For other
+    users, the service keeps the value that it has.
+    """
+    if is_started_by_admin(state, rollback.origin):
+        return rollback
+    services, withheld = [], dict[str, set[str]]()
+    for desired in rollback.services:
+        name = desired.spec.name
+        owner = desired.restores_to or find_workload_owner(state, name)
+        pins = (
+            latest_secret_versions(desired.spec, state)
+            if desired.secrets is None
+            else desired.secrets
+        )
+        used = list(_iter_used_pins(state, name)) if is_protected(state.sources.get(owner)) else []
+        older = {
+            pin.name: next((other for other in used if other.name == pin.name), pin)
+            for pin in pins
+            if pin not in (*used, *rollback.secrets.versions)
+        }
+        kept = tuple(older.get(pin.name, pin) for pin in pins)
+        services.append(desired if kept == pins else replace(desired, secrets=kept))
+        for pin in {*pins} - {*kept}:
+            withheld.setdefault(pin.name, set()).add(name)
+    warnings = (
+        f"secret {secret} keeps the value that runs; to apply the newer one, an admin runs: "
+        f"mill restart {' '.join(sorted(names))}"
+        for secret, names in sorted(withheld.items())
+    )
+    return replace(rollback, services=services, warnings=(*rollback.warnings, *warnings))
 
 
 def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:

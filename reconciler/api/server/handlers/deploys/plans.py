@@ -201,7 +201,10 @@ async def plan_source_rollback(
     state, to = await ctx.read_cluster_state(), validate_rollback_target(call.to)
     name = require_source(state, call.name).name
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
-        state, SourceRollbackRequest(name, to, ctx.build_deploy_trigger("rollback"))
+        state,
+        SourceRollbackRequest(
+            name, to, ctx.build_deploy_trigger("rollback"), keep_secrets=call.keep_secrets
+        ),
     )
     target, live = (
         find_source_rollback_target(state, name, to),

@@ -147,6 +147,7 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
         key,
         reason=reason,
         expected_release=body.expected_release or "",
+        keep_secrets=bool(body.keep_secrets),
     )
     return await _start_change(ctx, call, request)
 
