@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 EXIT_INTERRUPTED = 130
 """The exit code after Ctrl-C, which is part of the CLI's contract."""
+EXIT_TERMINATED = 143
+"""The exit code after SIGTERM."""
 MAX_WHY_CHARS = 200
 """The length of the longest reason that the audit log stores."""
 PAIR_METAVAR = "NAME=VALUE"

@@ -15,7 +15,7 @@ import tty
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
+from reconciler.cli.options import EXIT_INTERRUPTED, EXIT_TERMINATED, CliSettings
 from reconciler.cli.output import sanitize_container_line
 from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
@@ -40,7 +40,6 @@ CHUNK_BYTES = 64 * 1024
 
 CONNECTION_LOST_MESSAGE = "the connection to the container was lost, and the command was terminated"
 MAX_TERMINAL_DIMENSION = 1_000
-EXIT_TERMINATED = 143
 _PARTIAL_COLOR_CODE_RE = re.compile(r"(\x1b(\[[0-9;:]{0,30})?)?$")
 
 
@@ -119,7 +118,8 @@ async def attach_stdio_to_exec_session(
 ) -> ExitFrame:
     """Connect an exec session to standard input, output and error until its command exits.
 
-    With `signals`, Ctrl-C is forwarded to the command; otherwise it cancels this call.
+    With `signals`, Ctrl-C is forwarded to the command and SIGTERM ends the session. Otherwise the
+    caller handles both, by cancelling this call.
     """
     loop = asyncio.get_running_loop()
     tasks: set[asyncio.Task[bool]] = set()
@@ -153,7 +153,8 @@ async def attach_stdio_to_exec_session(
             stack.callback(
                 signal.signal, signal.SIGTTIN, signal.signal(signal.SIGTTIN, signal.SIG_IGN)
             )
-        handle_signal(signal.SIGTERM, terminated.set)
+        if signals:
+            handle_signal(signal.SIGTERM, terminated.set)
         relay = asyncio.ensure_future(
             relay_exec_session_io(
                 session,

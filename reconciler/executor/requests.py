@@ -272,6 +272,7 @@ class StartTaskRunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     Set one of `task`, `service` (with a `command`) or `image`. Sizes and durations are written as
     in a manifest; a plain number is bytes or seconds. With `terminal` or `piped`, the run waits for
     a client to attach with `GET /v1/exec/{id}?attach=true`. `volumes` mounts the service's volumes.
+    `entrypoint` replaces the entrypoint and drops the default command; `[]` only removes it.
     """
 
     task: str = ""
@@ -285,6 +286,12 @@ class StartTaskRunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     volumes: bool = False
     terminal: bool = False
     piped: bool = False
+    entrypoint: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def changes_program(self) -> bool:
+        """True if the caller, and not only a manifest, decides what the container executes."""
+        return bool(self.image or self.command or self.env) or self.entrypoint is not msgspec.UNSET
 
 
 class ConfigureAcmeRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

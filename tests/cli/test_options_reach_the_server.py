@@ -123,6 +123,7 @@ NEEDS = {
     "git previews --off": "web",
     "logs": "--grep x web",
     "logs --access": "web",
+    "logs --project": "",
     "logs --status": "--access",
     "restore": "--from /store --password-file web.mill",
     "restore --finish": "",

@@ -239,6 +239,18 @@ async def test_run_is_killed_if_client_dies_before_end_of_input(mill: RemoteCli)
     assert task_row.endswith(b"was killed by signal 9")
 
 
+async def test_sigterm_stops_the_run(mill: RemoteCli) -> None:
+    script = "trap exit TERM; echo started; busybox sleep 4722 & wait"
+    process = await mill.start("run", "box", "--", "sh", "-c", script)
+    assert process.stdout is not None
+    assert await process.stdout.readline() == b"started\n"
+    await asyncio.to_thread(wait_until, lambda: is_sleep_running("4722"), "it begins")
+    process.terminate()
+    _, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+    assert (process.returncode, b"is being stopped" in errors) == (143, True), errors
+    await asyncio.to_thread(wait_until, lambda: not is_sleep_running("4722"), "it ends")
+
+
 async def test_shell_has_a_terminal_and_exits_when_client_disconnects(mill: RemoteCli) -> None:
     def use_terminals() -> None:
         with mill.run_in_terminal("exec", "box") as terminal:
@@ -254,7 +266,8 @@ async def test_shell_has_a_terminal_and_exits_when_client_disconnects(mill: Remo
             terminal.expect("/ #")
             terminal.write_stdin("exit 5\n")
             assert terminal.process.wait(TIMEOUT_S) == 5
-        with mill.run_in_terminal("run", "box", "--", "sh") as terminal:
+        with mill.run_in_terminal("run", "box", "--entrypoint", "busybox", "--", "sh") as terminal:
+            terminal.expect("the entrypoint `busybox` receives the command")
             terminal.expect("/ #")
             terminal.write_stdin("busybox stty size; echo $TERM $MILL_SERVICE\n")
             terminal.expect("33 101\r\nxterm box\r\n")

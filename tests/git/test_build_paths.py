@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.cli.commands.manifests import read_manifest_files, read_referenced_files
+from reconciler.cli.commands.manifests import read_referenced_files
+from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.git.local_build_context import LocalBuildContext
 from reconciler.git.reader.commit_build_contexts import LocalDirectoryAsGitCommit
 from reconciler.git.reader.reader_messages import CommitRejected, GitReadLimits, SendBuildContext

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.cli.commands.manifests import read_manifest_files
+from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.errors import Malformed
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.oci.build_context import belongs_in_build_context

@@ -257,7 +257,8 @@ def test_worker_replaces_an_entrypoint_that_ignores_its_arguments(
     dockerfile = f"FROM x AS base\nENTRYPOINT {entrypoint}\nFROM base\n"
     generate(tmp_path, {"Dockerfile": dockerfile, "serve.sh": script, "Procfile": "worker: jobs"})
     worker = read_generated_manifest(tmp_path).services[1]
-    assert (worker.entrypoint if is_replaced else worker.command) == ("sh", "-c", "exec jobs")
+    assert worker.command == ("sh", "-c", "exec jobs")
+    assert worker.entrypoint == (() if is_replaced else None)
 
 
 @pytest.mark.parametrize(("route", "path"), [("/", "/"), ("/api", "")])

@@ -55,6 +55,7 @@ class SearchLogs(LogCall, frozen=True):
     name: Annotated[
         tuple[str, ...], Query("A service, task, allocation or run; may be repeated")
     ] = ()
+    project: Annotated[str, Query("All services and tasks of this project, instead of `name`")] = ""
 
 
 class StreamAccessLog(Stream[LogRow], frozen=True):

@@ -403,12 +403,13 @@ class Client(NamedCalls):
         grep: str = "",
         before_context: int = 0,
         after_context: int = 0,
+        project: str = "",
     ) -> AsyncGenerator[list[LogRow], None]:
         """Stream log lines like `logs`, but in batches, which takes a tenth of the CPU time for
-        large logs.
+        large logs. For all of a `project`, pass no names.
         """
         names = (name,) if isinstance(name, str) else tuple(name)
-        call: LogCall = StreamLogs(names[0]) if len(names) == 1 else SearchLogs(names)
+        call: LogCall = StreamLogs(names[0]) if len(names) == 1 else SearchLogs(names, project)
         return self.stream_batches(
             replace(
                 call,

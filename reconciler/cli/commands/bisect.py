@@ -25,6 +25,7 @@ from reconciler.cli.output import (
     print_notice,
     sanitize_line,
 )
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError, NotFound
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class _BisectJob(NamedTuple):
 )
 @click.option("--bad", metavar="COMMIT", help="Commit known to fail (default: the deployed commit)")
 @pass_settings
+@accept_short_names("workload", "changes", "service")
 def bisect_commits(
     settings: CliSettings, service: str, check: tuple[str, ...], good: str | None, bad: str | None
 ) -> None:

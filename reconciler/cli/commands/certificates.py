@@ -24,6 +24,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Malformed
 from reconciler.executor.requests import ConfigureAcmeRequest
 
@@ -117,6 +118,7 @@ def show_certificates(context: click.Context) -> None:
     help="File with the External Account Binding HMAC key, or - for standard input",
 )
 @pass_settings
+@accept_short_names("workload", "changes", "dns_task")
 def configure_certificate_authority(
     settings: CliSettings,
     authority: str | None,

@@ -13,6 +13,7 @@ import click
 from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.short_names import accept_short_names
 from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
 from reconciler.errors import MillError
 from reconciler.executor.rpc.exec_session_frames import STDOUT, ExitFrame
@@ -60,6 +61,7 @@ def parse_copy_path(text: str) -> ContainerPath | str:
 @_node_option
 @_alloc_option
 @pass_settings
+@accept_short_names("workload", "changes", "source", "target", pattern=r"([\w-]+):")
 def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc: str) -> int:
     """Copy files to or from a container.
 

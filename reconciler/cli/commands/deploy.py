@@ -45,6 +45,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.release_review_formatting import format_release_review
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -309,6 +310,7 @@ def rehearse_deploy(
 )
 @confirmation_options
 @pass_settings
+@accept_short_names("workload", "changes", "service", "also")
 def roll_back_services(
     settings: CliSettings,
     service: str,
@@ -369,6 +371,7 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
 @pass_settings
+@accept_short_names("workload", "changes", "service", "also")
 def restart_services(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
     """Replace the containers of services.
 
@@ -389,6 +392,7 @@ def restart_services(settings: CliSettings, service: str, also: tuple[str, ...])
 @click.command("scale", cls=MillCommand)
 @click.argument("target", metavar="SERVICE=N")
 @pass_settings
+@accept_short_names("workload", "changes", "target", pattern="([^=]+)=")
 def scale_service(settings: CliSettings, target: str) -> int:
     """Set the number of replicas of a service.
 
@@ -410,6 +414,7 @@ def scale_service(settings: CliSettings, target: str) -> int:
     "services", nargs=-1, required=True, metavar="NAME...", shell_complete=complete_service_names
 )
 @pass_settings
+@accept_short_names("workload", "destroys", "services")
 def delete_services(settings: CliSettings, services: tuple[str, ...]) -> int:
     """Delete services, tasks and alarms.
 

@@ -22,10 +22,12 @@ from reconciler.cli.output import (
     abbreviate_digests,
     format_age,
     format_seconds,
+    print_hint,
     print_result,
     print_table,
     sanitize_line,
 )
+from reconciler.cli.short_names import accept_short_names, suggest_full_names
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
@@ -193,6 +195,7 @@ def _format_revision(number: int) -> str:
 @click.argument("name", shell_complete=complete_service_names)
 @click.argument("field", metavar="[SETTING]", default="")
 @pass_settings
+@accept_short_names("workload", "reads", "name")
 def show_setting_history(settings: CliSettings, name: str, field: str) -> None:
     """Show who changed a setting, and its earlier values.
 
@@ -298,6 +301,7 @@ def _format_value_change(row: SettingHistoryRow) -> str:
     help="Maximum number of changes",
 )
 @pass_settings
+@accept_short_names("any", "reads", "name")
 def list_cluster_changes(settings: CliSettings, name: str, previews: bool, limit: int) -> None:
     """List changes and who made them, newest first.
 
@@ -334,3 +338,6 @@ def list_cluster_changes(settings: CliSettings, name: str, previews: bool, limit
         optional_columns=("SERVICES",),
         empty="no changes",
     )
+    is_unknown = name and not response.changes and settings.shows_progress
+    if is_unknown and (hint := suggest_full_names(settings, "any", [name])):
+        print_hint(hint, settings)

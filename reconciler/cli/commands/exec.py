@@ -14,6 +14,7 @@ from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
+from reconciler.cli.short_names import accept_short_names
 from reconciler.cli.terminal import (
     are_stdin_and_stdout_terminals,
     attach_stdio_to_exec_session,
@@ -108,6 +109,7 @@ def find_container_command_start_index(args: Sequence[str], value_options: froze
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)
 @pass_settings
+@accept_short_names("workload", "changes", "name")
 def exec_in_container(
     settings: CliSettings,
     name: str,

@@ -11,6 +11,7 @@ from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
+from reconciler.cli.short_names import accept_short_names
 
 if TYPE_CHECKING:
     pass
@@ -60,6 +61,7 @@ def list_hotfixes(settings: CliSettings) -> None:
 @hotfix_command_group.command("discard")
 @click.argument("service", shell_complete=complete_service_names)
 @pass_settings
+@accept_short_names("workload", "changes", "service")
 def discard_hotfix(settings: CliSettings, service: str) -> None:
     """Discard a hotfix and deploy the version in git.
 

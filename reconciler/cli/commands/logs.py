@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime, time, timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -16,6 +17,7 @@ from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import (
     CliSettings,
     MillCommand,
+    check_project_name,
     pass_settings,
     reject_options,
     warn_of_unused_options,
@@ -27,6 +29,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import MillError, NotFound, Unavailable, Unprocessable
 
 if TYPE_CHECKING:
@@ -92,6 +95,12 @@ since_option = click.option(
 
 @click.command("logs", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=complete_service_names)
+@click.option(
+    "--project",
+    metavar="NAME",
+    callback=check_project_name,
+    help="Project whose services and tasks to show; all of them if no name is given",
+)
 @click.option("-f", "--follow", is_flag=True, help="Stream new lines")
 @click.option(
     "-n",
@@ -156,9 +165,11 @@ since_option = click.option(
     help="Show only responses with these HTTP statuses in --access, such as 500 or 404,5xx",
 )
 @pass_settings
+@accept_short_names("workload", "reads", "names")
 def show_logs(
     settings: CliSettings,
     names: tuple[str, ...],
+    project: str | None,
     follow: bool,
     tail: int | None,
     timestamps: bool,
@@ -180,10 +191,11 @@ def show_logs(
     names are merged by time. --since, --until and --all include containers that have stopped.
 
     Arguments:
-      NAME: Service, task, allocation or run; optional with --access
+      NAME: Service, task, allocation or run; optional with --project or --access
 
     Examples:
       mill logs web -f
+      mill logs --project shop -f
       mill logs web --since 10m -t
       mill logs web worker --since 1h --until 30m --grep timeout
       mill logs web --since 1h --grep Traceback -A 20
@@ -212,12 +224,14 @@ def show_logs(
     since = since or (EPOCH_TIMESTAMP if everything else "")
     tail_lines = tail if tail is not None else MAX_TAIL if since else DEFAULT_TAIL
     grep = f"(?i){grep}" if grep and ignore_case else grep
-    if follow and until:
-        raise click.UsageError("--until cannot be combined with --follow")
+    if follow and (until or previous):
+        option = "--until" if until else "--previous"
+        raise click.UsageError(f"{option} cannot be combined with --follow")
+    whole_project = project if project and not names else ""
     if access:
-        if until or grep or len(names) > 1:
+        if until or grep or len(names) > 1 or whole_project:
             raise click.UsageError(
-                "--access takes at most one service, and neither --grep nor "
+                "--access takes at most one service, not a whole project, and neither --grep nor "
                 "--until; use --status, as in --status 5xx, or filter its JSON lines with jq"
             )
         if previous or timestamps:
@@ -230,38 +244,28 @@ def show_logs(
             ",".join(statuses),
             follow=follow,
         )
-    if not names:
+    if not (names or project):
         raise click.UsageError(
-            "specify a service, task, allocation or run; for the access log of "
+            "specify a service, task, allocation or run, or --project; for the access log of "
             "all services, run: mill logs --access"
         )
 
     async def work(client: Client) -> int:
-        show_alloc = len(names) > 1 or await _has_multiple_allocations(client, names[0], previous)
+        show_alloc = len(names) != 1 or await _has_multiple_allocations(client, names[0], previous)
         first = ""
         unread: set[str] = set()
-        blocks = (
-            follow_logs(
-                client,
-                names,
-                tail_lines,
-                since,
-                grep=grep,
-                before_context=before,
-                after_context=after,
-            )
-            if follow
-            else _read_existing_logs(
-                client,
-                names,
-                tail_lines,
-                since,
-                previous=previous,
-                until=until,
-                grep=grep,
-                before_context=before,
-                after_context=after,
-            )
+        read = (
+            follow_logs if follow else partial(_read_existing_logs, previous=previous, until=until)
+        )
+        blocks = read(
+            client,
+            names,
+            tail_lines,
+            since,
+            grep=grep,
+            before_context=before,
+            after_context=after,
+            project=whole_project,
         )
         async with aclosing(blocks):
             async for rows in blocks:
@@ -276,25 +280,19 @@ def show_logs(
                     show_alloc = show_alloc or row.alloc != first
                     _print_log_row(buffer, settings, row, show_alloc, timestamps)
                 buffer.flush()
-        if previous and not (first or grep or until or settings.quiet):
-            name = " ".join(names)
-            print_hint(
-                f"no previous run of {name} found; show the current logs with: mill logs {name}",
-                settings,
-            )
-        if grep and not (first or since or until or previous or follow or settings.quiet):
-            print_hint(
-                "no lines match; to also search the ended containers of a service or task, add "
-                "--since 1h or --all",
-                settings,
-            )
+        if not (first or until or settings.quiet):
+            subject = " ".join(names) or f"--project {project}"
+            _explain_empty_log(settings, subject, grep, previous, is_current=not (since or follow))
         return 1 if unread else 0  # 1 if some logs could not be read
 
     async def work_or_explain(client: Client) -> int:
         try:
             return await work(client)
         except MillError as error:
-            _explain_unknown_parameter(error, "-A, -B and -C", "before_context", "after_context")
+            _explain_unknown_parameter(
+                error, "-A, -B and -C", "0.8.0", "before_context", "after_context"
+            )
+            _explain_unknown_parameter(error, "--project", "0.12.0", "project")
             if (until or grep or len(names) > 1) and _is_unsupported(error):
                 raise Unprocessable(
                     "--grep, --until and several names need version 0.6.0 on the leader and on "
@@ -303,9 +301,23 @@ def show_logs(
                 ) from error
             raise
 
-    if follow and previous:
-        raise click.UsageError("--previous cannot be combined with --follow")
     return run_with_client(settings, work_or_explain)
+
+
+def _explain_empty_log(
+    settings: CliSettings, subject: str, grep: str, previous: bool, *, is_current: bool
+) -> None:
+    if previous and not grep:
+        print_hint(
+            f"no previous run of {subject} found; show the current logs with: mill logs {subject}",
+            settings,
+        )
+    if grep and is_current and not previous:
+        print_hint(
+            "no lines match; to also search the ended containers of a service or task, add "
+            "--since 1h or --all",
+            settings,
+        )
 
 
 def _is_unsupported(error: MillError) -> bool:
@@ -317,11 +329,13 @@ def _is_unsupported(error: MillError) -> bool:
     )
 
 
-def _explain_unknown_parameter(error: MillError, options: str, *parameters: str) -> None:
-    """Raise Unprocessable if `error` is a 0.7.0 node's rejection of one of `parameters`."""
+def _explain_unknown_parameter(
+    error: MillError, options: str, since: str, *parameters: str
+) -> None:
+    """Raise Unprocessable if `error` is an older node's rejection of one of `parameters`."""
     if any(f"parameter {name!r}" in error.what for name in parameters):
         raise Unprocessable(
-            f"cannot use {options}: the cluster has a node that runs a version before 0.8.0",
+            f"cannot use {options}: the cluster has a node that runs a version before {since}",
             hint="upgrade it first; check the versions with: mill nodes",
         ) from error
 
@@ -354,7 +368,7 @@ def _print_access_log(
     try:
         return run_with_client(settings, work)
     except MillError as error:
-        _explain_unknown_parameter(error, "--status", "status")
+        _explain_unknown_parameter(error, "--status", "0.8.0", "status")
         raise
 
 
@@ -369,6 +383,7 @@ async def _read_existing_logs(
     grep: str,
     before_context: int,
     after_context: int,
+    project: str,
 ) -> AsyncGenerator[list[LogRow], None]:
     """Yield the existing log rows. If the cluster is too old to support `since`, filter them
     locally by this computer's clock.
@@ -386,13 +401,14 @@ async def _read_existing_logs(
                 grep=grep,
                 before_context=before_context,
                 after_context=after_context,
+                project=project,
             )
         ) as blocks:
             async for rows in blocks:
                 yield rows
         return
     except MillError as error:
-        if not since or until or grep or error.status != Unprocessable.status:
+        if not since or until or grep or project or error.status != Unprocessable.status:
             raise
     ago_ms = parse_duration_ms(since)
     cutoff = (
@@ -429,6 +445,7 @@ async def follow_logs(
     grep: str = "",
     before_context: int = 0,
     after_context: int = 0,
+    project: str = "",
 ) -> AsyncGenerator[list[LogRow], None]:
     """Yield log rows as they arrive. If the serving node goes away, resume from another node
     without repeating rows.
@@ -448,6 +465,7 @@ async def follow_logs(
             grep=grep,
             before_context=before_context,
             after_context=after_context,
+            project=project,
         )
 
     last: dict[str, str] = {}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.commands.manifests import COMPOSE_FILE_NAMES
+from reconciler.cli.manifest_files import COMPOSE_FILE_NAMES
 from reconciler.cli.options import (
     CliSettings,
     MillCommand,

@@ -20,6 +20,7 @@ from reconciler.cli.commands.completion import complete_node_names, complete_ser
 from reconciler.cli.commands.exec import choose_running_allocation
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.rpc.exec_session_frames import (
     FORWARD_CHUNK_BYTES,
@@ -74,6 +75,7 @@ def parse_port_mapping(text: str) -> PortMapping:
     "--alloc", default="", metavar="ALLOCATION", help="Use this allocation of the service"
 )
 @pass_settings
+@accept_short_names("workload", "reads", "service")
 def forward_local_port(
     settings: CliSettings, service: str, ports: str | None, node: str, alloc: str
 ) -> int:

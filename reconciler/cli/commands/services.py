@@ -35,6 +35,7 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
+from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ MAX_DEPLOYS = 1_000
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @project_filter_option
 @pass_settings
+@accept_short_names("workload", "reads", "name")
 def list_services(settings: CliSettings, name: str | None, project: str | None) -> None:
     """List services, or show one in detail.
 
@@ -97,6 +99,7 @@ def list_services(settings: CliSettings, name: str | None, project: str | None) 
 @click.argument("names", nargs=-1, metavar="[SERVICE]...", shell_complete=complete_service_names)
 @project_filter_option
 @pass_settings
+@accept_short_names("workload", "reads", "names")
 def list_allocations(settings: CliSettings, names: tuple[str, ...], project: str | None) -> None:
     """List allocations (containers).
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import aclosing, suppress
+import shlex
+import signal
+import threading
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, aclosing, asynccontextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -30,6 +34,7 @@ from reconciler.cli.api_requests import (
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.logs import MAX_TAIL, STREAM_BREAK_STATUSES
 from reconciler.cli.options import (
+    EXIT_TERMINATED,
     CliSettings,
     MillCommand,
     pass_settings,
@@ -41,6 +46,7 @@ from reconciler.cli.output import (
     format_table,
     format_time_until,
     format_workload_owner,
+    print_hint,
     print_json,
     print_lines,
     print_result,
@@ -49,7 +55,8 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
-from reconciler.errors import MillError, NotFound, Unprocessable
+from reconciler.cli.short_names import accept_short_names
+from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
 from reconciler.executor.requests import StartTaskRunRequest
 
 if TYPE_CHECKING:
@@ -58,7 +65,8 @@ if TYPE_CHECKING:
 
 TASK_HEADERS = ("TASK", "RUNS", "NEXT", "LAST", "RESULT", "MISSED", "OWNER")
 RUN_HEADERS = ("RUN", "STATUS", "NODE", "AGE", "DURATION", "EXIT", "TRIGGER", "COMMAND", "REASON")
-LONG_POLL_TIMEOUT = "30s"
+LONG_POLL_TIMEOUT = "5s"
+"""Shorter than the response timeouts of the client and of a node that forwards the request."""
 RECONNECT_DELAY_S = 0.5
 EXIT_FAILURE = 1
 STARTING_STATUSES = ("pending", "pulling", "starting")
@@ -79,6 +87,15 @@ def _parse_env_option(
     return env
 
 
+def _parse_entrypoint_option(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> tuple[str, ...] | None:
+    try:
+        return None if value is None else tuple(shlex.split(value))
+    except ValueError as error:
+        raise click.BadParameter(str(error).lower()) from None
+
+
 def _strip_separator(
     _context: click.Context, _argument: click.Parameter, values: tuple[str, ...]
 ) -> tuple[str, ...]:
@@ -93,6 +110,12 @@ _env_option = click.option(
     callback=_parse_env_option,
     metavar="NAME=VALUE",
     help="Environment variable to add or override (repeatable)",
+)
+_entrypoint_option = click.option(
+    "--entrypoint",
+    callback=_parse_entrypoint_option,
+    metavar="PROGRAM",
+    help="Program that receives COMMAND instead of the entrypoint; '' runs COMMAND directly",
 )
 _timeout_option = click.option(
     "--timeout", default="", metavar="DURATION", help="Time limit for the run, such as 10m"
@@ -154,9 +177,11 @@ class _RunCommand(MillCommand):
 )
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)
+@_entrypoint_option
 @_env_option
 @_timeout_option
 @pass_settings
+@accept_short_names("workload", "changes", "name")
 def run_task_and_wait(
     settings: CliSettings,
     name: str,
@@ -164,14 +189,16 @@ def run_task_and_wait(
     detach: bool,
     no_tty: bool,
     volumes: bool,
+    entrypoint: tuple[str, ...] | None,
     env: dict[str, str],
     timeout: str,
 ) -> int:
     """Run a task or a one-off command and wait for it.
 
     For a service, runs COMMAND in a new container with the service's image, environment and
-    secrets. On a terminal the command gets a TTY; otherwise its input and output are passed through
-    unchanged. Ctrl-C stops it. Exits with the command's exit code.
+    secrets. An entrypoint receives COMMAND as its arguments. On a terminal the command gets a TTY;
+    otherwise its input and output are passed through unchanged. Ctrl-C and SIGTERM stop it. Exits
+    with the command's exit code.
 
     Arguments:
       NAME: Task or service
@@ -180,17 +207,24 @@ def run_task_and_wait(
     Examples:
       mill run migrate
       mill run web -- python manage.py shell
+      mill run --entrypoint '' web -- flask routes
     """
     from reconciler.cli.terminal import are_stdin_and_stdout_terminals
 
     terminal = (
-        bool(command)
+        bool(command or entrypoint)
         and not (detach or no_tty or settings.json)
         and are_stdin_and_stdout_terminals()
     )
     env = ({"TERM": os.environ.get("TERM") or "xterm"} if terminal else {}) | env
     body = StartTaskRunRequest(
-        task=name, command=command, env=env, timeout=timeout, terminal=terminal, volumes=volumes
+        task=name,
+        entrypoint=msgspec.UNSET if entrypoint is None else entrypoint,
+        command=command,
+        env=env,
+        timeout=timeout,
+        terminal=terminal,
+        volumes=volumes,
     )
     if terminal:
         return _run_with_tty(settings, body)
@@ -208,9 +242,11 @@ def run_task_and_wait(
 @click.option(
     "--wait", is_flag=True, help="Wait for the run to finish, and exit with 1 if it fails"
 )
+@_entrypoint_option
 @_env_option
 @_timeout_option
 @pass_settings
+@accept_short_names("workload", "changes", "task", unless="image")
 def start_background_task(
     settings: CliSettings,
     task: str | None,
@@ -219,6 +255,7 @@ def start_background_task(
     cpu: float | None,
     memory: str,
     wait: bool,
+    entrypoint: tuple[str, ...] | None,
     env: dict[str, str],
     timeout: str,
 ) -> int:
@@ -242,6 +279,7 @@ def start_background_task(
     body = StartTaskRunRequest(
         task=task or "",
         image=image,
+        entrypoint=msgspec.UNSET if entrypoint is None else entrypoint,
         command=command,
         env=env,
         cpu=cpu,
@@ -285,6 +323,7 @@ def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
 @click.option("--resume", is_flag=True, help="Resume the task's schedule from now")
 @click.option("--reason", default="", metavar="TEXT", help="Reason for --pause")
 @pass_settings
+@accept_short_names("workload", "reads", "name")
 def list_tasks(
     settings: CliSettings,
     name: str | None,
@@ -409,6 +448,42 @@ def _format_last_logs(runs: list[TaskRunRow]) -> list[str]:
 # -- a run and its output --------------------------------------------------------------------
 
 
+@asynccontextmanager
+async def _stop_run_if_interrupted(
+    settings: CliSettings, client: Client, run_id: str
+) -> AsyncIterator[None]:
+    """Stop the run if Ctrl-C, SIGTERM or a closed output pipe ends the block."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    is_terminated = False
+
+    def terminate(_number: int, _frame: object) -> None:
+        nonlocal is_terminated
+        # `timeout` signals the command and then its process group.
+        if not is_terminated:
+            is_terminated = True
+            loop.call_soon_threadsafe(task.cancel)
+
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, terminate))
+        try:
+            yield
+        except (asyncio.CancelledError, BrokenPipeError) as interruption:
+            try:
+                await client.call(StopTaskRun(run_id))
+            except MillError as error:
+                if error.status != Conflict.status:  # it has finished
+                    warn(f"{run_id} may still run: {error.what}", settings)
+                    print_hint(f"stop it with: mill kill {run_id}", settings)
+            else:
+                if not isinstance(interruption, BrokenPipeError):  # normal with `| head`
+                    warn(f"{run_id} is being stopped", settings)
+            if is_terminated:
+                raise click.exceptions.Exit(EXIT_TERMINATED) from None
+            raise
+
+
 def _spawn_run(
     settings: CliSettings, body: StartTaskRunRequest, *, wait: bool, announce: bool
 ) -> int:
@@ -418,17 +493,12 @@ def _spawn_run(
             print_result(settings, raw, lambda: [_format_started_run(settings, started)])
         if not wait:
             return 0
-        try:
+        async with _stop_run_if_interrupted(settings, client, started.id):
             finished, raw = await (
                 _wait_until_finished(client, started.id)
                 if announce
                 else _follow_run_logs(settings, client, started.id)
             )
-        except asyncio.CancelledError:
-            with suppress(MillError):
-                await client.call(StopTaskRun(started.id))
-            warn(f"{started.id} is being stopped", settings)
-            raise
         if settings.json and not announce:
             print_json(raw)
         return _report_run_exit(settings, finished)
@@ -458,7 +528,7 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
                 raise
             # An older node rejects `piped`; other errors recur.
             started = await client.call(StartTaskRun(body))
-        try:
+        async with _stop_run_if_interrupted(settings, client, started.id):
             if started.piped and await _wait_until_started(client, started.id):
                 async with client.open_session(OpenExecSession(started.id, attach=True)) as session:
                     exit_frame = await attach_stdio_to_exec_session(
@@ -476,12 +546,6 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
                 if started.piped
                 else _follow_run_logs(settings, client, started.id)
             )
-        except (asyncio.CancelledError, BrokenPipeError) as interruption:
-            with suppress(MillError):
-                await client.call(StopTaskRun(started.id))
-            if not isinstance(interruption, BrokenPipeError):  # `| head` closing the pipe is normal
-                warn(f"{started.id} is being stopped", settings)
-            raise
         return _report_run_exit(settings, finished)
 
     return run_with_client(settings, work)
@@ -504,16 +568,14 @@ def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
 
     async def work(client: Client) -> int:
         started = await client.call(StartTaskRun(body))
-        try:
+        async with _stop_run_if_interrupted(settings, client, started.id):
             if not await _wait_until_started(client, started.id):
                 return _report_run_exit(settings, (await _fetch_run(client, started.id)).value)
             async with client.open_session(OpenExecSession(started.id, attach=True)) as session:
                 await session.send(encode_terminal_resize_frame())
-                exit_frame = await attach_stdio_to_exec_session(session, settings, terminal=True)
-        except asyncio.CancelledError:
-            with suppress(MillError):
-                await client.call(StopTaskRun(started.id))
-            raise
+                exit_frame = await attach_stdio_to_exec_session(
+                    session, settings, terminal=True, signals=False
+                )
         if exit_frame.reason:
             warn(exit_frame.reason, settings)
         return exit_frame.code

@@ -7,6 +7,7 @@ import contextlib
 import os
 import posixpath
 import re
+import shlex
 import shutil
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Set
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, Unprocessable
+from reconciler.errors import MillError, Unprocessable, printable
 from reconciler.executor.agent.container_runtime_interface import (
     ContainerExit,
     ContainerStartError,
@@ -332,7 +333,13 @@ class NodeContainerRuntime:
                 await self._logs.copy_output_to_fifos(request.alloc, fifos.stdout, fifos.stderr)
                 flush = partial(self._logs.flush_output_to_attached_client, request.alloc)
             pid = await containers.create_and_start(self._client, spec)
-            await self._exec_sessions.make_container_attachable(request.alloc, fifos, pid, flush)
+            await self._exec_sessions.make_container_attachable(
+                request.alloc,
+                fifos,
+                pid,
+                flush,
+                _describe_entrypoint(spec) if request.terminal else "",
+            )
         except BaseException:
             fifos.close()
             raise
@@ -816,3 +823,14 @@ def _read_resolv_conf(resolv_conf: Path) -> list[list[str]]:
         return [line.split() for line in resolv_conf.read_text(errors="replace").splitlines()]
     except OSError:
         return []
+
+
+def _describe_entrypoint(spec: ContainerSpec) -> str:
+    """Return a line for a terminal that names the entrypoint, which may ignore the command."""
+    entrypoint = spec.image.config.entrypoint if spec.entrypoint is None else spec.entrypoint
+    if not (entrypoint and spec.command):
+        return ""
+    return (
+        f"the entrypoint `{printable(shlex.join(entrypoint))[:200]}` receives the command; "
+        "to run it directly, use --entrypoint ''\r\n"
+    )

@@ -15,6 +15,7 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, assert_never
+from weakref import WeakKeyDictionary
 
 import msgspec
 import structlog
@@ -109,6 +110,7 @@ class ExecSessionManager:
         self._forwarder = PortForwarder(client)
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._unattached: dict[str, ExecProcess] = {}
+        self._notices: WeakKeyDictionary[ExecProcess, str] = WeakKeyDictionary()
         self._grace_s = HANGUP_GRACE_S
 
     def create_fifos(self, alloc: str, *, terminal: bool) -> ExecFifos:
@@ -116,12 +118,16 @@ class ExecSessionManager:
         return ExecFifos.create(self._directory, alloc, terminal=terminal)
 
     async def make_container_attachable(
-        self, alloc: str, fifos: ExecFifos, pid: int, flush: FlushCallback | None
+        self, alloc: str, fifos: ExecFifos, pid: int, flush: FlushCallback | None, notice: str = ""
     ) -> None:
-        """Offer a running container to the first client that attaches; stop it if none does."""
+        """Offer a running container to the first client that attaches; stop it if none does.
+
+        That client gets `notice` on standard error, before any output.
+        """
         self._unattached[alloc] = await attach_to_main_process(
             self._client, alloc, fifos, pid, flush
         )
+        self._notices[self._unattached[alloc]] = notice
         self._spawn_cleanup(self._terminate_unless_attached(alloc, self._unattached[alloc]))
 
     async def kill_leftover_commands(self) -> None:
@@ -232,8 +238,13 @@ class ExecSessionManager:
             async with send_lock:
                 await send(encode_frame(channel, data))
 
+        async def forward_output() -> int:
+            if notice := self._notices.get(command):
+                await send_output(STDERR, notice.encode())
+            return await _forward_output(command, send_output)
+
         input_task = asyncio.ensure_future(_forward_input(command, frames, terminal=terminal))
-        output_task = asyncio.ensure_future(_forward_output(command, send_output))
+        output_task = asyncio.ensure_future(forward_output())
         ended = False
         try:
             await asyncio.wait({input_task, output_task}, return_when=asyncio.FIRST_COMPLETED)

@@ -286,7 +286,7 @@ class _ScaffoldBuilder:
             task = ManifestOutputBlock(
                 "task",
                 self._reserve_name("migrate"),
-                {self._command_attribute(): ("sh", "-c", command), "run": "before"},
+                {**self._build_command_attributes(command), "run": "before"},
                 [self._create_build_block()],
             )
             self._todos.append(
@@ -389,7 +389,7 @@ class _ScaffoldBuilder:
         block = ManifestOutputBlock(
             "task" if process == "release" else "service",
             self._reserve_name(process),
-            {self._command_attribute(): ("sh", "-c", add_exec(command))},
+            {**self._build_command_attributes(add_exec(command))},
             [self._create_build_block()],
         )
         if process == "release":
@@ -397,9 +397,11 @@ class _ScaffoldBuilder:
             block.add_comment("Run to completion before a new version receives traffic.", "run")
         return block
 
-    def _command_attribute(self) -> str:
+    def _build_command_attributes(self, command: str) -> dict[str, tuple[str, ...]]:
+        """Return the attributes that run a shell command, in a way that `mill run` can replace."""
+        argv = {"command": ("sh", "-c", command)}
         runs_arguments = entrypoint_runs_arguments(self._directory, self._app.entrypoint)
-        return "command" if runs_arguments else "entrypoint"
+        return argv if runs_arguments else {"entrypoint": (), **argv}
 
     def _create_build_block(self) -> ManifestOutputBlock:
         block = ManifestOutputBlock("build")

@@ -36,6 +36,7 @@ from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.agent.request_outcomes import is_dropped_by_service
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.project_membership import list_project_workloads
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 from reconciler.plan.error_rate_rollback import DROPPED_REASON
@@ -97,6 +98,12 @@ async def stream_logs(ctx: RequestContext, call: calls.StreamLogs) -> Response:
 async def search_logs(ctx: RequestContext, call: calls.SearchLogs) -> Response:
     """Stream the log lines of several services, tasks, allocations or runs, merged by time."""
     names = list(dict.fromkeys(call.name))
+    if call.project and names:
+        raise InvalidQueryError(
+            "invalid log query: project cannot be combined with name", hint="remove one of them"
+        )
+    if call.project:
+        return await _stream_logs(ctx, call, [], call.project)
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidQueryError(
             f"cannot search container logs: expected 1 to {MAX_NAMES} names, got {len(names)}",
@@ -105,8 +112,12 @@ async def search_logs(ctx: RequestContext, call: calls.SearchLogs) -> Response:
     return await _stream_logs(ctx, call, names)
 
 
-async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str]) -> Response:
+async def _stream_logs(
+    ctx: RequestContext, call: calls.LogCall, names: list[str], project: str = ""
+) -> Response:
     state = await ctx.read_cluster_state()
+    if project:
+        names = _list_project_log_names(state, project, previous=call.previous)
     backend, query, is_following = (
         ctx.server_dependencies,
         _parse_log_query(ctx, call),
@@ -160,7 +171,7 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
     if is_following:
         lines = _chain_readers(
             merge_log_streams_by_time(readers, starts),
-            _follow_containers(backend, names, list(current.values()), query),
+            _follow_containers(ctx, state, names, project, list(current.values()), query),
         )
     else:
         readers += [
@@ -171,6 +182,21 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
     if hidden_runs:
         lines = _chain_readers(_explain_hidden_output(state, hidden_runs), lines)
     return responses.event_stream_response(ctx, encode_log_events(lines))
+
+
+def _list_project_log_names(state: State, project: str, *, previous: bool) -> list[str]:
+    """Return a project's services, and those of its tasks that have a run to show."""
+    names = sorted(list_project_workloads(state, project))
+    if not names:
+        raise NotFound(
+            f"cannot show logs: project {project[:64]} has no services or tasks",
+            hint="use the name in the manifest's `project` line",
+        )
+    return [
+        name
+        for name in names
+        if name in state.services or _select_task_runs(state, name, previous=previous)
+    ]
 
 
 async def _explain_hidden_output(state: State, runs: frozenset[str]) -> LogBatches:
@@ -377,12 +403,18 @@ async def _read_previous_run(
 
 
 def _follow_containers(
-    backend: ApiServerDependencies,
+    ctx: RequestContext,
+    initial_state: State,
     names: Sequence[str],
+    project: str,
     containers: Sequence[AllocOrRun],
     query: LogQuery,
 ) -> LogBatches:
-    """Yield log lines as they arrive, including those of allocations that later deploys start."""
+    """Yield log lines as they arrive, including those of allocations that later deploys start.
+
+    For a project, that includes new services, and new runs of its tasks.
+    """
+    backend = ctx.server_dependencies
     queue: asyncio.Queue[list[LogRow] | None] = asyncio.Queue(MAX_QUEUED_BATCHES)
 
     async def read(alloc: AllocOrRun, query: LogQuery) -> None:
@@ -406,15 +438,27 @@ def _follow_containers(
                 group.create_task(read(alloc, query))
             followed_ids = {alloc.id for alloc in containers}
             state = backend.ledger.state
-            while services := [
-                name for name in names if name not in followed_ids and name in state.services
-            ]:
-                for alloc in (
+            while True:
+                workloads = list_project_workloads(state, project) if project else names
+                services = [n for n in workloads if n not in followed_ids and n in state.services]
+                if not (services or project):
+                    return
+                started: list[AllocOrRun] = [
                     alloc for name in services for alloc in state.active_allocs_of_service(name)
-                ):
-                    if alloc.id not in followed_ids:
-                        followed_ids.add(alloc.id)
-                        group.create_task(read(alloc, query.continuing_after("")))
+                ]
+                started += [
+                    run
+                    for run in (state.runs.values() if project else ())
+                    if run.name in workloads
+                    and run.name in state.tasks
+                    and run.id not in initial_state.runs
+                ]
+                for container in started:
+                    if container.id not in followed_ids:
+                        followed_ids.add(container.id)
+                        hidden = list_runs_with_hidden_output(ctx, state, [container])
+                        new_query = replace(query.continuing_after(""), hidden_runs=hidden)
+                        group.create_task(read(container, new_query))
                 state = await backend.ledger.wait_for_change(state)
 
     return _stream_from_queue(backend, ",".join(names), queue, watch)

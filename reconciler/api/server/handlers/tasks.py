@@ -120,9 +120,9 @@ async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun)
     if body.image:
         reject_service_scoped_token(ctx, "run arbitrary images")
     check_services_in_token_scope(ctx, filter(None, (body.task, body.service)))
-    if ctx.token is not None and (body.image or body.command or body.env):
+    if ctx.token is not None and body.changes_program:
         check_token_has_permission("exec", ctx.token)
-    if body.command or body.env:  # an unmodified task was authorized when it was deployed
+    if body.changes_program:  # an unmodified task was authorized when it was deployed
         task = ctx.local_cluster_state.tasks.get(body.task)
         check_host_access_allowed(
             ctx,

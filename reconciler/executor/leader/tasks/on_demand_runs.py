@@ -206,7 +206,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
                 f"task or service {name[:64]} not found",
                 hint="list them with `mill tasks` and `mill services`",
             )
-        if not body.command:
+        if not (body.command or body.entrypoint):
             raise Unprocessable(
                 f"{name} is a service, so a command to run in its image is required",
                 hint=f"give a command: mill run {name} -- COMMAND",
@@ -231,6 +231,8 @@ class TaskOperations(msgspec.Struct, frozen=True):
         lines = [f"image = {_quote_string(body.image or 'any')}"]
         if body.command:
             lines.append(f"command = [{', '.join(map(_quote_string, body.command))}]")
+        if body.entrypoint is not msgspec.UNSET:
+            lines.append(f"entrypoint = [{', '.join(map(_quote_string, body.entrypoint))}]")
         lines += [f"cpu = {body.cpu:g}"] if body.cpu is not None else []
         lines += [f"memory = {_quote_string(str(body.memory))}"] if body.memory != "" else []
         lines += (
@@ -308,6 +310,11 @@ def _task_spec_from_service(spec: ServiceSpec, with_volumes: bool) -> TaskSpec:
 def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskSpec) -> TaskSpec:
     """Return the spec with the request's overrides, and without its schedule or deploy trigger."""
     env = {variable.key: variable for variable in (*spec.env, *overrides.env)}
+    entrypoint = spec.entrypoint
+    if body.entrypoint is not msgspec.UNSET:
+        entrypoint = overrides.entrypoint
+    elif body.command and _is_script_without_arguments(entrypoint or ()):
+        entrypoint = ()  # it would start a second server or worker instead of the command
     return replace(
         spec,
         schedule="",
@@ -316,12 +323,21 @@ def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskS
         run="",
         depends_on=(),
         env=tuple(env[key] for key in sorted(env)),
-        command=overrides.command if body.command else spec.command,
+        entrypoint=entrypoint,
+        command=overrides.command if body.command or body.entrypoint else spec.command,
         cpu_milli=overrides.cpu_milli if body.cpu is not None else spec.cpu_milli,
         cpu_origin=overrides.cpu_origin if body.cpu is not None else spec.cpu_origin,
         memory_bytes=overrides.memory_bytes if body.memory != "" else spec.memory_bytes,
         timeout_ms=overrides.timeout_ms if body.timeout != "" else spec.timeout_ms,
     )
+
+
+def _is_script_without_arguments(entrypoint: tuple[str, ...]) -> bool:
+    """Return True for `sh -c SCRIPT`, if the script cannot read the arguments that follow it."""
+    match entrypoint:
+        case (shell, "-c", script) if shell.rpartition("/")[2] in ("sh", "bash", "ash", "dash"):
+            return not re.search(r"\$\{?[@*#0-9]|\b(for|getopts|source|eval)\b|(^|\s)\.\s", script)
+    return False
 
 
 def _check_runnable(spec: TaskSpec, state: State) -> None:

@@ -1,0 +1,52 @@
+"""The entrypoint of a one-off command, and who may replace it."""
+
+from __future__ import annotations
+
+from tests.api.admission_cluster import (
+    MODULE_EVENT_LOOP,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
+from tests.api.cluster import upgrade_node_format
+
+__all__ = ["admission_cluster", "parser_pool"]
+pytestmark = MODULE_EVENT_LOOP
+
+MANIFEST = """
+service "web" { image = "r.test/a:1"; cpu = 0.05 }
+service "worker" { image = "r.test/a:1"; cpu = 0.05; entrypoint = ["sh", "-c", "exec jobs"] }
+service "wrapped" { image = "r.test/a:1"; cpu = 0.05; entrypoint = ["sh", "-c", "setup; $@"] }
+task "job" { image = "r.test/a:1"; cpu = 0.05; entrypoint = ["sh", "-c", "job"]; command = ["x"] }
+"""
+
+
+async def test_command_reaches_a_program_that_runs_it(admission_cluster: AdmissionCluster) -> None:
+    node = admission_cluster.cluster.nodes[0]
+    await upgrade_node_format(node.ledger)
+    assert (await admission_cluster.deploy(MANIFEST)).status_code == 202
+    for body, expected in (
+        ({"task": "web", "command": ["ls"]}, (None, ("ls",))),
+        ({"task": "web", "command": ["ls"], "entrypoint": []}, ((), ("ls",))),
+        ({"task": "web", "entrypoint": ["sh"]}, (("sh",), None)),
+        ({"task": "worker", "command": ["ls"]}, ((), ("ls",))),
+        ({"task": "wrapped", "command": ["ls"]}, (("sh", "-c", "setup; $@"), ("ls",))),
+        ({"task": "job"}, (("sh", "-c", "job"), ("x",))),
+        ({"task": "job", "entrypoint": ["env"]}, (("env",), None)),
+    ):
+        response = await admission_cluster.api.post("/v1/tasks/spawn", json=body)
+        assert response.status_code == 201, response.text
+        spec = node.state.task_specs[node.state.runs[response.json()["id"]].spec_hash]
+        assert (spec.entrypoint, spec.command) == expected, body
+
+
+async def test_token_without_exec_cannot_replace_the_entrypoint(
+    admission_cluster: AdmissionCluster,
+) -> None:
+    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
+    await admission_cluster.deploy(MANIFEST)
+    api = await admission_cluster.client_with_token(role="deploy", without=["exec"])
+    assert (await api.post("/v1/tasks/spawn", json={"task": "job"})).status_code == 201
+    for entrypoint in (["env"], []):
+        response = await api.post("/v1/tasks/spawn", json={"task": "job", "entrypoint": entrypoint})
+        assert response.status_code == 403
