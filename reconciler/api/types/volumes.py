@@ -122,6 +122,16 @@ class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     other_lineage: bool = False
 
 
+class VolumeJobRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A `backup`, `restore` or `verify` job. `ended` is null while it runs, and `error` says why
+    it failed."""
+
+    kind: str
+    since: str
+    ended: str | None
+    error: str = ""
+
+
 class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     """The API description of a persistent volume, with its node, usage and backup status.
 
@@ -133,7 +143,7 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
 
     `held` says why the volume still waits for its data, with the status `waiting`. `total_loss`
     says why the loss of its node would cost all of its data; if it is "", that costs what was
-    written since `protected_until`.
+    written since `protected_until`. `preview` is the preview that the volume is deleted with.
     """
 
     name: str
@@ -155,6 +165,7 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     held: str = ""
     total_loss: str = ""
     protected_until: str | None = None
+    preview: str | UnsetType = UNSET
 
 
 class VolumeList(ApiResponse, frozen=True, kw_only=True):
@@ -199,6 +210,8 @@ class VolumeResponse(VolumeRow, frozen=True, kw_only=True):
     backup_failure: str = ""
     restore_warnings: tuple[str, ...] = ()
     """The secrets of its services that are newer than the newest backup, as sentences."""
+    job: VolumeJobRow | UnsetType = UNSET
+    """The running job, or else the last one."""
 
 
 # Earlier names, which scripts may import.

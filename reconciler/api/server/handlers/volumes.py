@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.calls import volumes as calls
@@ -23,6 +24,7 @@ from reconciler.api.types.volumes import (
     OrphanedVolumeDataRow,
     VolumeBackupRow,
     VolumeCopyRow,
+    VolumeJobRow,
     VolumeList,
     VolumeResponse,
     VolumeRow,
@@ -84,6 +86,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
     if record is None:
         raise volume_not_found_error(state, name)
     backups = backups or VolumeBackups()
+    job = backups.job or backups.last
     return VolumeResponse(
         **msgspec.structs.asdict(
             _build_volume_row(
@@ -93,6 +96,14 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         backup_failure=backups.failure,
+        job=VolumeJobRow(
+            kind=job.kind,
+            since=responses.format_rfc3339(job.since_ms),
+            ended=responses.format_optional_timestamp(job.ended_ms),
+            error=job.error,
+        )
+        if job
+        else UNSET,
         restore_warnings=(
             *warn_about_secrets_newer_than_backup(state, name),
             *warn_about_migrations_newer_than_data(state, name),
@@ -177,6 +188,7 @@ def _build_volume_row(
         held=holds.get(record.name, ""),
         total_loss=loss.total_reason,
         protected_until=responses.format_optional_timestamp(loss.protected_until_ms),
+        preview=record.preview or UNSET,
         copies=tuple(
             VolumeCopyRow(
                 node=item.node,
