@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 from starlette.datastructures import Headers
 
+from reconciler.api.calls import Route
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.permission_messages import describe_endpoint_action
@@ -74,7 +75,7 @@ PERMISSIONS: dict[str, Permission] = {
 """The permission table. docs/reference/security.md lists it, and `tests/api` checks each entry."""
 
 
-def required_permission(endpoint: Endpoint) -> str:
+def required_permission(endpoint: Route) -> str:
     """Return the key in `PERMISSIONS` that an endpoint requires."""
     if endpoint.public:
         return "open"
@@ -186,16 +187,21 @@ def unknown_token_error(state: State, log_error: str) -> UnauthorizedError | Una
     )
 
 
+def may_use_route(route: Route, token: Token) -> bool:
+    """Return whether the token's role, service limits and excluded rights allow a route."""
+    if route.admits_secret_setters and token.sets_secrets:
+        return True
+    return has_permission(required_permission(route), token) and route.right not in token.without
+
+
 def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
     """Raise a 403 error if the token's role, service limits or excluded rights forbid
     the endpoint.
     """
-    if endpoint.admits_secret_setters and token.sets_secrets:
+    if may_use_route(endpoint, token):
         return
-    if has_permission(required_permission(endpoint), token):
-        if endpoint.right is not None:
-            check_token_has_permission(endpoint.right, token)
-        return
+    if endpoint.right is not None and has_permission(required_permission(endpoint), token):
+        check_token_has_permission(endpoint.right, token)
     if token.services:
         raise ForbiddenError(
             "a token that is limited to specific services may not "

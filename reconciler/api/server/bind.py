@@ -11,6 +11,7 @@ import msgspec
 from starlette.responses import Response
 
 from reconciler.api.calls import BaseCall, Binding, Call, Header, Query
+from reconciler.api.server.call_permissions import check_call_permissions
 from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     Endpoint,
@@ -66,6 +67,10 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         raise TypeError(f"the fields of {call.__name__} do not match its route {route.path}")
     body_type = None if route.accepts_manifest or route.upload_media_type else types.get("body")
 
+    async def run(ctx: RequestContext, arguments: object) -> msgspec.Struct | Response:
+        check_call_permissions(ctx, call, arguments)
+        return await binding.handler(ctx, arguments)
+
     @wraps(binding.handler, assigned=("__module__", "__name__"))
     async def handle(ctx: RequestContext) -> Response:
         request = ctx.request
@@ -86,9 +91,9 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
             try:
                 fields["body"] = decode_json(request.headers, ctx.body, body_type)
             except MillError as error:
-                await binding.handler(ctx, _CallWithInvalidBody(call(**fields, body=None), error))
+                await run(ctx, _CallWithInvalidBody(call(**fields, body=None), error))
                 raise
-        result = await binding.handler(ctx, call(**fields))
+        result = await run(ctx, call(**fields))
         return result if isinstance(result, Response) else json_response(result, route.status)
 
     return Endpoint(

@@ -3,17 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Protocol
 
-from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.project_membership import services_of_token
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Token
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.spec import Workload
 
 
-def check_services_in_token_scope(ctx: RequestContext, services: Iterable[str]) -> None:
+class Caller(Protocol):
+    """The part of a request's context that permissions depend on."""
+
+    @property
+    def token(self) -> Token | None: ...
+
+    @property
+    def local_cluster_state(self) -> State: ...
+
+    @property
+    def server_dependencies(self) -> ApiServerDependencies: ...
+
+
+def check_services_in_token_scope(ctx: Caller, services: Iterable[str]) -> None:
     """Raise a 403 error, naming the services, if any of them is outside the token's scope."""
     allowed = services_allowed_for_token(ctx)
     outside = sorted(set(services) - set(allowed)) if allowed else []
@@ -25,7 +41,7 @@ def check_services_in_token_scope(ctx: RequestContext, services: Iterable[str]) 
         )
 
 
-def reject_service_scoped_token(ctx: RequestContext, action: str) -> None:
+def reject_service_scoped_token(ctx: Caller, action: str) -> None:
     """Raise a 403 error if the token is limited to some services, because `action` affects others
     too.
     """
@@ -37,7 +53,7 @@ def reject_service_scoped_token(ctx: RequestContext, action: str) -> None:
         )
 
 
-def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: str) -> None:
+def check_host_access_allowed(ctx: Caller, spec: Workload | None, name: str) -> None:
     """Raise a 403 error if the spec has host access and the token is not an admin's.
 
     Running a command in such a container amounts to root access to the machine.
@@ -51,12 +67,12 @@ def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: 
         )
 
 
-def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
+def services_allowed_for_token(ctx: Caller) -> tuple[str, ...]:
     """Return the services that the token is limited to, or () if it is not limited."""
     return services_of_token(ctx.local_cluster_state, ctx.token) if ctx.token else ()
 
 
-def require_accessible_service(ctx: RequestContext, name: str) -> str:
+def require_accessible_service(ctx: Caller, name: str) -> str:
     """Check that a service exists and is within the token's scope, and return its name."""
     check_services_in_token_scope(ctx, (name,))
     state = ctx.local_cluster_state
@@ -73,7 +89,7 @@ def require_accessible_service(ctx: RequestContext, name: str) -> str:
     return name
 
 
-def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
+def check_source_in_token_scope(ctx: Caller, name: str) -> None:
     """Raise ForbiddenError if the caller's token is limited to services and lacks any service of
     the git source.
 
@@ -108,7 +124,7 @@ def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
         )
 
 
-def check_token_may_resume_source(ctx: RequestContext, name: str) -> None:
+def check_token_may_resume_source(ctx: Caller, name: str) -> None:
     """Raise ForbiddenError if the caller's token may not resume a paused git source.
 
     A token may undo only the kind of pause that it could have caused: a token that may deploy can

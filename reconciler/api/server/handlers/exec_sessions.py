@@ -15,12 +15,12 @@ from starlette.types import Receive, Send
 from reconciler.api.calls import exec_sessions as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
+from reconciler.api.server.call_permissions import check_may_enter_container
 from reconciler.api.server.endpoint_definitions import (
     InvalidQueryError,
     RequestContext,
     ServerContext,
 )
-from reconciler.api.server.scope import check_host_access_allowed, check_services_in_token_scope
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, printable
 from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
@@ -61,8 +61,7 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
     """
     exec_request = parse_exec_request(call.alloc, ctx.query)
     container = _find_exec_container(ctx.local_cluster_state, exec_request)
-    check_services_in_token_scope(ctx, (container.service,))
-    _check_host_access(ctx, container)
+    check_may_enter_container(ctx, container)
     if isinstance(exec_request, PortForwardRequest):
         check_all_nodes_support_format(
             DataFormatRequirement(
@@ -86,16 +85,6 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
         )
     )
     return responses.json_response(ExecTarget(container.node, node.agent))
-
-
-def _check_host_access(ctx: RequestContext, container: Allocation | TaskRun) -> None:
-    state = ctx.local_cluster_state
-    spec = (
-        state.task_specs.get(container.spec_hash)
-        if isinstance(container, TaskRun)
-        else state.spec_of_alloc(container)
-    )
-    check_host_access_allowed(ctx, spec, container.id)
 
 
 def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionRequest:

@@ -21,7 +21,6 @@ from reconciler.api.server.lookups import require_source
 from reconciler.api.server.request_bodies import validate_pause_reason
 from reconciler.api.server.scope import (
     check_services_in_token_scope,
-    check_source_in_token_scope,
     reject_service_scoped_token,
     require_accessible_service,
     services_allowed_for_token,
@@ -110,12 +109,6 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
     also = [require_accessible_service(ctx, other) for other in call.also]
     body = call.body
     to, reason = body.to, validate_pause_reason(body.reason or "")
-    if body.hold:  # a hold stops the deploys of every service of the source
-        sources = {
-            ctx.local_cluster_state.services[service_name].owner for service_name in (name, *also)
-        } - {"manual"}
-        for source in sorted(sources):
-            check_source_in_token_scope(ctx, source)
     if to is not None and to < 1:
         raise Unprocessable(f"invalid revision {to}", hint="revisions are numbered from 1")
     key = deploy_idempotency_key(ctx)
@@ -136,7 +129,6 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
     """Roll all services of a git source back to an earlier commit, and pause the source's automatic
     deploys.
     """
-    check_source_in_token_scope(ctx, call.name)
     name = require_source(ctx.local_cluster_state, call.name).name
     body, key = call.body, deploy_idempotency_key(ctx)
     to, reason = validate_rollback_target(body.to), validate_pause_reason(body.reason)

@@ -11,10 +11,7 @@ from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
-from reconciler.api.server.gate_permissions import (
-    check_token_may_approve,
-    list_unknown_approver_warnings,
-)
+from reconciler.api.server.gate_permissions import list_unknown_approver_warnings
 from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
@@ -115,7 +112,6 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             f"cannot approve a commit: source {source.name} does not require approval",
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
-    check_token_may_approve(ctx.token, source)
     commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
@@ -130,11 +126,9 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
 
 
 async def withdraw_approval(ctx: RequestContext, call: calls.WithdrawApproval) -> GitSourceResponse:
-    """Withdraw a source's unused approvals. An admin may do so without being an approver."""
+    """Withdraw a source's unused approvals."""
     state, prefix = ctx.local_cluster_state, call.commit.lower()
     source = require_source(state, call.name)
-    if ctx.token is None or ctx.token.role != "admin":
-        check_token_may_approve(ctx.token, source)
     if prefix:
         _check_commit_prefix(prefix)
     approved = [item.commit for item in list_unused_approvals(state, source)]

@@ -13,17 +13,12 @@ from reconciler.api.calls.plans import PlanSourceResume
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
-from reconciler.api.server.gate_permissions import (
-    check_token_may_end_hold,
-    check_token_may_redeploy,
-)
 from reconciler.api.server.handlers.sources.gates import bypass_release_gates_for_newest_commit
 from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
 from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.request_bodies import validate_pause_reason
-from reconciler.api.server.scope import check_token_may_resume_source
 from reconciler.api.server.views.sources import build_git_source_response, build_source_row
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.plans import SourceResumePlanResponse
@@ -94,14 +89,6 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
     """Check a git source for new commits now, without waiting for its next poll."""
     source = require_source(ctx.local_cluster_state, call.name)
     is_forced = call.retry or call.no_cache
-    for option, is_given in (
-        ("--retry", call.retry),
-        ("--no-cache", call.no_cache),
-        ("--allow-empty", call.allow_empty),
-        ("--discard-hotfix", call.discard_hotfix),
-    ):
-        if is_given:
-            check_token_may_redeploy(ctx.token, source, f"sync with {option}")
     if call.no_cache:
         check_nodes_support_no_cache(ctx.local_cluster_state)
     if call.now:
@@ -129,9 +116,7 @@ async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitS
 
 async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSourceResponse:
     """Resume the automatic deploys of a paused git source, and check it for new commits now."""
-    check_token_may_resume_source(ctx, call.name)
     source = require_source(ctx.local_cluster_state, call.name)
-    check_token_may_end_hold(ctx.token, source)
     commit = await _find_rolled_back_head(ctx, source)
     warning = (
         f"the head {commit[:7]} is what was rolled back, and it is no longer kept from "
