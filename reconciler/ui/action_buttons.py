@@ -4,11 +4,12 @@ equivalent command.
 
 from __future__ import annotations
 
+from urllib.parse import unquote
+
 import msgspec
 
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
-from reconciler.api.types.tokens import CallerTokenResponse
 from reconciler.api.types.volumes import VolumeResponse
 from reconciler.ui.capacity import (
     count_extra_replicas_that_fit,
@@ -17,6 +18,12 @@ from reconciler.ui.capacity import (
 )
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView
+from reconciler.ui.form_actions import FormCall, build_form_call
+from reconciler.ui.form_targets import (
+    describe_lost_volume_target,
+    describe_resume_target,
+    describe_retry_target,
+)
 from reconciler.ui.formatting import (
     choose_singular_or_plural,
     format_count,
@@ -43,7 +50,7 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
 
     `steps`: the effects, in order. `changes`: (field, current value, new value). `command`: the
     equivalent CLI command. `number`: the initial value of a number input. `confirmation_text`: the
-    text that the user must type to confirm a destructive action. `role`: the minimum role.
+    text that the user must type to confirm a destructive action.
     """
 
     name: str
@@ -51,36 +58,29 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     submit_label: str
     path: str
+    expected: str | None
+    """The target that the form shows, such as a backup, so that a stale form cannot act on another.
+    It is None only if `path` has all that the form names."""
     changes: tuple[tuple[str, str, str], ...] = ()
     number: int | None = None
     confirmation_text: str = ""
-    role: str = "deploy"
+    asks_reason: bool = False
     can_rehearse: bool = False
     holdable_source: str = ""
     """The source that the form offers to hold."""
-    expected: str | None = None
-    """The revision or release that the form shows, so that the server can reject a stale form."""
 
-
-def is_action_allowed(action: ActionButton, user: CallerTokenResponse) -> bool:
-    """Return whether the user may perform the action.
-
-    Pages hide buttons that the API would reject.
-    """
-    role_rank = {"read": 0, "deploy": 1, "admin": 2}
-    section, name = action.path.strip("/").split("/")[:2]
-    return role_rank.get(user.role, 0) >= role_rank[action.role] and (
-        not user.services or (section == "services" and name in user.services)
-    )
-
-
-def can_exec_in_service(name: str, user: CallerTokenResponse) -> bool:
-    """Return whether the user may open a shell in the service's containers."""
-    return (
-        user.role in ("deploy", "admin")
-        and "exec" not in (user.without or ())
-        and (not user.services or name in user.services)
-    )
+    @property
+    def call(self) -> FormCall:
+        """Return the API call that the form makes with its initial values."""
+        fields = {
+            "typed": self.confirmation_text,
+            "hold": "1" if self.holdable_source else "0",
+            "replicas": str(self.number or 0),
+            **({} if self.expected is None else {"expected": self.expected}),
+        }
+        call = build_form_call(unquote(self.path), fields)
+        assert call is not None, f"the form {self.path} lacks a field that its call needs"
+        return call
 
 
 def build_service_action_buttons(
@@ -98,6 +98,7 @@ def build_service_action_buttons(
         ActionButton(
             name="Restart",
             path=f"{base_path}/restart",
+            expected=None,
             command=f"mill restart {name}",
             submit_label=f"Restart {name}",
             can_rehearse=True,
@@ -113,6 +114,7 @@ def build_service_action_buttons(
             ActionButton(
                 name="Scale",
                 path=f"{base_path}/scale",
+                expected=None,
                 command=f"mill scale {name}=",
                 submit_label="Scale",
                 number=count,
@@ -128,17 +130,22 @@ def build_service_action_buttons(
             )
         )
     previous = next((row for row in service.revisions if row.number == service.rollback_to), None)
-    return [_rollback_action(service, previous, strategy_text), *actions] if previous else actions
+    if previous is None:
+        return actions
+    rollback = _rollback_action(service, previous, strategy_text, offers_hold=True)
+    if not state.may_make(rollback.call):  # A hold needs access to the whole source.
+        rollback = _rollback_action(service, previous, strategy_text, offers_hold=False)
+    return [rollback, *actions]
 
 
 def _rollback_action(
-    service: ServiceResponse, previous: RevisionRow, strategy_text: str
+    service: ServiceResponse, previous: RevisionRow, strategy_text: str, *, offers_hold: bool
 ) -> ActionButton:
     name, source = service.name, "" if service.owner == "manual" else service.owner
     live = next((item for item in service.revisions if item.number == service.revision), service)
     drift_warning = (
-        f"The service is then out of sync with {source}. Without a hold, the next commit "
-        "that changes it replaces the rollback."
+        f"The service then drifts from {source}. Without a hold, the next commit that changes it "
+        "replaces the rollback."
     )
     commit = (
         (("commit", _format_commit(live), _format_commit(previous)),) if previous.commit else ()
@@ -148,7 +155,7 @@ def _rollback_action(
     return ActionButton(
         name="Roll back",
         path=f"/services/{name}/rollback",
-        command=f"mill rollback {name}{to}{' --hold' if source else ''}",
+        command=f"mill rollback {name}{to}{' --hold' if source and offers_hold else ''}",
         expected=str(previous.number),
         submit_label=f"Roll back to {(previous.commit or '')[:7] or image_tag(previous.image)}",
         can_rehearse=True,
@@ -158,7 +165,8 @@ def _rollback_action(
             ("revision", str(service.revision), str(previous.number)),
         ),
         steps=(strategy_text, drift_warning) if source else (strategy_text,),
-        holdable_source=source,
+        holdable_source=source if offers_hold else "",
+        asks_reason=bool(source) and offers_hold,
     )
 
 
@@ -178,9 +186,9 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
             ActionButton(
                 name="Undrain",
                 path=f"/nodes/{name}/undrain",
+                expected=None,
                 command=f"mill undrain {name}",
                 submit_label=f"Undrain {name}",
-                role="admin",
                 steps=("Marks the node as schedulable. Existing allocations do not move back.",),
             )
         ]
@@ -207,9 +215,9 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
         ActionButton(
             name="Drain",
             path=f"/nodes/{name}/drain",
+            expected=None,
             command=f"mill drain {name}",
             submit_label=f"Drain {name}",
-            role="admin",
             steps=(*steps, "The node stays unschedulable until you undrain it."),
         )
     ]
@@ -227,9 +235,9 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
             ActionButton(
                 name="Mark as lost",
                 path=f"{base_path}/forget",
+                expected=describe_lost_volume_target(volume),
                 submit_label="Mark as lost",
                 command=f"mill volume forget --lost {name}",
-                role="admin",
                 confirmation_text=name,
                 steps=(
                     f"Abandons the data on {volume.node}. Use this only if the node is "
@@ -241,13 +249,15 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                 ),
             )
         ]
+    if volume.preview:  # A backup would outlive the preview.
+        return []
     actions = [
         ActionButton(
             name="Back up",
             path=f"{base_path}/backup",
+            expected=None,
             command=f"mill volume backup {name}",
             submit_label="Back up now",
-            role="admin",
             steps=(
                 f"{join_names(services)} {choose_singular_or_plural(services, 'stays', 'stay')} up "
                 "during the backup."
@@ -256,40 +266,39 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
             ),
         )
     ]
-    if not volume.last_backup:
+    backup = next((row for row in reversed(volume.backups) if row.at == volume.last_backup), None)
+    if backup is None or not backup.at:
         return actions
-    backup_time, backup_age = (
-        format_time_or_date(volume.last_backup, now),
-        format_time_span(seconds_between(volume.last_backup, now)),
-    )
+    label = f"backup {backup.id[:8]} ({format_time_or_date(backup.at, now)})"
+    backup_age = format_time_span(seconds_between(backup.at, now))
     return [
         *actions,
         ActionButton(
             name="Verify backup",
             path=f"{base_path}/verify",
-            command=f"mill volume verify {name}",
+            expected=backup.id,
+            command=f"mill volume verify {name} --at {backup.id[:8]}",
             submit_label="Verify now",
-            role="admin",
             steps=(
-                f"Restores the latest backup ({backup_time}) to a temporary directory and checks "
-                "it. Running services are not affected.",
+                f"Restores {label} to a temporary directory and checks it. "
+                "Running services are not affected.",
             ),
         ),
         ActionButton(
             name="Restore",
             path=f"{base_path}/restore",
-            command=f"mill volume restore {name}",
+            expected=backup.id,
+            command=f"mill volume restore {name} --at {backup.id[:8]}",
             submit_label="Restore backup",
-            role="admin",
             confirmation_text=name,
             steps=(
                 f"{join_names(services)} "
                 f"{choose_singular_or_plural(services, 'restarts', 'restart')} with "
-                f"the data from the latest backup ({backup_time})."
+                f"the data from {label}."
                 if services
-                else f"Replaces the data with the latest backup ({backup_time}).",
-                f"Data written in the last {backup_age} is removed from the volume. A copy of "
-                "the current data is kept.",
+                else f"Replaces the data with {label}.",
+                f"Data written since that backup, {backup_age} ago, is removed from the volume. "
+                "A copy of the current data is kept.",
                 *(f"Warning: {text}." for text in volume.restore_warnings),
             ),
         ),
@@ -303,6 +312,7 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
         ActionButton(
             name="Sync now",
             path=f"{base_path}/sync",
+            expected=None,
             command=f"mill git sync {name}",
             submit_label="Sync now",
             steps=("Fetches the repository now and deploys the latest commit if it is new.",),
@@ -310,9 +320,10 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
         ActionButton(
             name="Suspend",
             path=f"{base_path}/suspend",
+            expected=None,
             command=f"mill git suspend {name}",
             submit_label=f"Suspend {name}",
-            role="admin",
+            asks_reason=True,
             steps=(
                 "New commits are not deployed until you resume the source. Services keep running.",
             ),
@@ -329,9 +340,9 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
             ActionButton(
                 name="Resume",
                 path=f"{base_path}/resume",
+                expected=describe_resume_target(source),
                 command=f"mill git resume {name}",
                 submit_label=f"Resume {name}",
-                role="admin" if suspended else "deploy",
                 steps=(step,),
             )
         ]
@@ -340,9 +351,9 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
             ActionButton(
                 name="Resume",
                 path=f"{base_path}/resume",
+                expected=describe_resume_target(source),
                 command=f"mill git resume {name}",
                 submit_label=f"Resume {name}",
-                role="admin",
                 steps=("Resumes automatic sync and deploys the latest commit if it is new.",),
             )
         ]
@@ -352,6 +363,7 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
         ActionButton(
             name=f"Retry {head}",
             path=f"{base_path}/retry",
+            expected=describe_retry_target(source),
             submit_label="Retry deploy",
             command=f"mill git sync {name} --retry",
             steps=(
@@ -372,6 +384,7 @@ def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:
             ActionButton(
                 name="Cancel",
                 path=f"/deploys/{deploy.id}/cancel",
+                expected=None,
                 command=f"mill cancel {deploy.id}",
                 submit_label="Cancel deploy",
                 steps=steps,
@@ -383,14 +396,33 @@ def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:
 
 
 def build_task_action_buttons(task: TaskRow) -> list[ActionButton]:
-    """Return the action that starts one run of a task."""
+    """Return the actions that start one run of a task, and that pause or resume its schedule."""
     name = task.name
-    return [
-        ActionButton(
-            name="Run now",
-            path=f"/tasks/{name}/spawn",
-            command=f"mill spawn {name}",
-            submit_label="Run now",
-            steps=("Starts one run now. The schedule is not affected.",),
+    run = ActionButton(
+        name="Run now",
+        path=f"/tasks/{name}/spawn",
+        expected=None,
+        command=f"mill spawn {name}",
+        submit_label="Run now",
+        steps=("Starts one run now. The schedule is not affected.",),
+    )
+    if task.paused:
+        resume = ActionButton(
+            name="Resume",
+            path=f"/tasks/{name}/unpause",
+            expected=None,
+            command=f"mill tasks {name} --resume",
+            submit_label=f"Resume {name}",
+            steps=("The task runs on its schedule again.",),
         )
-    ]
+        return [run, resume]
+    pause = ActionButton(
+        name="Pause",
+        path=f"/tasks/{name}/pause",
+        expected=None,
+        command=f"mill tasks {name} --pause",
+        submit_label=f"Pause {name}",
+        asks_reason=True,
+        steps=("No scheduled run starts until you resume the task. A running one continues.",),
+    )
+    return [run, pause] if task.schedule else [run]

@@ -43,7 +43,7 @@ class InProcessApiClient:
 
     def __init__(self, app: ASGIApp, token: str, client: tuple[str, int]) -> None:
         self._app = app
-        self._token = token
+        self.token = token
         self._client = client
         self.stale = False
 
@@ -114,8 +114,14 @@ class InProcessApiClient:
             async with asyncio.timeout(API_TIMEOUT_S):
                 await self._run_exchange(request, exchange)
         except TimeoutError:
+            hint = "try again in a moment"
+            if request.method != "GET":
+                hint = (
+                    "it may have waited for a running deploy; check Deploys and Events to see "
+                    "whether it took effect before you try again"
+                )
             raise ApiResponseError(
-                503, "timed out waiting for the cluster to respond", "try again in a moment"
+                503, "timed out waiting for the cluster to respond", hint
             ) from None
         response_body = b"".join(exchange.chunks)
         if exchange.status >= 400:
@@ -125,7 +131,7 @@ class InProcessApiClient:
     async def _run_exchange(self, request: HttpRequest, exchange: _AsgiExchange) -> None:
         """Run one ASGI request and deliver its response to `exchange`."""
         headers = {
-            "authorization": f"Bearer {self._token}",
+            "authorization": f"Bearer {self.token}",
             "host": "screen",
             "content-length": str(len(request.body)),
             **request.headers,

@@ -14,7 +14,7 @@ import string
 from collections.abc import AsyncGenerator
 from functools import cache
 from typing import TYPE_CHECKING
-from urllib.parse import SplitResult, parse_qsl, quote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
 
 from msgspec import UNSET
 from starlette.requests import Request
@@ -23,12 +23,14 @@ from starlette.types import ASGIApp
 
 from reconciler.api.calls.tokens import CreateToken, RevokeToken, ShowCallerToken
 from reconciler.api.server.audit import get_client_ip_address
+from reconciler.api.server.auth import TokenLookup
 from reconciler.api.server.browser_session import (
     SESSION_TTL_MS,
     BrowserSession,
     PendingSignIn,
     SessionCookieCipher,
 )
+from reconciler.api.server.call_permissions import LocalCaller
 from reconciler.api.server.handlers.web_ui import OIDC_REDIRECT_PATH
 from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStreamingResponse
 from reconciler.api.server.server_dependencies import ApiServerDependencies
@@ -51,6 +53,8 @@ from reconciler.ui.form_actions import (
     rehearse_form,
     submit_form,
 )
+from reconciler.ui.form_results import FormResult, build_acceptance, build_refusal
+from reconciler.ui.form_targets import check_form_target, needs_target_check
 from reconciler.ui.formatting import capitalize_and_add_period
 from reconciler.ui.log_search import follow_logs
 from reconciler.ui.page import VIEW_OPTIONS, PageRequest
@@ -105,6 +109,8 @@ VISIT_IDLE_TIMEOUT_MS = 30 * 60_000
 """A page view within this time of the previous one belongs to the same visit."""
 PROVIDER_CACHE_TTL_S = 300.0
 """How long the endpoints of an OpenID provider are cached."""
+ACCEPTED_FORM_COOKIE = "mill-done"
+"""Carries the path of an accepted form across its redirect, so that the page can confirm it."""
 THEMES = ("light", "dark")
 
 
@@ -142,6 +148,7 @@ class WebUiApp:
         self._closing = closing
         self._heartbeat_s = heartbeat_s
         self.sessions = SessionCookieCipher(backend.cluster_key)
+        self._tokens = TokenLookup(backend.cluster_key)
         self._provider: tuple[float, OidcProviderMetadata] | None = None
         self._discovery_lock = asyncio.Lock()
         self._waiting_plans = WaitingCommitPlanCache()
@@ -270,19 +277,45 @@ class WebUiApp:
             return self._login_page(browser) if path == "/login" else _redirect("/login")
         if path == "/login":
             return _redirect("/")
-        try:
-            page = await self._render_page(browser, api, path, dict(browser.request.query_params))
-        except ApiResponseError as error:
-            if error.status == 401:
-                return self._login_page(browser, error.what)
-            return _html_response(
-                _render_error_page(self._backend.ledger.state.cluster, error, browser.theme),
-                error.status,
-            )
-        response = _html_response(*page)
-        if path == "/":
+        response = await self._respond_with_page(
+            browser,
+            api,
+            path,
+            dict(browser.request.query_params),
+            form_result=build_acceptance(browser.accepted_form),
+        )
+        if browser.accepted_form:
+            response.delete_cookie(ACCEPTED_FORM_COOKIE)
+        if path == "/" and response.status_code == 200:
             browser.record_visit(response, self._backend.clock.wall_ms())
         return response
+
+    async def _respond_with_page(
+        self,
+        browser: _BrowserRequest,
+        api: InProcessApiClient,
+        path: str,
+        query: dict[str, str],
+        *,
+        form_result: FormResult | None = None,
+        rehearsal: Rehearsal | None = None,
+    ) -> Response:
+        """Respond with a page. If it cannot be loaded, show why, or the login form."""
+        refusal = form_result.error if form_result else None
+        try:
+            page, status = await self._render_page(
+                browser, api, path, query, form_result=form_result, rehearsal=rehearsal
+            )
+        except ApiResponseError as error:
+            if error.status == 401:
+                notice = " Nothing was changed." if refusal else ""
+                message = capitalize_and_add_period(error.what) + notice
+                return self._login_page(browser, message, 401 if refusal else 200)
+            cluster = self._backend.ledger.state.cluster
+            return _html_response(
+                _render_error_page(cluster, error, refusal, browser.theme), error.status
+            )
+        return _html_response(page, refusal.status if refusal else status)
 
     async def _render_page(
         self,
@@ -292,7 +325,7 @@ class WebUiApp:
         query: dict[str, str],
         *,
         live: bool = False,
-        refused: MillError | None = None,
+        form_result: FormResult | None = None,
         rehearsal: Rehearsal | None = None,
     ) -> tuple[str, int]:
         """Render the page at `path` and return its HTML and status, which is 404 for an unknown
@@ -308,9 +341,9 @@ class WebUiApp:
             page or pages.NotFoundPage(),
             state,
             cards,
-            request if page else PageRequest("/missing", {}),
+            request,
             theme=browser.theme,
-            refused=refused,
+            form_result=form_result,
             rehearsal=rehearsal,
         )
         return html, 200 if page else 404
@@ -321,9 +354,14 @@ class WebUiApp:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LEADER_WAIT_TIMEOUT_S
+        token = self._tokens.find_by_secret_value(
+            self._backend.ledger.state.tokens.values(), api.token
+        )
+        may_make = LocalCaller(self._backend, token).may_make
         while True:
             try:
-                return await fetch_cluster_snapshot(api, self._backend.clock.wall_ms(), path)
+                now_ms = self._backend.clock.wall_ms()
+                return await fetch_cluster_snapshot(api, now_ms, path, may_make)
             except ApiResponseError as error:
                 if error.status != 503 or api.stale:
                     raise
@@ -525,6 +563,7 @@ class WebUiApp:
             theme=browser.theme,
             title="Signed in",
             message="You are signed in.",
+            refresh="0; url=/",
         )
         response = _html_response(render_public_page(page))
         response.delete_cookie(
@@ -581,19 +620,36 @@ class WebUiApp:
         api = self._session_client(browser)
         if api is None:
             return _redirect("/login")
-        call = build_form_call(path, form)
-        if call is None:
-            return _text_response(404, "Unknown action, or invalid form values.")
-        form_page = get_page_of_form(path)
+        page = _split_url(form.get("page", ""))
+        if not re.fullmatch(r"/[a-z][\w/.-]*", page.path) or not self.is_ui_path(page.path):
+            page = urlsplit(get_page_of_form(path))
+        query = dict(parse_qsl(page.query))
         try:
-            if not form.get("rehearse"):
-                return _redirect(await submit_form(api, path, call, form.get("index", "")))
-            rehearsal = await rehearse_form(api, path, call)
-            page, _ = await self._render_page(browser, api, form_page, {}, rehearsal=rehearsal)
+            call = build_form_call(path, form)
+            if call is None:
+                raise ApiResponseError(
+                    404, "the form is incomplete, or has an invalid value", "fill it in again"
+                )
+            if form.get("rehearse"):
+                rehearsal = await rehearse_form(api, path, call)
+                return await self._respond_with_page(
+                    browser, api, page.path, query, rehearsal=rehearsal
+                )
+            if needs_target_check(call):
+                state = await self._fetch_cluster_state(api, path)
+                check_form_target(state, call, form.get("expected", ""))
+            deploy = await submit_form(api, call, form.get("index", ""))
         except ApiResponseError as error:
-            page, _ = await self._render_page(browser, api, form_page, {}, refused=error)
-            return _html_response(page, error.status)
-        return _html_response(page)
+            return await self._respond_with_page(
+                browser, api, page.path, query, form_result=build_refusal(path, error)
+            )
+        if deploy:
+            return _redirect(f"/deploys/{deploy}")
+        response = _redirect(PageRequest(page.path, query).url)
+        response.set_cookie(
+            ACCEPTED_FORM_COOKIE, quote(path, safe=""), max_age=30, httponly=True, samesite="strict"
+        )
+        return response
 
 
 class _BrowserRequest:
@@ -604,6 +660,7 @@ class _BrowserRequest:
         self.cookies = _parse_cookies(request)
         theme = self.cookies.get("mill-theme", "")
         self.theme = theme if theme in THEMES else ""
+        self.accepted_form = unquote(self.cookies.get(ACCEPTED_FORM_COOKIE, ""))
         times = re.fullmatch(r"([0-9]{1,18})-([0-9]{1,18})", self.cookies.get("mill-seen", ""))
         self._visit_times_ms = (int(times[1]), int(times[2])) if times else (0, 0)
 
@@ -655,12 +712,20 @@ def _parse_cookies(request: Request) -> dict[str, str]:
     return {name.strip(" \t"): value.strip(" \t") for name, _, value in pairs}
 
 
-def _render_error_page(cluster: str, error: MillError, theme: str) -> str:
+def _render_error_page(
+    cluster: str, error: MillError, refusal: MillError | None, theme: str
+) -> str:
+    """Render why a page is unavailable. It reloads, unless it shows the refusal of a form."""
     from reconciler.ui.rendering import MessagePage, render_public_page
 
-    message = _format_error(error)
     return render_public_page(
-        MessagePage(cluster=cluster, theme=theme, title="Unavailable", message=message, refresh_s=5)
+        MessagePage(
+            cluster=cluster,
+            theme=theme,
+            title="Unavailable",
+            message=f"Action failed. {_format_error(refusal)}" if refusal else _format_error(error),
+            refresh="" if refusal else "5",
+        )
     )
 
 

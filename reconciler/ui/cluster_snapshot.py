@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
+from reconciler.api.calls import BaseCall
 from reconciler.api.calls.backups import ShowBackupStore
 from reconciler.api.calls.certificates import ShowCertificates
 from reconciler.api.calls.cluster import ShowStatus
@@ -47,7 +48,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as the API describes it to `user`. Each field is a variable of the templates.
 
     `node` responded, at log index `index`. `running` has the deploys in progress. `events` has only
-    the events that the requested page needs.
+    the events that the requested page needs. `may_make` says whether the API would grant a call.
     """
 
     cluster: str
@@ -56,6 +57,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     stale: bool
     now: str
     user: CallerTokenResponse
+    may_make: Callable[[BaseCall], bool]
     nodes: tuple[NodeRow, ...]
     services: tuple[ServiceRow, ...]
     sources: tuple[SourceRow, ...]
@@ -90,7 +92,7 @@ def find_deploy(deploys: Iterable[DeployRecord], ident: str) -> DeployRecord | N
 
 
 async def fetch_cluster_snapshot(
-    api: InProcessApiClient, now_ms: int, path: str
+    api: InProcessApiClient, now_ms: int, path: str, may_make: Callable[[BaseCall], bool]
 ) -> ClusterSnapshot:
     """Fetch the data that every page needs, and the events for the page at `path`."""
     # Each result is read from its own task, because `gather` loses the types of more than six.
@@ -117,6 +119,7 @@ async def fetch_cluster_snapshot(
         stale=bool(status.stale),
         now=format_rfc3339(now_ms),
         user=user.result(),
+        may_make=may_make,
         nodes=status.nodes,
         services=status.services,
         sources=status.sources,

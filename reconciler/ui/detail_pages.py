@@ -7,6 +7,7 @@ import shlex
 
 import msgspec
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.calls.metrics import ShowResourceUsage, ShowTimeSeries
 from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.services import ShowManifest, ShowService
@@ -75,7 +76,7 @@ async def load_service(
         deploy=index_deploys_by_revision(state).get((name, service.revision)),
         deploys_by_id={deploy.id: build_deploy_view(state, deploy) for deploy in state.deploys},
         buttons=action_buttons.build_service_action_buttons(state, service),
-        can_exec=action_buttons.can_exec_in_service(name, state.user),
+        can_exec=any(state.may_make(OpenExecSession(alloc.id)) for alloc in service.allocations),
         log=log,
         related_alarms=[
             card for card in cards if name in card.subjects and card.icon != "intentional"
@@ -199,6 +200,7 @@ class TaskPage(Page, frozen=True, kw_only=True):
 
     template = "task.html"
     task: TaskResponse
+    buttons: list[ActionButton]
 
 
 class RunPage(Page, frozen=True, kw_only=True):
@@ -217,7 +219,7 @@ async def load_task_or_run(api: InProcessApiClient, name: str) -> TaskPage | Run
             raise
         return None
     if isinstance(record, TaskResponse):
-        return TaskPage(task=record)
+        return TaskPage(task=record, buttons=action_buttons.build_task_action_buttons(record))
     return RunPage(run=record, result=await search_logs(api, [record.id]))
 
 

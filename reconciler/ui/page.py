@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import ClassVar
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -19,6 +20,12 @@ class PageRequest(msgspec.Struct, frozen=True):
     query: dict[str, str]
     live: bool = False
     previous_visit_at: str = ""
+
+    @property
+    def url(self) -> str:
+        """Return the page's path with its view options, to which its forms return."""
+        options = {name: self.query[name] for name in VIEW_OPTIONS if self.query.get(name)}
+        return f"{self.path}?{urlencode(options)}" if options else self.path
 
     @property
     def shows_previews(self) -> bool:

@@ -168,16 +168,22 @@ def _build_overview(
         released_sources=[row for row in state.sources if row.release and not row.preview],
         service_count=len(state.services),
         volume_rows=state.volumes,
-        hidden_previews={
-            name
-            for change in state.changes
-            if change.preview and not previews
-            for name in change.services
-        },
+        hidden_previews=set() if previews else _list_preview_services(state),
         memory_bars=capacity.build_node_memory_bars(cluster),
         failover=capacity.describe_fault_tolerance(cluster),
         time_range=event_history.shortest_history_axis_for(state.now, timestamps),
     )
+
+
+def _list_preview_services(state: ClusterSnapshot) -> set[str]:
+    """Return the services of previews. Production may since have taken a preview's name."""
+    latest = {
+        name: change
+        for change in reversed(state.changes)
+        if change.deploy
+        for name in change.services
+    }
+    return {name for name, change in latest.items() if change.preview}
 
 
 def _describe_progress(state: ClusterSnapshot, deploy: DeployView) -> str:

@@ -109,15 +109,28 @@ def _shorten_digests(text: str) -> str:
 def _approval_actions(
     row: SourceRow, waiting: GatedCommitRow, plan: DeployPlanResponse | None
 ) -> list[ActionButton]:
-    """Return the Approve button if the commit needs an approval. It names the full commit id, so a
-    commit that arrives after the page was rendered is not approved.
+    """Return the button that approves the commit or withdraws its approval. It names the full
+    commit id, so a commit that arrives after the page was rendered is not affected.
     """
     closed = [gate.gate for gate in waiting.gates if not gate.open]
-    if "approval" not in closed or waiting.approved_by:
-        return []
     source, commit = row.name, waiting.commit
+    if waiting.approved_by:
+        return [
+            ActionButton(
+                name="Withdraw approval",
+                path=f"/sources/{source}/withdraw/{commit}",
+                expected=None,
+                command=f"mill git approve {source} --off --commit {commit[:7]}",
+                submit_label=f"Withdraw the approval of {commit[:7]}",
+                steps=(f"{commit[:7]} is not deployed until it is approved again.",),
+            )
+        ]
+    if "approval" not in closed:
+        return []
     others = [f"--{gate}" for gate in closed if gate != "approval"]
-    if row.hold:
+    if row.status == "suspended":
+        outcome = f"{source} is suspended: nothing is deployed until it is resumed."
+    elif row.hold:
         outcome = (
             f"{source} is held after a rollback: until it is resumed, only a revert or a committed "
             "hotfix deploys."

@@ -12,10 +12,9 @@ from urllib.parse import urlencode
 
 import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
-from reconciler.errors import MillError
-from reconciler.ui import action_buttons, assets, formatting
+from reconciler.ui import assets, formatting
 from reconciler.ui.alarm_cards import (
     RANK_OUTAGE,
     RANK_WARNING,
@@ -26,7 +25,9 @@ from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.detail_pages import ServicePage
 from reconciler.ui.environments import FILTERED_SECTIONS, EnvironmentIndex
 from reconciler.ui.form_actions import Rehearsal
+from reconciler.ui.form_results import FormResult
 from reconciler.ui.page import Page, PageRequest
+from reconciler.ui.pages import NotFoundPage
 from reconciler.util.terminal_styles import strip_styles
 
 NAVIGATION_PAGES = (
@@ -49,7 +50,7 @@ templates = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-templates.tests["allowed"] = action_buttons.is_action_allowed
+templates.tests["allowed"] = lambda button, may_make: may_make(button.call)
 templates.filters.update(
     tag=formatting.image_tag,
     size=formatting.format_size,
@@ -69,11 +70,12 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """The navigation and notices around a page, and functions that format times relative to now.
 
     `top_alarm` is the worst failure. `banner_alarm` repeats it on pages that do not show it.
-    `refused` is the error of the submitted form. `environment` is the selected one of
+    `form_result` is that of the submitted form. `environment` is the selected one of
     `environments`, which is empty if the page has no filter; `nav_queries` keeps the selection.
     """
 
     path: str
+    page_url: str
     section: str
     pages: tuple[str, ...]
     nav_icons: dict[str, str]
@@ -86,7 +88,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     environments: list[str]
     nav_queries: dict[str, str]
     theme: str
-    refused: MillError | None
+    form_result: FormResult | None
     rehearsal: Rehearsal | None
     ago: Callable[[str], str]
     clock: Callable[[str], str]
@@ -101,11 +103,11 @@ def render_page(
     request: PageRequest,
     *,
     theme: str,
-    refused: MillError | None,
+    form_result: FormResult | None,
     rehearsal: Rehearsal | None,
 ) -> str:
     """Render a page for a signed-in user."""
-    now, path = state.now, request.path
+    now, path = state.now, "/missing" if isinstance(page, NotFoundPage) else request.path
     section = path.strip("/").split("/")[0]
     environment = request.environment if request.is_filterable else ""
     nav_icons = alarm_icons_for_navigation_bar(cards)
@@ -123,6 +125,7 @@ def render_page(
     selection = f"?{urlencode({'environment': environment})}" if environment else ""
     layout = Layout(
         path=path,
+        page_url=request.url,
         section=section,
         pages=NAVIGATION_PAGES,
         nav_icons=nav_icons,
@@ -135,16 +138,21 @@ def render_page(
         environments=environments if environment or len(environments) > 1 else [],
         nav_queries=dict.fromkeys(FILTERED_SECTIONS, selection),
         theme=theme,
-        refused=refused,
+        form_result=form_result,
         rehearsal=rehearsal,
         ago=lambda at: formatting.format_relative_time(at, now),
         clock=lambda at: formatting.format_time_or_date(at, now),
         day=lambda at: formatting.format_day(at, now),
         since=lambda at: formatting.format_time_span(formatting.seconds_between(at, now)),
     )
-    return templates.get_template(page.template).render(
-        asdict(state) | asdict(layout) | asdict(page)
+    template, variables = (
+        templates.get_template(page.template),
+        asdict(state) | asdict(layout) | asdict(page),
     )
+    html = template.render(variables)
+    if form_result and 'id="form-result"' not in html:  # The form's object is no longer shown.
+        html = template.render(variables, form_result=replace(form_result, subject=""))
+    return html
 
 
 def compile_templates() -> None:
@@ -161,6 +169,9 @@ class PublicPage(Page, frozen=True, kw_only=True):
     now: str = ""
     index: int = 0
     top_alarm: None = None
+    page_url: str = ""
+    form_result: None = None
+    rehearsal: None = None
 
 
 class LoginPage(PublicPage, frozen=True, kw_only=True):
@@ -172,12 +183,12 @@ class LoginPage(PublicPage, frozen=True, kw_only=True):
 
 
 class MessagePage(PublicPage, frozen=True, kw_only=True):
-    """A page with only a message. If `refresh_s` is set, it reloads after that many seconds."""
+    """A page with only a message. `refresh` is the value of its `Refresh` header, or ""."""
 
     template = "message.html"
     title: str
     message: str
-    refresh_s: int = 0
+    refresh: str
 
 
 def render_public_page(page: PublicPage) -> str:

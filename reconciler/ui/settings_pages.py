@@ -80,7 +80,7 @@ def _revoke_action(token: TokenRow) -> ActionButton:
     return ActionButton(
         name="Revoke",
         submit_label=f"Revoke {token.name or ident}",
-        role="admin",
+        expected=None,
         confirmation_text=ident,
         path=f"/settings/tokens/{ident}/revoke",
         command=f"mill token revoke {ident}",
@@ -119,6 +119,7 @@ def _silence_action(alarm: AlarmRow) -> ActionButton:
             name="End silence",
             submit_label="End silence",
             path=f"{path}/unsilence",
+            expected=None,
             command=f"{command} --off",
             steps=(
                 "Notifications for this alarm resume, unless its whole kind or subject "
@@ -129,6 +130,7 @@ def _silence_action(alarm: AlarmRow) -> ActionButton:
         name="Silence",
         submit_label=f"Silence for {SILENCE_DURATION}",
         path=f"{path}/silence",
+        expected=None,
         command=f"{command} --for {SILENCE_DURATION}",
         steps=(
             f"No notifications are sent for this alarm for {SILENCE_DURATION}.",

@@ -71,6 +71,8 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
         return RollbackOffer([], capitalize_and_add_period(error.what))
     except TimeoutError:
         return RollbackOffer([], f"The plan timed out. Use mill git rollback {source.name}.")
+    if not plan.release:  # The form could not name what it replaces.
+        return RollbackOffer([], f"Nothing is live. Use mill git rollback {source.name}.")
     return RollbackOffer([_build_rollback_button(source, plan)])
 
 
@@ -95,7 +97,9 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
     ]
     return ActionButton(
         name=f"Roll back to {target.commit[:7]}",
-        path=f"/sources/{name}/rollback/{target.id}/{plan.release or ''}",
+        path=f"/sources/{name}/rollback/{target.id}/{plan.release}",
+        expected=None,
+        asks_reason=True,
         command=f"mill git rollback {name} --to {target.id}",
         submit_label=f"Roll back {name} to {target.commit[:7]}",
         changes=tuple(changes),

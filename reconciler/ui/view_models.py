@@ -269,7 +269,7 @@ def build_node_views(state: ClusterSnapshot, cards: Sequence[AlarmCard]) -> list
 
 
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume, with its last restore and the time of its last successful test restore."""
+    """A volume, with its last finished restore and the time of its last successful test restore."""
 
     row: VolumeResponse
     used_percent: float
@@ -285,8 +285,8 @@ def build_volume_view(state: ClusterSnapshot, volume: VolumeResponse) -> VolumeV
     restores = (
         change
         for change in list_change_views(state, previews=True)
-        if (change.row.kind, change.row.subject, change.row.status)
-        == ("restore", volume.name, "done")
+        if (change.row.kind, change.row.subject) == ("restore", volume.name)
+        and change.status != "running"
     )
     return VolumeView(
         row=volume,

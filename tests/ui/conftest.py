@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import httpx
 import pytest
@@ -17,9 +17,17 @@ from tests.api.cluster import (
     running_cluster,
     upgrade_node_format,
 )
+from tests.ui.browser import LOW_CPU_FLAGS, BrowserTab, launch_browser
 
 XSS_PAYLOAD = "<script>alert(1)</script>"
 """A script that no page may run, in whichever field a user enters it."""
+
+
+@pytest.fixture(scope="package")
+def chromium() -> Iterator[BrowserTab]:
+    """Share one browser, because starting it takes longer than most tests."""
+    with launch_browser(*LOW_CPU_FLAGS) as page:
+        yield page
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from importlib import resources
 from typing import Any
@@ -18,8 +18,9 @@ from reconciler.fsm import commands as c
 from reconciler.ui import app, assets, rendering
 from tests.api.cluster import ApiTestCluster
 from tests.support.fault_points import sample_points
-from tests.ui.browser import LOW_CPU_FLAGS, BrowserTab, launch_browser
+from tests.ui.browser import BrowserTab
 from tests.ui.conftest import XSS_PAYLOAD, record_failed_deploy, start_concurrent_deploy
+from tests.ui.test_release_gates import FIRST, GATES, SECOND, add_source, hold_at_gates
 
 pytestmark = pytest.mark.containers  # Needs Chromium, which `make install` installs.
 
@@ -39,13 +40,6 @@ PATHS = (
 AXE_SCRIPT = resources.files("axe_core_python").joinpath("axe.min.js")
 AXE_VIOLATIONS_JS = """axe.run({resultTypes: ["violations"]}).then(found => found.violations.map(
     one => one.id + ": " + one.nodes.map(node => node.html).join(" ").slice(0, 300)))"""
-
-
-@pytest.fixture(scope="module")
-def chromium() -> Iterator[BrowserTab]:
-    """Share one browser, because starting it takes longer than most of these tests."""
-    with launch_browser(*LOW_CPU_FLAGS) as page:
-        yield page
 
 
 @pytest.fixture
@@ -104,6 +98,27 @@ async def test_live_update_preserves_typed_input(cluster: ApiTestCluster, page: 
     await asyncio.to_thread(watch)
 
 
+async def test_refusal_stays_beside_its_button_during_live_updates(
+    cluster: ApiTestCluster, page: BrowserTab
+) -> None:
+    await add_source(cluster, gates=GATES)
+    await hold_at_gates(cluster, FIRST)
+    form = """document.querySelector('form[action*="/approve/"]')"""
+    await asyncio.to_thread(page.navigate, f"{cluster.nodes[0].url}/sources/prod")
+    await asyncio.to_thread(page.evaluate, f"(window.form = {form}).parentElement.open = true")
+    await hold_at_gates(cluster, SECOND)
+    await asyncio.to_thread(page.wait_until, f"main.textContent.includes('Approve {SECOND[:7]}')")
+    await asyncio.to_thread(page.evaluate, "form.querySelector('button').click()")
+    await asyncio.to_thread(page.wait_until, "!window.form && document.readyState === 'complete'")
+    await hold_at_gates(cluster, "e" * 40)
+    await asyncio.to_thread(page.wait_until, "main.textContent.includes('Approve eeeeeee')")
+    path, refusal = await asyncio.to_thread(
+        page.evaluate, "[location.pathname, document.querySelector('#prod [role=alert]').innerText]"
+    )
+    assert (path, f"cannot approve {FIRST[:12]}" in refusal) == ("/sources/prod", True)
+
+
+PRINTABLE = "é€字" + "".join(map(chr, range(32, 127)))
 SHELL_TEXT_JS = "document.querySelector('#shell pre').textContent"
 RENDER_TERMINAL_JS = """(() => {
     const one = new Terminal(document.createElement("pre"), text => { one.answer = text; });
@@ -145,6 +160,9 @@ async def test_web_shell_sends_keys_and_renders_terminal_output(
         page.call("Emulation.setFocusEmulationEnabled", enabled=True)
         page.evaluate("document.querySelector('[data-shell]').click()")
         page.call("Input.insertText", text="ls -l")
+        for character in PRINTABLE:  # Unlike insertText, these pass the page's shortcuts.
+            page.call("Input.dispatchKeyEvent", type="keyDown", key=character, text=character)
+        page.wait_until(f"{SHELL_TEXT_JS}.includes('|}}~')")
         page.wait_until(f"{SHELL_TEXT_JS}.includes('ls -l')")
         key("Escape", 27)  # Escape goes to the program and does not close the shell.
         page.call("Input.insertText", text="[1;1Hover")
@@ -160,8 +178,8 @@ async def test_web_shell_sends_keys_and_renders_terminal_output(
             page.wait_until("true")
 
     await asyncio.to_thread(use_shell)
-    received = b"".join(cluster.exec_peers.received_frames)
-    assert b"ls -l" in received
+    received = b"".join(frame[1:] for frame in cluster.exec_peers.received_frames)
+    assert f"ls -l{PRINTABLE}".encode() in received
     ((_, _, request),) = cluster.exec_peers.requests
     assert request.terminal
     assert request.columns > 20

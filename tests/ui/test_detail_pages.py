@@ -32,7 +32,7 @@ from reconciler.language.spec import (
 from reconciler.ui.log_search import MAX_LINE_CHARS, MAX_LINES
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
-from tests.ui.browser import LOW_CPU_FLAGS, launch_browser
+from tests.ui.browser import BrowserTab
 from tests.ui.conftest import XSS_PAYLOAD, same_origin_headers
 from tests.ui.sample_cluster import SampleCluster
 
@@ -327,18 +327,21 @@ async def test_pages_show_the_last_known_state_without_a_quorum(
 
 
 @pytest.mark.containers  # needs Chromium
-async def test_log_search_results_survive_a_live_update(sample: SampleCluster) -> None:
+async def test_log_search_results_survive_a_live_update(
+    sample: SampleCluster, chromium: BrowserTab
+) -> None:
     loop, url = asyncio.get_running_loop(), sample.cluster.nodes[1].url
     entry = (await sample.cluster.client(1).post("/v1/session")).json()["path"]
 
     def read_after_update() -> list[str]:
-        with launch_browser(*LOW_CPU_FLAGS) as page:
-            page.navigate(url + entry)
-            page.navigate(f"{url}/logs?name=site")
-            asyncio.run_coroutine_threadsafe(sample.fail_node("node-3"), loop).result()
-            page.wait_until("""document.querySelector('#pages [href="/nodes"] .icon')""")
-            return page.evaluate("""[document.querySelector("[name=name]").value,
-                                document.querySelector("li:last-child > samp").innerText]""")
+        chromium.navigate(url + entry)
+        chromium.navigate(f"{url}/logs?name=site")
+        asyncio.run_coroutine_threadsafe(sample.fail_node("node-3"), loop).result()
+        chromium.wait_until("""document.querySelector('#pages [href="/nodes"] .icon')""")
+        values = chromium.evaluate("""[document.querySelector("[name=name]").value,
+            document.querySelector("li:last-child > samp").innerText]""")
+        chromium.reset()
+        return values
 
     name, last_line = await asyncio.to_thread(read_after_update)
     assert (name, last_line) == ("site", f"GET /lamp/brass 200 22 ms{XSS_PAYLOAD}")

@@ -1,26 +1,16 @@
-"""Each form of the web UI, filled in as its page rendered it, makes the call that it announces."""
+"""Every form of the web UI does what it names or is refused, and its page shows which."""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import json
 import re
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from reconciler.api.calls import (
-    alarms,
-    backups,
-    deploys,
-    nodes,
-    sources,
-    task_runs,
-    tokens,
-    volumes,
-)
-from reconciler.api.types.alarms import SilenceAlarmRequest
-from reconciler.api.types.rows import RollbackServiceRequest, ScaleServiceRequest
-from reconciler.api.types.sources import RollbackSourceRequest
-from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm import commands as c
 from reconciler.ui import form_actions
 from reconciler.ui.form_actions import build_form_call
@@ -30,108 +20,129 @@ from tests.api.admission_cluster import (  # noqa: F401
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
-from tests.releases.html import Element, parse_html
+from tests.api.cluster import ApiTestCluster
+from tests.ui.browser import BrowserTab
 from tests.ui.conftest import same_origin_headers, sign_in
+from tests.ui.form_cases import REASON, FormCase, FormCluster
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_detail_pages import add_receiver
-from tests.ui.test_release_gates import FIRST, GATES, add_source, approved_commits, hold_at_gates
+from tests.ui.test_release_gates import FIRST
 
-PAGES = "/services/site /sources /nodes /volumes /tasks /settings/tokens /settings/notifications"
-
-
-def fill_in(form: Element) -> dict[str, str]:
-    """Return the fields that a browser sends, after the user has typed the required text."""
-    controls = [
-        item.attributes for item in (*form.find_all("input"), next(form.find_all("button")))
-    ]
-    return {
-        control["name"]: control.get("pattern", control.get("value", ""))
-        for control in controls
-        if "name" in control and (control.get("type") != "checkbox" or "checked" in control)
+# The browser fetches and parses the pages without drawing them, which would take ten times as long.
+HELPERS_JS = """
+window.parse = async response => new DOMParser().parseFromString(await response.text(), "text/html");
+window.signIn = token => fetch("/login", {method: "POST", body: new URLSearchParams({token}), redirect: "manual"});
+window.findForms = async (paths, followsLinks) => {
+  const found = {}, pages = new Set(paths), kinds = new Set();
+  for (const path of pages) {
+    const page = await parse(await fetch(path));
+    for (const link of followsLinks ? page.querySelectorAll("a[href^='/']") : []) {
+      const target = link.getAttribute("href").split(/[?#]/)[0];
+      // Of the pages of finished deploys, runs, nodes and manifests, one of each kind is enough.
+      const kind = target.replace(/^(.deploys|.nodes).+|^.services.+(manifest)$|^(.tasks).+-\\d+$/, "$1$2$3/*");
+      if (!kinds.has(kind)) pages.add(target);
+      kinds.add(kind);
     }
+    for (const form of page.querySelectorAll("main form[method=post]")) {
+      for (const input of form.querySelectorAll("[pattern]")) input.value = input.pattern;
+      if (form.reason) form.reason.value = %s;
+      if (form.replicas) form.replicas.stepUp();
+      const fields = new URLSearchParams(new FormData(form, form.querySelector("button")));
+      found[form.getAttribute("action")] ??= {page: path, text: form.textContent, body: `${fields}`};
+    }
+  }
+  return found;
+};
+window.submit = async (path, body, follows) => {
+  const response = await fetch(path, {method: "POST", body: new URLSearchParams(body), redirect: follows ? "follow" : "manual"});
+  const result = (await parse(response)).getElementById("form-result");
+  return {status: response.status, url: response.url, role: result?.role, subject: result?.parentElement.dataset.resultOf};
+};
+"""  # noqa: E501
 
 
-@MODULE_EVENT_LOOP
-async def test_every_form_makes_its_call_with_the_values_that_its_page_showed(
-    admission_cluster: AdmissionCluster,  # noqa: F811
+async def call_js(tab: BrowserTab, function: str, *arguments: object) -> Any:
+    return await asyncio.to_thread(tab.evaluate, f"{function}(...{json.dumps(arguments)})")
+
+
+def get_action(path: str) -> tuple[str, str]:
+    section, *rest = path.strip("/").split("/")
+    return section, rest[2 if section == "settings" else 1]
+
+
+async def check_form(
+    world: FormCluster, tab: BrowserTab, case: FormCase, path: str, body: str
 ) -> None:
-    cluster = admission_cluster.cluster
-    await upgrade_node_format(cluster.nodes[0].ledger)
-    sample, forms = SampleCluster(cluster), dict[str, dict[str, str]]()
-    propose = sample.ledger.propose_command
-    await sample.populate()
-    browser = await sign_in(cluster)
-    browser.headers.update(same_origin_headers(browser))
+    """Submit a form that the user may submit: once fresh, and once after the cluster changed."""
+    assert not case.has_acted(world.node.state)
+    fresh = await call_js(tab, "submit", path, body, True)
+    assert (fresh["status"], bool(case.has_acted(world.node.state))) == (200, True)
+    assert fresh.get("role") == "status" or "/deploys/d-" in fresh["url"]
+    if case.replace_target:
+        world.restore()
+        await case.replace_target()
+    else:  # The change is that someone else has just submitted this form.
+        body = body.replace("index=", "index=1")
+        if path.startswith("/services/"):
+            await world.admission.finish_deploy(fresh["url"].partition("/deploys/")[2])
+            await world.sample.finish_stopping_allocations()
+    before = world.node.state
+    stale = await call_js(tab, "submit", path, body, False)
+    if stale["status"] == 0:  # a redirect
+        assert case.has_acted(world.node.state)
+    else:
+        assert (stale["status"] in (404, 409), stale["role"]) == (True, "alert")
+        assert stale["subject"] == "" or path.startswith(f"{stale['subject']}/")
+        after = replace(world.node.state, index=before.index, time_ms=before.time_ms)
+        assert (after == before, world.node.sources.synced) == (True, [])
 
-    async def read_forms(pages: str) -> None:
-        for path in pages.split():
-            page = (await browser.get(path)).text
-            for form in parse_html(page[page.index("<main") :]).find_all("form"):
-                if form.attributes.get("method") == "post":
-                    forms[form.attributes["action"]] = fill_in(form)
 
-    await add_receiver(sample)
-    await add_source(cluster)
-    approved_against = await sample.deploy(("thumbs",), "prod", "Live")
-    await propose(c.SetReleaseGates("prod", GATES))
-    cluster.nodes[0].sources.commits[FIRST] = b'service "new" { image = "new:1" }'
-    await hold_at_gates(cluster, FIRST)
-    good = await sample.deploy(("site",), "website", "Good", site="3")
-    live = await sample.deploy(("site",), "website", "Bad", site="4")
-    token = (await cluster.client().post("/v1/tokens", json={"role": "read"})).json()["id"]
-    await read_forms(PAGES)
-    running = await sample.deploy(("site",), "website", "Running", site="5", finish=False)
-    await propose(c.RecordSourcePoll(name="shop", status="failing", head=FIRST))
-    await propose(c.DrainNode("node-1"))
-    await sample.fail_node("node-3")
-    await read_forms(f"/deploys/{running} /nodes /volumes /sources/shop /settings/notifications")
-    for path in ("/sources/shop/suspend", "/settings/notifications/node:node-3/silence"):
-        assert (await browser.post(path, data=forms[path])).status_code == 303
-    await read_forms("/sources/shop /settings/notifications")
-
-    expected = {
-        "/services/site/restart": deploys.RestartServices("site", detach=True),
-        "/services/site/rollback": deploys.RollbackServices(
-            "site", RollbackServiceRequest(hold=True, expected_to=3), detach=True
-        ),
-        "/services/site/scale": deploys.ScaleService("site", ScaleServiceRequest(2), detach=True),
-        f"/deploys/{running}/cancel": deploys.CancelDeploy(running),
-        "/nodes/node-1/drain": nodes.DrainNode("node-1"),
-        "/nodes/node-1/undrain": nodes.UndrainNode("node-1"),
-        "/volumes/db/backup": backups.BackUpVolume("db"),
-        "/volumes/db/verify": backups.VerifyVolumeBackup("db"),
-        "/volumes/db/restore": backups.RestoreVolume("db"),
-        "/volumes/thumbs/forget": volumes.DeleteVolume("thumbs", lost=True),
-        f"/sources/website/rollback/{good}/{live}": deploys.RollbackSource(
-            "website", RollbackSourceRequest(to=good, expected_release=live), detach=True
-        ),
-        "/sources/shop/sync": sources.SyncSource("shop"),
-        "/sources/shop/retry": sources.SyncSource("shop", retry=True),
-        "/sources/shop/suspend": sources.SuspendSource("shop"),
-        "/sources/shop/resume": sources.ResumeSource("shop"),
-        f"/sources/prod/approve/{FIRST}": sources.ApproveCommit(
-            "prod", commit=FIRST, release=approved_against
-        ),
-        f"/settings/tokens/{token}/revoke": tokens.RevokeToken(token),
-        "/settings/notifications/node:node-3/silence": alarms.SilenceAlarm(
-            "node:node-3", SilenceAlarmRequest("2h")
-        ),
-        "/settings/notifications/node:node-3/unsilence": alarms.SilenceAlarm(
-            "node:node-3", SilenceAlarmRequest("0")
-        ),
-        "/tasks/stock/spawn": task_runs.StartTaskRun(StartTaskRunRequest(task="stock")),
-    }
-    assert len(expected) == len(re.findall(r"case \[", inspect.getsource(form_actions))), (
-        "list each form of form_actions.py above, after a step that makes a page render it"
+@pytest.mark.containers  # Needs Chromium.
+@MODULE_EVENT_LOOP
+async def test_every_form_on_every_page_acts_or_is_refused_for_each_role_fresh_and_stale(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+    chromium: BrowserTab,
+    subtests: pytest.Subtests,
+) -> None:
+    world, tested, found = FormCluster(admission_cluster), set(), set()
+    await asyncio.to_thread(chromium.navigate, f"{world.node.url}/login")
+    await asyncio.to_thread(chromium.evaluate, HELPERS_JS % json.dumps(REASON) + "null")
+    for prepare in (world.prepare_calm_day, world.prepare_incident):
+        cases = await prepare()
+        world.save()
+        await call_js(chromium, "signIn", world.tokens["admin"])
+        running = [f"/deploys/{deploy.id}" for deploy in world.node.state.running_deploys()]
+        forms = await call_js(chromium, "findForms", ["/", *running], True)
+        found |= set(map(get_action, forms))
+        paths = {
+            case: path for case in cases for path in reversed(forms) if path.startswith(case.path)
+        }
+        assert [case.path for case in cases if case not in paths] == []
+        pages = sorted({forms[path]["page"] for path in paths.values()})
+        for role, token in world.tokens.items():
+            await call_js(chromium, "signIn", token)
+            shown = forms if role == "admin" else await call_js(chromium, "findForms", pages, False)
+            assert role != "read" or not shown
+            for case, path in paths.items():
+                with subtests.test(form=path, role=role):
+                    assert (path in shown) == (role in case.roles)
+                    if role in case.roles:
+                        await check_form(world, chromium, case, path, shown[path]["body"])
+                    else:
+                        refused = await call_js(
+                            chromium, "submit", path, forms[path]["body"], False
+                        )
+                        assert (refused["status"], refused["role"]) == (403, "alert")
+                        assert not case.has_acted(world.node.state)
+                world.restore()
+        for case, path in paths.items():
+            tested.add(get_action(path))
+            names_target = re.search(r"\b[0-9a-f]{7}|--(to|at) ", forms[path]["text"])
+            assert case.replace_target or not names_target or "/revoke" in path, path
+    await asyncio.to_thread(chromium.reset)
+    assert tested == found
+    assert len(tested) == len(re.findall(r"case \[", inspect.getsource(form_actions))), (
+        "add each form of form_actions.py to form_cases.py, in a state in which a page shows it"
     )
-    assert {path: build_form_call(path, forms[path]) for path in expected} == expected
-    assert [path for path, fields in forms.items() if not build_form_call(path, fields)] == []
-
-    approve = f"/sources/prod/approve/{FIRST}"
-    assert (await browser.post(approve, data={"expected": good})).status_code == 409
-    assert (await browser.post(approve, data=forms[approve])).status_code == 303
-    assert approved_commits(cluster) == [FIRST]
 
 
 @pytest.mark.parametrize(
@@ -142,11 +153,69 @@ async def test_every_form_makes_its_call_with_the_values_that_its_page_showed(
         ("/services/web/scale", {"replicas": "-1"}),
         ("/sources/shop/rollback/d-4/", {}),
         (f"/sources/shop/approve/{FIRST}", {}),
-        ("/volumes/db/restore", {}),
-        ("/volumes/db/restore", {"typed": "other"}),
+        ("/sources/shop/withdraw/", {}),
+        ("/volumes/db/restore", {"typed": "db"}),
+        ("/volumes/db/restore", {"typed": "db", "expected": ""}),
+        ("/volumes/db/restore", {"typed": "other", "expected": "s0"}),
+        ("/volumes/db/verify", {}),
         ("/volumes/db/forget", {"typed": "other"}),
         ("/settings/tokens/t-1/revoke", {"typed": "other"}),
     ],
 )
 def test_form_without_its_safety_argument_is_rejected(path: str, fields: dict[str, str]) -> None:
     assert build_form_call(path, fields) is None
+
+
+async def test_form_of_revoked_token_leads_to_login_page(cluster: ApiTestCluster) -> None:
+    cluster.add_token("deploy")
+    client = await sign_in(cluster, "deploy")
+    await cluster.nodes[0].ledger.propose_command(c.RevokeToken("t-deploy"))
+    response = await client.post("/services/web/restart", headers=same_origin_headers(client))
+    assert (response.status_code, 'action="/login"' in response.text) == (401, True)
+    assert "Nothing was changed." in response.text
+
+
+@MODULE_EVENT_LOOP
+async def test_second_tab_scales_to_its_own_number_and_double_click_acts_once(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+) -> None:
+    await admission_cluster.deploy('service "web" { image = "web:1" }')
+    client, deploys = await sign_in(admission_cluster.cluster), []
+    for replicas in ("2", "2", "3"):
+        form = {"replicas": replicas, "index": "9"}
+        response = await client.post(
+            "/services/web/scale", data=form, headers=same_origin_headers(client)
+        )
+        deploy = response.headers["location"].removeprefix("/deploys/")
+        if deploy not in deploys:
+            await admission_cluster.finish_deploy(deploy)
+            deploys.append(deploy)
+    assert len(deploys) == 2
+    assert admission_cluster.cluster.nodes[0].state.live_spec("web").replicas == 3
+
+
+async def test_form_returns_only_to_a_page_of_the_web_ui(cluster: ApiTestCluster) -> None:
+    await SampleCluster(cluster).populate()
+    client = await sign_in(cluster)
+    for page, location in (
+        ("/sources/shop", "/sources/shop"),
+        ("/sources?environment=production&x=1", "/sources?environment=production"),
+        ("//other.example.com", "/sources"),
+        ("/\\other.example.com", "/sources"),
+        ("/v1/status", "/sources"),
+    ):
+        response = await client.post(
+            "/sources/shop/sync", data={"page": page}, headers=same_origin_headers(client)
+        )
+        assert response.headers["location"] == location
+
+
+async def test_volume_shows_its_running_job_and_then_its_failure(cluster: ApiTestCluster) -> None:
+    await SampleCluster(cluster).populate()
+    client, propose = await sign_in(cluster), cluster.nodes[0].ledger.propose_command
+    await propose(c.BeginBackupJob(job="r", kind="restore", volume="db", node="node-2"))
+    assert "A restore is running." in (await client.get("/volumes")).text
+    await propose(c.EndBackupJob(job="r", volume="db", error="no backup found"))
+    page = (await client.get("/volumes")).text
+    assert re.search("The last restore failed.*: no backup found", page)
+    assert "data replaced" not in page

@@ -20,7 +20,7 @@ async def add_source(cluster: ApiTestCluster, **fields: object) -> None:
     )
 
 
-async def hold_at_gates(cluster: ApiTestCluster, commit: str) -> None:
+async def hold_at_gates(cluster: ApiTestCluster, commit: str, gates: ReleaseGates = GATES) -> None:
     states = (
         GateState("checks", True, f"passed: {XSS_PAYLOAD}"),
         GateState("window", False, "opens on Monday at 09:00"),
@@ -28,7 +28,7 @@ async def hold_at_gates(cluster: ApiTestCluster, commit: str) -> None:
     )
     verdict = GateVerdict(commit=commit, subject=XSS_PAYLOAD, author=XSS_PAYLOAD, states=states)
     propose = cluster.nodes[0].ledger.propose_command
-    await propose(c.RecordGateVerdict(source="prod", gates=GATES, verdict=verdict))
+    await propose(c.RecordGateVerdict(source="prod", gates=gates, verdict=verdict))
     await propose(c.RecordSourcePoll(name="prod", status="gated", head=commit))
 
 

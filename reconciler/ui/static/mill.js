@@ -28,7 +28,8 @@ if (clock) setInterval(() => { if (!live.textContent) { clock.textContent = form
 // The server streams the whole page, and only changed elements are replaced. Elements in use are left untouched.
 const IN_USE = "details[open], input:focus, input:checked";
 const outline = element => element.cloneNode().outerHTML + [...element.childNodes].map(item => item.nodeType === Node.TEXT_NODE ? item.data : "<>").join("");
-const key = element => element.tagName + element.id + element.className + element.getAttribute("aria-labelledby");
+const key = element => element.tagName + element.id + element.className + element.getAttribute("aria-labelledby") + element.dataset.resultOf
+  + (element.matches(".action") ? element.querySelector("form").getAttribute("action") : "");
 
 function patchElement(old, updated) {
   if (old.isEqualNode(updated) || old.matches(IN_USE)) return;
@@ -52,6 +53,16 @@ const BUSY = "main details[open], main input:focus, dialog[open]";
 const main = document.getElementById("main");
 const live = document.getElementById("live");
 const VIEW_OPTIONS = ["previews", "range", "environment"]; // query parameters that live updates must keep
+// The response to a form has the form's URL, which is not a page.
+if (document.documentElement.dataset.url) history.replaceState(null, "", document.documentElement.dataset.url);
+const formResult = document.getElementById("form-result"), formSubject = formResult?.parentElement.dataset.resultOf;
+
+// Updates do not know the result of the form, so it is copied into each; to the top if its object is gone.
+function keepFormResult(page) {
+  const places = [...page.querySelectorAll("[data-result-of]")];
+  if (formResult) (places.find(place => place.dataset.resultOf === formSubject) ?? places[0]).append(formResult.cloneNode(true));
+}
+
 let stream;
 function listen() {
   const query = new URLSearchParams({ page: location.pathname, index: document.documentElement.dataset.index });
@@ -62,6 +73,7 @@ function listen() {
     const page = new DOMParser().parseFromString(event.data, "text/html");
     if (assetTags(page) !== assetTags(document) && !document.querySelector(BUSY)) return location.reload(); // the node was upgraded
     updateRelativeTimes(page);
+    keepFormResult(page);
     const isSnapshot = main.querySelector("[data-snapshot]"); // search results stay until the next search
     for (const element of [".brand", "#pages", ...isSnapshot ? [] : ["main"]]) patchElement(document.querySelector(element), page.querySelector(element));
     document.title = page.title;
@@ -98,11 +110,19 @@ document.addEventListener("input", event => {
     command.textContent = command.textContent.replace(/ --hold$/, "") + (event.target.checked ? " --hold" : "");
   }
 });
+const DOUBLE_CLICK_MS = 2000;
+let submittedAt = -Infinity;
+document.addEventListener("submit", event => { // the second click would be refused as stale, and hide the result of the first
+  if (!event.target.matches(".confirmation")) return;
+  if (event.timeStamp - submittedAt < DOUBLE_CLICK_MS) return event.preventDefault();
+  submittedAt = event.timeStamp;
+  event.submitter?.setAttribute("aria-busy", "true");
+});
 document.addEventListener("click", event => {
   for (const open of document.querySelectorAll("details[open]")) if (!open.contains(event.target)) open.open = false;
 });
 document.addEventListener("keydown", event => {
-  if (event.key === "/" && live && !event.target.closest("input")) {
+  if (event.key === "/" && live && !event.target.closest("input, textarea, select") && !document.querySelector("dialog[open]")) {
     event.preventDefault();
     if (filter) filter.focus(); else location.assign("/services?q=");
   }

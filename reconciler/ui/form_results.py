@@ -1,0 +1,58 @@
+"""The result of a submitted form, which the next page shows beside the form's button."""
+
+from __future__ import annotations
+
+import msgspec
+
+from reconciler.errors import MillError
+
+_MESSAGE_BY_ACTION = {
+    "approve": "Commit approved",
+    "backup": "Backup started",
+    "cancel": "Cancellation requested",
+    "drain": "Drain started",
+    "forget": "Volume marked as lost",
+    "pause": "Schedule paused",
+    "restore": "Restore started",
+    "resume": "Source resumed",
+    "retry": "Retry requested",
+    "revoke": "Token revoked",
+    "silence": "Alarm silenced",
+    "spawn": "Run started",
+    "suspend": "Source suspended",
+    "sync": "Sync requested",
+    "undrain": "Node undrained",
+    "unpause": "Schedule resumed",
+    "unsilence": "Silence ended",
+    "verify": "Verification started",
+    "withdraw": "Approval withdrawn",
+}
+"""What the API's acceptance of a form proves. A form that starts a deploy leads to its page."""
+
+
+class FormResult(msgspec.Struct, frozen=True):
+    """Either the `message` for an accepted form, or the `error` that refused it.
+
+    `subject` is the path of the form's object, such as `/volumes/data`; "" is the top of the page.
+    """
+
+    subject: str
+    message: str = ""
+    error: MillError | None = None
+
+
+def build_refusal(path: str, error: MillError) -> FormResult:
+    return FormResult(_split_form_path(path)[0], error=error)
+
+
+def build_acceptance(path: str) -> FormResult | None:
+    """Return the result of the accepted form at `path`, or None if there is no such form."""
+    subject, action = _split_form_path(path)
+    return FormResult(subject, _MESSAGE_BY_ACTION[action]) if action in _MESSAGE_BY_ACTION else None
+
+
+def _split_form_path(path: str) -> tuple[str, str]:
+    """Return the path of a form's object, and the name of its action."""
+    parts = path.split("/")
+    length = 4 if path.startswith("/settings/") else 3
+    return "/".join(parts[:length]), "".join(parts[length : length + 1])
