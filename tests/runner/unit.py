@@ -16,18 +16,20 @@ SLOW_TESTS = (
     "language/test_fuzz.py",
     "proof",
     "raft/test_fuzz.py",
-    "releases",
+    "releases/test_stories.py",
     "sim",
     # Clusters of machines, and runs of mypy and pytest.
     "end_to_end",
     "machines",
     "runner",
     "vm",
-    # Tests that start other servers or many processes, such as Envoy, Pebble, restic or git.
+    # Tests that start other servers or many processes, such as Pebble, restic or git.
     "api/test_any_node.py",
     "cli/test_mcp.py",
     "cli/test_api_session.py",
-    "edge",
+    "edge/dns/test_handover.py",
+    "edge/test_envoy_handover.py",
+    "edge/test_held_requests.py",
     "executor/agent/logs/test_logs.py",
     "executor/agent/test_backup_jobs.py",
     "executor/leader/test_certificates.py",
@@ -55,6 +57,8 @@ SLOW_TESTS = (
 )
 LANE_DIRECTORIES = (
     ("executor",),
+    ("edge",),
+    ("releases",),
     ("api", "cli"),
     ("git", "upgrade", "docs"),
     ("raft", "pki", "ui"),
