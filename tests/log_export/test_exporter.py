@@ -20,6 +20,7 @@ from reconciler.executor.agent.logfile import MAX_LINE_BYTES, LineSplitter, LogF
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import INGRESS_LOG
 from reconciler.executor.storage.disk_usage import is_nearly_full
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, LogExport, Secret, TaskRun
 from reconciler.language.spec import LiteralTextPart, LogExportHeader, LogExportSpec, SecretRef
@@ -393,6 +394,20 @@ async def test_only_selected_logs_are_sent_and_never_the_receivers_own(
         node.write(service, [b"a"])
     await node.export()
     assert {record.resource["service.name"] for record in node.receiver.records} == expected
+
+
+async def test_restored_copy_exports_nothing_until_its_restore_is_finished(node: Node) -> None:
+    await node.export()
+    exports, progress = {"out": LogExport(node.exporter.spec)}, node.directory / "progress"
+    supervisor = LogExportSupervisor(
+        "node-1", node.logs, progress, lambda: node.state, node.create_client, node.clock
+    )
+    for finished_ms, running in ((0, 0), (1, 1)):
+        restore = ClusterRestore(finished_ms=finished_ms)
+        node.state = replace(node.state, index=10, log_exports=exports, restore=restore)
+        await supervisor.reconcile()
+        assert len(supervisor.list_reports()) == running
+    await supervisor.stop()
 
 
 async def test_replayed_older_state_neither_exports_nor_deletes_the_progress(node: Node) -> None:

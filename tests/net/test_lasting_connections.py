@@ -30,7 +30,8 @@ Connection = tuple[socket.socket, socket.socket]
 
 def build_state(**changes: object) -> State:
     """Return a state with the caller, and with the service's replica after `changes`."""
-    spec = replace(service_spec("db", PORT), stop_timeout_ms=1)
+    # Taken as seconds, this timeout would exceed every wait of these tests.
+    spec = replace(service_spec("db", PORT), stop_timeout_ms=200)
     state = with_live_service(with_pending_service(State(), spec, VIP, "d-1"), spec, VIP)
     state = with_alloc(state, "c-2", "db", BACKEND, PORT)
     allocs = {"c-2": replace(state.allocations["c-2"], **changes)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 
 import dns.message
@@ -15,8 +16,26 @@ from reconciler.executor.leader.container_start_request import alloc_start_reque
 from reconciler.fsm import commands as c
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.util.containment import FailureTracker, SupervisedLoop
+from tests.failures.rows import ROOT
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
+
+LOOPS_THAT_REACH_OUTSIDE = {
+    *("alarms", "certificates", "log exports", "previews", "schedules", "sources", "statuses"),
+    "updates",
+}
+
+
+def test_every_loop_that_reaches_outside_the_cluster_is_stopped_in_a_drill() -> None:
+    stopped = {
+        call.args[0].value
+        for path in (ROOT / "reconciler").rglob("*.py")
+        if "SupervisedLoop(" in (text := path.read_text())
+        for call in ast.walk(ast.parse(text))
+        if isinstance(call, ast.Call) and getattr(call.func, "id", "") == "SupervisedLoop"
+        if [ast.unparse(k.value) for k in call.keywords if k.arg == "in_drill"] == ["False"]
+    }
+    assert stopped == LOOPS_THAT_REACH_OUTSIDE
 
 
 def test_only_an_empty_cluster_becomes_a_drill() -> None:

@@ -30,6 +30,8 @@ from reconciler.executor.leader.certificates.renewal_loop import (
 )
 from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
 from reconciler.executor.requests import ConfigureAcmeRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state_records import ACME_SERVER_ENTRY, CertificateRecord
 from reconciler.language.spec import Route
 from reconciler.ledger.certificate_cache import HostCertificateCache
@@ -211,6 +213,20 @@ async def test_certificate_survives_week_long_acme_outage(cert_harness: Certific
     second = await cert_harness.until(lambda record: record.pair != first.pair)
     assert second.ends_ms > first.begins_ms
     assert cert_harness.problem_text() == ""
+
+
+async def test_restored_copy_orders_no_certificate_until_its_restore_is_finished(
+    cert_harness: CertificateHarness,
+) -> None:
+    cluster = cert_harness.create_cluster
+    machine = cluster.replica.machine
+    machine.state = replace(machine.state, restore=ClusterRestore())
+    await cert_harness.register_account()
+    # An order begins at the loop's next pass. A whole deploy takes many of them.
+    await cluster.has_ended(await cluster.deploy(slow_start_service("other")))
+    assert (cert_harness.front.orders, cluster.ledger.state.certificates) == (0, {})
+    await cluster.ledger.propose_command(c.FinishRestore())
+    await cert_harness.until(lambda record: record.pair)
 
 
 async def test_wrong_node_clocks_prevent_orders_only_until_corrected(
