@@ -1374,6 +1374,18 @@ class RivalCluster(ImmutableRecord, frozen=True, kw_only=True):
     since_ms: int = 0
 
 
+class BackupVerification(ImmutableRecord, frozen=True, kw_only=True, since=12):
+    """The result of a test of `snapshot`, which was made at `taken_ms`. `error`: why it failed.
+    `settings`: a hash of the image and the backup settings that the test used.
+    """
+
+    snapshot: str
+    taken_ms: int
+    at_ms: int
+    settings: str = ""
+    error: str = ""
+
+
 class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     """The backups of one volume. They are keyed by the volume's name and outlive the volume.
 
@@ -1403,6 +1415,10 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     is_remote: bool | None = added_in_format(10, None)
     previous_stores: tuple[PreviousStoreBackups, ...] = added_in_format(12, ())
     rivals: tuple[RivalCluster, ...] = added_in_format(12, ())
+    verification: BackupVerification | None = added_in_format(12, None)
+    """The last test of the newest backup that has been tested. It outlives that backup."""
+    not_verified_reason: str = added_in_format(12, "")
+    """Why a later test could not run."""
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:
