@@ -87,6 +87,8 @@ def _describe_revert(state: State, revert: Deploy) -> str:
     reverted = state.deploys.get(revert.reverts)
     if reverted is not None and reverted.origin.kind == "rollback":
         return describe_undone_rollback(state, "", reverted)
+    if reverted is not None and reverted.origin.kind == "restart":
+        return f"the restart {reverted.id} failed its watch, and the same version runs as before"
     return f"{revert.id} reverted {revert.reverts} after the traffic switch"
 
 

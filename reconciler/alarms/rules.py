@@ -36,7 +36,6 @@ from reconciler.alarms.volume_rules import (
 )
 from reconciler.executor.rpc.messages import FailureReport
 from reconciler.fsm.state import State
-from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import FakeClock
 from reconciler.util.containment import FailureTracker, contain
 
@@ -58,9 +57,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "rollbacks": lambda c: evaluate_rollback_alarms(c.state, c.now_ms),
     "services": lambda c: evaluate_service_alarms(c.state, c.now_ms),
     "errors": lambda c: evaluate_http_error_alarms(c.state, c.earlier),
-    "tasks": lambda c: evaluate_task_alarms(
-        c.state, {alarm.subject for alarm in c.earlier if alarm.kind == AlarmKind.DEPLOY}
-    ),
+    "tasks": lambda c: evaluate_task_alarms(c.state),
     "secrets": lambda c: evaluate_secret_alarms(c.state),
     "sources": lambda c: evaluate_git_source_alarms(c.state, c.now_ms),
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),

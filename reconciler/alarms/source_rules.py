@@ -16,7 +16,7 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import find_release_history, list_deploys_of_source
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
@@ -97,6 +97,8 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     reason = _summarize_reason(source.reason) or "its latest commit is not deployed yet"
     if source.status == "deploying":
         reason = f"{reason} is retrying after an earlier problem"
+    if source.status == "failing" and source.head and source.head[:7] not in reason:
+        reason = f"commit {source.head[:7]}: {reason}"
     target = "a higher tag" if source.tags else f"to {source.branch}"
     return Alarm(
         kind=AlarmKind.SOURCE,
@@ -107,9 +109,23 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
         who=describe_impact_of_failure(state, source),
         headline=f"new commits of {name} are not being deployed",
-        line=step.command if step else f"mill git show {name}",
+        line=step.command if step else _suggest_command(state, source),
         hint=step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target),
     )
+
+
+def _suggest_command(state: State, source: Source) -> str:
+    """Return the command that explains a source's problem: a failed task's logs, if it has one."""
+    deploys = list_deploys_of_source(state, source.name)
+    last = next((deploy for deploy in reversed(deploys) if deploy.origin.kind == "git"), None)
+    if (
+        last
+        and last.failure
+        and last.origin.commit == source.head
+        and last.failure.alloc in state.runs
+    ):
+        return f"mill logs {last.failure.alloc}"
+    return f"mill git show {source.name}"
 
 
 def _find_revert_of_head(state: State, source: Source) -> Deploy | None:

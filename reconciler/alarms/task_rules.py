@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -17,11 +17,8 @@ _OVERLAP_SUFFIXES = (" was still running", " may still have been running", " sti
 """Stored reasons for a run that was skipped because of overlap; 0.5.0 wrote the last."""
 
 
-def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Iterator[Alarm]:
-    """Yield alarms for tasks whose last run failed or that missed a scheduled start.
-
-    `failed_deploys` holds the ids of the deploys that have an alarm.
-    """
+def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
+    """Yield alarms for tasks whose last run failed or that missed a scheduled start."""
     runs: dict[str, list[TaskRun]] = {}
     for run in sorted(state.runs.values(), key=lambda run: (run.scheduled_ms, run.id)):
         runs.setdefault(run.name, []).append(run)
@@ -32,7 +29,7 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
         with contain("task", name):
             if task.owner in state.previewed:
                 continue
-            if failed := _find_failure(state, task, runs.get(name, []), failed_deploys):
+            if failed := _find_failure(state, task, runs.get(name, [])):
                 yield Alarm(
                     kind=AlarmKind.TASK,
                     subject=name,
@@ -96,13 +93,12 @@ def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
             )
 
 
-def _find_failure(
-    state: State, task: Task, runs: list[TaskRun], failed_deploys: Collection[str]
-) -> TaskRun | None:
+def _find_failure(state: State, task: Task, runs: list[TaskRun]) -> TaskRun | None:
     """Return the task's newest failed run that should raise an alarm, or None.
 
-    Manual runs are ignored, as are runs of other versions unless their failed deploy is unresolved.
-    A retry clears the failure only by succeeding.
+    Manual runs are ignored, as are runs of other versions, and those whose failure has rolled a
+    deploy back: that deploy or its source has the alarm. A retry clears the failure only by
+    succeeding.
     """
     for run in reversed(runs):
         if run.has_succeeded or (run.is_unknown and blocks_deploys(state, run)):
@@ -110,10 +106,8 @@ def _find_failure(
         if (
             run.status in ("failed", "lost")
             and run.cause != "manual"
-            and (
-                _is_current_version(task, run)
-                or _belongs_to_unresolved_deploy(state, run, failed_deploys)
-            )
+            and _is_current_version(task, run)
+            and not ((deploy := state.deploys.get(run.deploy)) and not deploy.committed)
         ):
             return run
     return None
@@ -134,24 +128,6 @@ def _is_current_version(task: Task, run: TaskRun) -> bool:
         task.spec_hash,
         task.digest,
     ) and run.ended_ms >= task.at_ms
-
-
-def _belongs_to_unresolved_deploy(
-    state: State, run: TaskRun, failed_deploys: Collection[str]
-) -> bool:
-    """Return whether `run` belongs to a failed deploy that nothing has superseded."""
-    deploy = state.deploys.get(run.deploy)
-    if deploy is None or deploy.outcome == "deployed":
-        return False
-    if deploy.origin.kind != "git":
-        return deploy.id in failed_deploys
-    source = state.sources.get(deploy.origin.source)
-    return (
-        source is not None
-        and source.head == deploy.origin.commit
-        and source.status != "synced"
-        and not source.is_suspended
-    )
 
 
 def _has_missed_schedule(state: State, task: Task, runs: list[TaskRun]) -> bool:

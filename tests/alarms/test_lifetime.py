@@ -220,15 +220,16 @@ def test_git_revert_of_a_failed_migration_clears_its_alarm(cluster: PlanningClus
     deploy_task(cluster, TASK)
     fail_migration(cluster, DeployTrigger(kind="git", source="app", commit=BAD_COMMIT))
     observe_source(cluster, "failing", "rolled back")
-    assert set(active_alarms(cluster)) == {"task:job", "source:app"}
+    assert set(active_alarms(cluster)) == {"source:app"}
+    assert BAD_COMMIT[:7] in active_alarms(cluster)["source:app"].what
     observe_source(cluster, "synced", head=REVERT_COMMIT)
     assert active_alarms(cluster) == {}
 
 
-def test_manual_deploy_of_a_fixed_task_clears_both_alarms(cluster: PlanningCluster) -> None:
+def test_manual_deploy_of_a_fixed_task_clears_its_alarm(cluster: PlanningCluster) -> None:
     deploy_task(cluster, TASK)
     deploy = fail_migration(cluster, DeployTrigger())
-    assert set(active_alarms(cluster)) == {"task:job", f"deploy:{deploy}"}
+    assert set(active_alarms(cluster)) == {f"deploy:{deploy}"}
     assert active_alarms(cluster, later_ms=DAY_MS) == {}
     deploy_task(cluster, replace(TASK, image="job:v2"))
     assert active_alarms(cluster) == {}

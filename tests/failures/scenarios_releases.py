@@ -75,8 +75,7 @@ def test_failed_migration_is_rolled_back_and_its_writes_stay(site: Site) -> None
 
     release(site, stack("v1", "true"), "v1")
     site.push(stack("v2", "echo half > /data/rows; echo no such column >&2; exit 3"))
-    site.wait_for_alarm("source:shop", "migrate", also=["task:migrate"])
-    assert "no such column" in site.follow_advice(site.wait_for_alarm("task:", also=["source:"]))
+    assert "no such column" in site.follow_advice(site.wait_for_alarm("source:shop", "migrate"))
     assert site.is_serving("v1")
     assert site.run_in("db", "$B cat /data/rows") == "half\n"
     release(site, stack("v2", "echo whole > /data/rows"), "v2")
