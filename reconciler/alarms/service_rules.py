@@ -16,6 +16,7 @@ from reconciler.language.value_formatting import format_approximate_size
 from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.diff import outdated_secret_warnings
+from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.placement import CapacityShortage
 from reconciler.plan.releases.next_step import find_next_step_for_service
 from reconciler.plan.restart_policy import (
@@ -412,5 +413,15 @@ def _degraded_since_ms(state: State, live: list[Allocation], allocs: list[Alloca
 
 
 def evaluate_secret_alarms(state: State) -> Iterator[Alarm]:
+    """Yield an alarm for each service with an outdated secret. Those with the same secrets share
+    one line of `mill status`.
+    """
+    groups: dict[str, dict[str, str]] = {}
     for name, text in outdated_secret_warnings(state):
-        yield make_alarm(AlarmKind.SECRET, name, "soon", text, line=f"mill restart {name}")
+        groups.setdefault(text.removeprefix(name).removesuffix(name), {})[name] = text
+    for texts in groups.values():
+        lines = merge_warnings(texts.values(), texts)
+        for name, text in texts.items():
+            alarm = make_alarm(AlarmKind.SECRET, name, "soon", text, line=f"mill restart {name}")
+            yield msgspec.structs.replace(alarm, told=lines)
+            lines = ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from reconciler.api.source_display import describe_drift, summarize_source
 from reconciler.cli.output import SHORT_COMMIT_CHARS, format_age, sanitize_line
 
 if TYPE_CHECKING:
@@ -35,18 +36,18 @@ def format_commit_with_tag(commit: str, tag: str | UnsetType) -> str:
 
 
 def format_sync_status(source: SourceRow) -> str:
-    """Return a git source's sync status for display. `synced` becomes `out of sync` if a running
-    service differs from the branch.
+    """Return a git source's sync status for display. `synced` becomes `drift` if a running service
+    differs from the branch.
     """
-    return "out of sync" if source.out_of_sync and source.status == "synced" else source.status
+    return "drift" if source.out_of_sync and source.status == "synced" else source.status
 
 
 def describe_out_of_sync_services(source: SourceRow) -> str:
-    """Describe the running services that differ from a git source's branch, such as `out of sync:
-    web (rolled back by ada)`. Returns "" if none differs.
+    """Describe how a git source's services differ from its branch, such as `drift: web, worker
+    (hotfix by ada)`. Returns "" if none differs, or if the source's hold explains it.
     """
-    rows = [f"{row.name} ({row.reason})" for row in source.out_of_sync or ()]
-    return f"out of sync: {', '.join(rows)}" if rows else ""
+    drift = describe_drift(source)
+    return f"drift: {drift}" if drift else ""
 
 
 def format_other_conditions(source: SourceRow) -> list[str]:
@@ -92,15 +93,14 @@ def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
 
     For a preview without problems, the last column has its URLs; for an environment, also its name.
     """
-    message = row.reason or (" ".join(row.preview.urls) if row.preview else "")
+    message = summarize_source(row) or (" ".join(row.preview.urls) if row.preview else "")
     if row.environment and not message:
         message = " ".join((f"environment {row.environment}", *(row.urls or ())))
-    message = "; ".join(filter(None, (describe_out_of_sync_services(row), message)))
     return (
         row.name,
         format_sync_status(row),
         format_age(row.since),
         format_commit_with_tag(row.applied[:SHORT_COMMIT_CHARS], row.applied_tag),
         format_commit_with_tag(row.head[:SHORT_COMMIT_CHARS], row.tag),
-        message.replace("\n", "; "),
+        message,
     )

@@ -28,6 +28,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import TaskSpec, Workload, container_secret_names
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, ServiceDiff
+from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.releases.history import (
     Release,
     WorkloadVersion,
@@ -391,4 +392,5 @@ def list_warnings_of_revert(
         for change in failed.secrets
         if change.action == "update"
     ]
-    return list_rollback_warnings(state, [failed, *later], changes, secrets)
+    warnings = list_rollback_warnings(state, [failed, *later], changes, secrets)
+    return merge_warnings(warnings, {*state.services, *state.tasks})

@@ -45,7 +45,10 @@ def revise_warnings_for_kept_hotfixes(deploy: Deploy) -> tuple[str, ...] | None:
     """Return a built deploy's warnings if it keeps a hotfix that it was planned to replace."""
     names = [change.service for change in deploy.changes if _keeps_hotfix(change)]
     names += [change.task for change in deploy.tasks if _keeps_hotfix(change)]
-    outdated = re.compile(rf"this commit replaces the \w+ of ({'|'.join(names)})[ ,]")
+    name = f"({'|'.join(names)})"
+    outdated = re.compile(
+        rf"this commit replaces the \w+ of ({name}(, | and ))*{name}( by |, unless )"
+    )
     kept = (warning for warning in deploy.warnings if not outdated.match(warning))
     return (*kept, *map(describe_kept_hotfix, names)) if names else None
 

@@ -60,12 +60,14 @@ async def test_rollback_is_shown_as_out_of_sync(mill: CliRunner, cluster: ApiTes
     ).code
     await deploy_new_digest(cluster, "a", DeployTrigger(kind="rollback", author="ada"))
     for command in (("git", "show", "shop"), ("git", "list"), ("status",)):
-        assert "out of sync: web (rolled back by ada)" in (await mill.run_async(*command)).out
+        shown = (await mill.run_async(*command)).out
+        assert "drift" in shown
+        assert "web (rolled back by ada)" in shown
     source = json.loads((await mill.run_async("git", "show", "shop", "--json")).out)
     assert (source["status"], source["out_of_sync"][0]["name"]) == ("synced", "web")
     waited = await mill.run_async("git", "wait", "shop")
     assert waited.code
-    assert "out of sync" in waited.err
+    assert "drift: web" in waited.err
     assert (
         (await mill.run_async("services", "web")).lines[0].startswith('web: aaaaaaa "Add prices"')
     )

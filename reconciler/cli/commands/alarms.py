@@ -126,7 +126,7 @@ def _format_alarm(row: AlarmRow) -> list[str]:
         f"{row.severity:<8}{sanitize_line(row.what)}{since}",
         *(f"          {sanitize_line(more)}" for more in row.also or ()),
         *([f"          only in {sanitize_line(row.environment)}"] if row.environment else []),
-        *([f"          affects {sanitize_line(row.who)}"] if row.who else []),
+        *([f"          impact: {sanitize_line(row.who)}"] if row.who else []),
         *(
             [f"          last change: {format_cluster_change(row.last_change)}"]
             if row.last_change

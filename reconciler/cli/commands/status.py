@@ -121,7 +121,7 @@ def _format_status(
     for watch in response.watches or ((response.watch,) if response.watch else ()):
         output.append(
             f"{watch.deploy} is watched until {watch.until}: {', '.join(watch.services)} "
-            "can roll back instantly"
+            "can roll back automatically"
         )
     output += [
         "",

@@ -201,7 +201,7 @@ def build_status_request(
     which is thereby also recorded outside the cluster.
     """
     github_state, gitlab_state = _find_forge_states(commit_status)
-    text = " ".join(commit_status.reason.split()) or {
+    text = " ".join(commit_status.reason.strip().replace("\n", "; ").split()) or {
         "synced": "deployed",
         "waiting": "waiting to be deployed",
     }.get(commit_status.status, commit_status.status)

@@ -85,7 +85,7 @@ async def test_rollback_skips_a_commit_that_was_rolled_back_before(harness: Admi
     await roll_back(harness)
     harness.cluster.submit(c.ReleaseSourceHold("shop"))
     fix = await push(harness, "c", manifest(3))
-    assert "this commit replaces the rollback of web by ada" in fix.start.warnings
+    assert "this commit replaces the rollback of web and worker by ada" in fix.start.warnings
     await roll_back(harness)
     assert users(harness) == {"web": "1", "worker": "1"}
     with pytest.raises(Conflict, match="no earlier commit"):

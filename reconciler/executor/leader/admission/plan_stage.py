@@ -13,6 +13,7 @@ from reconciler.executor.leader.admission.stage_types import (
 )
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
+from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
 
 
@@ -26,6 +27,9 @@ def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
         raise intent.error_if_unchanged
     if intent.origin.kind == "rollback":
         planned = add_rollback_warnings(state, planned, intent.undone)
+    names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
+    warnings = merge_warnings(planned.warnings, {*names, *state.services, *state.tasks})
+    planned = replace(planned, warnings=warnings, view=replace(planned.view, warnings=warnings))
     if hold := intent.hold:
         names = [diff.service for diff in changed if diff.owner == hold.source]
         names += [diff.task for diff in planned.task_diffs if diff.action != "unchanged"]

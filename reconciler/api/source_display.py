@@ -1,0 +1,47 @@
+"""Shorten what the server says about a source, for a table or a headline."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from reconciler.api.types.sources import SourceRow
+
+MAX_CLAUSE_CHARS = 120
+MAX_LISTED_NAMES = 4
+_FIRST_CLAUSE_RE = re.compile(r"(?:\([^()]*\)|\"[^\"]*\"|(?!; ).)*")
+"""Matches up to the first semicolon that is not part of a user's reason or a commit's subject."""
+
+
+def describe_drift(source: SourceRow) -> str:
+    """Describe how a source's workloads differ from git, with one clause for each cause, as in
+    `web, worker (hotfix by ada)`. The rollback that holds a source is not repeated.
+    """
+    names_by_cause: dict[str, list[str]] = {}
+    for row in source.out_of_sync or ():
+        if not (source.hold and row.kind in ("rollback", "removed")):
+            names_by_cause.setdefault(row.reason, []).append(row.name)
+    return "; ".join(f"{_list_names(names)} ({cause})" for cause, names in names_by_cause.items())
+
+
+def summarize_source(source: SourceRow) -> str:
+    """Return one clause for each problem of a source, the most urgent first, without advice."""
+    clauses = []
+    for number, item in enumerate(source.conditions or (source,)):
+        first, *others = item.reason.split("\n")
+        # Each closed gate is a cause of its own.
+        if item.status != "gated" and (match := _FIRST_CLAUSE_RE.match(first)):
+            first = textwrap.shorten(match[0], MAX_CLAUSE_CHARS, placeholder="…")
+        if number and not first.startswith(item.status):
+            first = f"{item.status}: {first}".removesuffix(": ")
+        clauses.append(f"{first} (and more)" if others else first)
+    if drift := describe_drift(source):
+        clauses.append(drift if source.status == "synced" else f"drift: {drift}")
+    return "; ".join(filter(None, clauses))
+
+
+def _list_names(names: list[str]) -> str:
+    omitted = len(names) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")
