@@ -397,6 +397,13 @@ async def test_push_mentions_preview_only_for_matching_branch(
     assert (
         "a preview will be deployed" in (await app.git("push", cluster.url("app"), "main:fix/a"))[1]
     )
+    await ledger.propose_command(c.SetPreviews("app", PreviewSettings(host="p.test", most=0)))
+    _, output = await app.git("push", cluster.url("app"), "main:fix/b")
+    assert "no preview starts: the limit of 0 is reached" in output
+    date = f"GIT_COMMITTER_DATE={ledger.clock.wall_ms() // 1000 - 8 * 86_400} +0000"
+    await app.run("env", date, "git", "commit", "--allow-empty", "-m", "old")
+    _, output = await app.git("push", cluster.url("app"), "main:fix/c")
+    assert "no preview starts: the last commit is older than 7d" in output
 
 
 async def test_sha256_clone_deploys_through_a_repository_of_its_format(

@@ -12,16 +12,12 @@ from msgspec.structs import replace
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.admission.preview_removal import remove_preview
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_sources import (
-    git_ref_display_name,
-    secrets_generated_for_source,
-    workloads_owned_by_source,
-)
-from reconciler.fsm.apply_volumes import containers_using_volumes
+from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployFailure, DeployTrigger, VolumeBackups
+from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
 from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.spec import Manifest
@@ -29,9 +25,6 @@ from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.capacity import choose_preview_volume_node
 
 log = structlog.get_logger()
-
-STOP_TIMEOUT_S = 120.0
-"""How long a preview's containers may take to stop. The next poll of its branch tries again."""
 
 
 def preview_namespace(state: State, name: str) -> PreviewNamespace:
@@ -169,52 +162,4 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         """Remove a preview's services, then its volumes and its record. Raises MillError if
         blocked.
         """
-        state = self.ledger.state
-        deploy = next(
-            (running for running in state.running_deploys() if running.origin.source == name), None
-        )
-        if deploy and deploy.outcome == "running" and not deploy.committed:
-            await self.ledger.propose_command(
-                c.RollBackDeploy(
-                    deploy.id, DeployFailure(reason="its preview is being removed", cancelled=True)
-                )
-            )
-        if any(workloads_owned_by_source(state, name)):
-            started = await self.deploys.start(
-                DeployRequest(
-                    files={},
-                    prune=True,
-                    discard_hotfix=True,
-                    owner=name,
-                    origin=DeployTrigger(kind="git", source=name),
-                )
-            )
-            await self.ledger.wait_until(
-                lambda current: (
-                    started not in current.deploys or current.deploys[started].is_finished
-                )
-            )
-        await self._wait_for_volumes_released(name)
-        for secret in secrets_generated_for_source(self.ledger.state, name):
-            # Created by `mill git webhook`.
-            await self.ledger.propose_command(c.DeleteSecret(secret))
-        await self.ledger.propose_command(c.EndPreview(name))
-
-    async def _wait_for_volumes_released(self, name: str) -> None:
-        """Wait until no container uses the preview's volumes."""
-
-        def is_in_use(current: State) -> bool:
-            return bool(
-                containers_using_volumes(
-                    current,
-                    [volume.name for volume in current.volumes.values() if volume.preview == name],
-                )
-            )
-
-        if not await self.ledger.wait_until_or_timeout(
-            STOP_TIMEOUT_S, lambda current: not is_in_use(current)
-        ):
-            raise Unavailable(
-                f"timed out waiting for the containers of preview {name} to stop",
-                hint="check for unresponsive nodes with: mill nodes",
-            )
+        await remove_preview(self.ledger, self.deploys.start, name)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from reconciler.errors import Conflict, MillError, Unavailable
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.fsm.apply_sources import (
     SHORT_COMMIT_CHARS,
     is_commit_preview_ref,
@@ -28,6 +28,7 @@ from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
     list_outdated_previews,
+    list_previews_with_old_host,
     make_commit_preview_command,
     plan_previews,
     preview_ref_prefixes,
@@ -36,6 +37,7 @@ from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_repositories import ReadSecret, load_source_credentials
 from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.preview_names import plan_volume_release
 from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.util.containment import report_failure
 
@@ -58,6 +60,8 @@ class _BranchPollState:
         self.commit_times_ms: dict[str, int] = {}
         self.waiting_refs: tuple[str, ...] = ()
         self.last_error = ""
+        self.moving: set[tuple[str, str]] = set()
+        """The previews that were told to deploy again, each with the new domain."""
 
 
 class PreviewController:
@@ -214,6 +218,8 @@ class PreviewController:
         poll_state, source = self._poll_states[name], self._ledger.state.sources.get(name)
         retry_after_s = 0.0
         try:
+            if release := plan_volume_release(self._ledger.state):
+                await self._ledger.propose_command(release)
             if source is not None and not source.is_suspended:
                 retry_after_s = await self._reconcile_previews(group, source, poll_state)
         except MillError as error:
@@ -273,6 +279,11 @@ class PreviewController:
             await self._ledger.propose_command(BeginPreview(preview_source, preview))
         for name in list_outdated_previews(state, source.name, refs):
             self._sources.request_poll(name)
+        moving = {(name, previews.host) for name in list_previews_with_old_host(state, source.name)}
+        for name, _ in sorted(moving - poll_state.moving):
+            with contextlib.suppress(Conflict, NotFound):  # it is held, or has just been removed
+                self._sources.sync_now(name, SyncOptions(forced=True))
+        poll_state.moving = moving
         return 0.0
 
     async def _fetch_commit_times(

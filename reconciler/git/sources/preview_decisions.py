@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from reconciler.fsm.apply_sources import (
     git_ref_display_name,
     is_commit_preview_ref,
     is_pull_request_ref,
+    workloads_owned_by_source,
 )
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
@@ -25,6 +27,8 @@ from reconciler.fsm.state_records import Preview, PreviewSettings, Source
 from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, PollResult
 from reconciler.git.repository_url import parse_location
 from reconciler.language.suffixed_names import suffixed_name
+from reconciler.language.value_formatting import format_duration
+from reconciler.plan.preview_names import is_slug_taken, list_name_owners
 
 # Choosing and naming the branches and pull requests that get a preview.
 #
@@ -113,7 +117,13 @@ def plan_previews(
     used_slugs = {preview.slug for preview in state.previewed.values() if preview.of == source.name}
     # A branch named `staging` must not get the names of that environment.
     used_slugs |= {other.environment for other in state.sources.values()}
+    others = list_name_owners(state).others if chosen else {}
     for tip in chosen:
+        plain_slug = make_preview_slug(tip.ref, (), (), source.name)
+        if is_slug_taken(state, others, source.name, plain_slug):
+            used_slugs.add(plain_slug)
+            if _can_take_other_slug(state, running.get(tip.ref, ""), plain_slug):
+                chosen_refs.remove(tip.ref)  # the next poll creates it again
         if tip.ref not in running:
             slug = make_preview_slug(
                 tip.ref,
@@ -139,6 +149,42 @@ def plan_previews(
         ),
         tuple(git_ref_display_name(tip.ref) for tip in waiting),
     )
+
+
+def _can_take_other_slug(state: State, name: str, slug: str) -> bool:
+    """Return True if a preview has this slug, runs nothing, and would get another one."""
+    preview = state.previewed.get(name)
+    return (
+        preview is not None
+        and preview.slug == slug != make_preview_slug(preview.ref, (slug,), (), preview.of)
+        and not any(workloads_owned_by_source(state, name))
+    )
+
+
+def explain_missing_preview(
+    state: State, source: Source, tip: RefWithHeadCommit, now_ms: int
+) -> str:
+    """Return why a branch that matches the patterns gets no preview now, or "" if it gets one."""
+    previews = state.previews[source.name]
+    allow = f"to get one, push a commit or run: mill git allow {source.name} "
+    allow += shlex.quote(git_ref_display_name(tip.ref))
+    allowed = next(_apply_user_decisions([tip], previews), None)
+    if allowed is None:
+        return f"the preview of this commit was removed; {allow}"
+    if now_ms - allowed.committed_ms > previews.lifetime_ms:
+        return f"the last commit is older than {format_duration(previews.lifetime_ms)}; {allow}"
+    if source.is_suspended:
+        return f"{source.name} is suspended; resume it with: mill git resume {source.name}"
+    places = sum(
+        item.of == source.name and item.ref != tip.ref and not is_commit_preview_ref(item.ref)
+        for item in state.previewed.values()
+    )
+    if places >= previews.most:
+        return (
+            f"the limit of {previews.most} is reached, so the branch waits; check it with: "
+            f"mill git previews {source.name}"
+        )
+    return ""
 
 
 def _apply_user_decisions(
@@ -246,4 +292,22 @@ def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -
         if preview.of == source
         and name in state.sources
         and refs.get(preview.ref, "") not in ("", state.sources[name].head)
+    ]
+
+
+def list_previews_with_old_host(state: State, source: str) -> Sequence[str]:
+    """Return the names of a source's previews that have a route outside its previews' domain."""
+    domain = f".{state.previews[source].host}" if source in state.previews else ""
+    return [
+        name
+        for name, preview in sorted(state.previewed.items())
+        if preview.of == source
+        and name in state.sources
+        and not state.sources[name].is_suspended
+        and any(
+            not route.host.endswith(domain)
+            for record in workloads_owned_by_source(state, name)
+            if (spec := state.live_spec(record.name))
+            for route in spec.routes
+        )
     ]

@@ -75,7 +75,11 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
-from reconciler.git.sources.preview_decisions import filter_preview_refs
+from reconciler.git.sources.preview_decisions import (
+    RefWithHeadCommit,
+    explain_missing_preview,
+    filter_preview_refs,
+)
 from reconciler.git.sources.release_gate_decisions import (
     describe_closed_gates,
     describe_wait_of_pushed_commit,
@@ -680,7 +684,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
         state = self.backend.ledger.state
         sources = self._sources_for_ref(state, move.ref)
         if not sources and move.ref.startswith(BRANCH_REF_PREFIX):
-            self.hook.send_message(f"  {self._describe_untracked_branch(state, move)}")
+            self.hook.send_message(f"  {await self._describe_untracked_branch(state, move)}")
         elif not sources and self._sources_matching_tag(state, move.ref):
             name = move.ref.removeprefix(TAG_REF_PREFIX)
             self.hook.send_message(f"  {name} is not deployed: it is not the highest tag")
@@ -699,7 +703,14 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 return sanitize_line(f"{reason}; {advice}")[:MAX_REASON_CHARS]
         return ""
 
-    def _describe_untracked_branch(self, state: State, move: RefUpdate) -> str:
+    async def _read_commit_time_ms(self, commit: str, now_ms: int) -> int:
+        """Return a pushed commit's timestamp. As in a poll, a commit without one counts as new."""
+        git_dir = self.repositories.store.git_dir(self.repository)
+        async with spawn_git(git_dir, "log", "-1", "--format=%ct", commit, "--") as process:
+            seconds = b"".join([chunk async for chunk in _iter_stdout(process)]).strip()
+        return int(seconds) * 1000 if seconds.isdigit() else now_ms
+
+    async def _describe_untracked_branch(self, state: State, move: RefUpdate) -> str:
         """Describe what happens to a pushed branch that no source tracks."""
         repo_sources = [
             source
@@ -707,10 +718,20 @@ class GitPushSession(msgspec.Struct, frozen=True):
             if source.url == HOSTED_URL_SCHEME + self.repository.name
             and not is_preview(state, source.name)
         ]
+        reasons, now_ms = [], self.backend.clock.wall_ms()
         for source in repo_sources:
             previews = state.previews.get(source.name)
             if previews is not None and filter_preview_refs(source, previews, {move.ref: move.new}):
-                return f"a preview will be deployed; check it with: mill git previews {source.name}"
+                committed_ms = await self._read_commit_time_ms(move.new, now_ms)
+                tip = RefWithHeadCommit(move.ref, move.new, committed_ms)
+                if not (reason := explain_missing_preview(state, source, tip, now_ms)):
+                    return (
+                        "a preview will be deployed; check it with: mill git previews "
+                        f"{source.name}"
+                    )
+                reasons.append(reason)
+        if reasons:
+            return f"no preview starts: {sanitize_line(reasons[0])}"
         branches = sorted({describe_followed_refs(source) for source in repo_sources})
         return (
             (f"nothing is deployed: the cluster deploys only from {', '.join(branches)}")

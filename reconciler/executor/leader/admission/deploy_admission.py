@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Literal
 
+from msgspec.structs import replace
+
 from reconciler.executor.leader.admission.authorize_stage import authorize, authorize_changes
 from reconciler.executor.leader.admission.change_requests import AnyDeployRequest
 from reconciler.executor.leader.admission.deploy_commands import (
@@ -22,7 +24,12 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
 )
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
 from reconciler.executor.leader.admission.plan_stage import plan
-from reconciler.executor.leader.admission.read_stage import parse_manifest, read
+from reconciler.executor.leader.admission.preview_removal import PreviewsInTheWayError
+from reconciler.executor.leader.admission.read_stage import (
+    find_previews_to_evict,
+    parse_manifest,
+    read,
+)
 from reconciler.executor.leader.admission.resolve_stage import resolve
 from reconciler.executor.leader.admission.source_protection import is_started_by_admin
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
@@ -30,6 +37,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.preview_names import describe_evictions, state_without_previews
 from reconciler.plan.releases.changes import add_release_to_plan
 
 NO_BUILT_IMAGES: Mapping[str, str] = MappingProxyType({})
@@ -46,12 +54,19 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         built_digests: Mapping[str, str] = NO_BUILT_IMAGES,
     ) -> PlannedDeploy:
         is_dry_run = purpose != "deploy"
+        # Previews are evicted only for a deploy that passes every stage without them.
+        previews = await find_previews_to_evict(request, state, self)
+        before, state = state, state_without_previews(state, previews)
         intent = await read(request, state, self)
+        intent = replace(intent, warnings=(*describe_evictions(before, previews), *intent.warnings))
         authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)
         resolved = await resolve(authorized, self, built_digests, inspect_images=purpose == "plan")
         planned = plan(resolved)
         # Only the plan tells which of the requested workloads change.
-        return authorize_changes(planned, state, is_dry_run=is_dry_run)
+        planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
+        if previews and not is_dry_run:
+            raise PreviewsInTheWayError(before, previews)
+        return planned
 
     async def admit(
         self,

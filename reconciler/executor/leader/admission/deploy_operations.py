@@ -24,7 +24,11 @@ from reconciler.executor.leader.admission.predeploy_builds import (
     PreDeployBuildRegistry,
     ProgressCallback,
 )
-from reconciler.executor.leader.admission.read_stage import parse_manifest
+from reconciler.executor.leader.admission.preview_removal import (
+    PreviewsInTheWayError,
+    evict_preview,
+)
+from reconciler.executor.leader.admission.read_stage import find_previews_to_evict, parse_manifest
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
@@ -47,6 +51,7 @@ from reconciler.language.read import ManifestReadResult
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.preview_names import state_without_previews
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
     running_deploy_resource_claims,
@@ -206,6 +211,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         An invalid request raises the same errors as in `start`.
         """
         state = await self.ledger.read_linearizable()
+        previews = await find_previews_to_evict(request, state, self.admission)
+        state = state_without_previews(state, previews)
         admitted = await self.admission.admit_dry_run(state, request)
         check_no_conflicting_deploy(state, admitted.claims)
         async with self.rehearsal_lock:
@@ -255,6 +262,20 @@ class DeployOperations(msgspec.Struct, frozen=True):
             return await self._start(request, on_progress)
         build = PreDeployBuild(self.builds, self.build, on_progress, self.ledger.clock.wall_ms)
         return await build.run(self._start(request, build.report_progress, build))
+
+    async def evict_preview(
+        self, name: str, needed: str, on_progress: ProgressCallback | None = None
+    ) -> None:
+        """Remove a preview that has the `needed` name. Raises Conflict if that takes too long."""
+
+        async def start_removal(request: DeployRequest) -> str:
+            deploy = await self.start(request)
+            if on_progress is not None:
+                on_progress(DeployQueued(deploy, f"it removes preview {name}, which has {needed}"))
+            return deploy
+
+        log.info("preview_evicted", preview=name, needed=needed)
+        await evict_preview(self.ledger, start_removal, name)
 
     async def cancel(self, deploy_id: str) -> None:
         """Roll a running deploy back, or stop a build. Raises Conflict if that is too late."""
@@ -334,6 +355,12 @@ class DeployOperations(msgspec.Struct, frozen=True):
                     return await self._admit_and_propose(
                         request.key, admit, ticket if on_progress else None, build
                     )
+                except PreviewsInTheWayError as error:
+                    if asyncio.get_running_loop().time() > deadline:
+                        raise
+                    for name, claim in sorted(error.previews.items()):
+                        await self.evict_preview(name, str(claim), on_progress)
+                    continue
                 except (ConflictingDeployRunningError, EarlierDeployQueuedError) as error:
                     blocker, waiting = error, error.waiting
                 except InsufficientCapacityError as error:

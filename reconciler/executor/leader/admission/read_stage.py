@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import assert_never
+from collections.abc import Sequence
+from typing import NamedTuple, assert_never
 
 from msgspec.structs import replace
 
@@ -60,6 +61,7 @@ from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import LOG_EXPORT_PREFIX
 from reconciler.plan.deploy_plan import dependents_of_removed_services
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService, latest_secret_versions
+from reconciler.plan.preview_names import NameClaim, find_previews_in_the_way
 from reconciler.plan.releases.rolled_back import keep_rolled_back_secrets_out
 
 MAX_DEPENDENCIES_IN_ERROR = 5
@@ -96,9 +98,32 @@ async def parse_manifest(
     )
 
 
-async def _read_manifest(
+async def find_previews_to_evict(
+    request: AnyDeployRequest, state: State, dependencies: AdmissionDependencies
+) -> dict[str, NameClaim]:
+    """Return the previews that have a name which the request needs, each with that name."""
+    if not state.previewed:
+        return {}
+    if not isinstance(request, DeployRequest):
+        return find_previews_in_the_way((await read(request, state, dependencies)).specs, (), state)
+    reading = (await _parse_and_rename(request, state, dependencies)).reading
+    secrets = [block.name for block in reading.secrets]
+    return find_previews_in_the_way(reading.specs_in_source_order(), secrets, state)
+
+
+class _RenamedManifest(NamedTuple):
+    """A manifest as written, with its project's names, and with the cluster's names."""
+
+    request: DeployRequest
+    original: ManifestReadResult
+    production: ManifestReadResult
+    reading: ManifestReadResult
+    warnings: Sequence[str]
+
+
+async def _parse_and_rename(
     sent: DeployRequest, state: State, dependencies: AdmissionDependencies
-) -> DeployIntent:
+) -> _RenamedManifest:
     original = await parse_manifest(sent, dependencies)
     request, warnings = resolve_git_references(original, state, sent)
     if original.git_references:
@@ -107,6 +132,15 @@ async def _read_manifest(
     check_manifest_in_caller_project(original, request)
     production = await _rename_for_project(original, state, request)
     reading = await _rename_for_environment_or_preview(production, state, request)
+    return _RenamedManifest(request, original, production, reading, warnings)
+
+
+async def _read_manifest(
+    sent: DeployRequest, state: State, dependencies: AdmissionDependencies
+) -> DeployIntent:
+    request, original, production, reading, warnings = await _parse_and_rename(
+        sent, state, dependencies
+    )
     stack = build_stack_record(reading, request)
     takeovers = takeover_warnings(stack, state) if request.preview is None else ()
     # This must precede the secrets, which would be generated under their new names.

@@ -327,6 +327,12 @@ class BackupOperations(msgspec.Struct, frozen=True):
             record is None and config is None and volume not in state.backups
         ):
             raise volume_not_found_error(state, volume)
+        if kind == "backup" and record is not None and record.preview in state.previewed:
+            # The backup would outlive it, and a later volume of that name would start from it.
+            raise Conflict(
+                f"cannot back up {volume}: it is deleted with preview {record.preview}",
+                hint="copy its files with: mill cp",
+            )
         copy = find_volume_copy(state, volume, snapshot) if kind == "restore" else None
         if copy and record and record.node not in ("", copy.node):
             raise Conflict(

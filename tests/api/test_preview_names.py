@@ -1,0 +1,188 @@
+"""A preview gives way to everything else that needs one of its names, and shares no volume."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.executor.leader.admission.preview_removal import remove_preview
+from reconciler.executor.leader.previews import preview_namespace
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
+from reconciler.git.sources.preview_decisions import (
+    RefWithHeadCommit,
+    list_previews_with_old_host,
+    plan_previews,
+)
+from reconciler.language.spec import Volume
+from reconciler.plan.preview_names import plan_volume_release
+from tests.api.admission_cluster import (
+    MODULE_EVENT_LOOP,
+    TEXT_HEADERS,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
+from tests.api.cluster import WAIT_TIMEOUT_S, upgrade_node_format
+
+__all__ = ["admission_cluster", "parser_pool"]
+pytestmark = MODULE_EVENT_LOOP
+
+IMAGE = 'image = "r.test/a:1"; cpu = 0.05; memory = "16M"'
+WEB = f"""
+service "web" {{
+  {IMAGE}; port = 80
+  route "shop.test" {{ }}
+  volume "data" {{ path = "/data"; size = "1G" }}
+}}
+task "job" {{ {IMAGE} }}
+"""
+USES_VOLUME = f'service "store" {{ {IMAGE}; volume "data-v2" {{ path = "/d"; size = "1G" }} }}'
+
+
+class Shop:
+    """The source `shop`, on a cluster whose deploys finish by themselves."""
+
+    def __init__(self, cluster: AdmissionCluster) -> None:
+        self.cluster, node = cluster, cluster.cluster.nodes[0]
+        self.ledger, self.api = node.ledger, cluster.api
+        self.deploys = node.server.api.server_context.backend.deploys
+
+    async def execute(self) -> None:
+        async for state in self.ledger.watch_state():
+            for deploy in self.ledger.state.running_deploys():
+                await self.cluster.finish_deploy(deploy.id)
+            for alloc in state.allocations.values():
+                if self.ledger.state.allocations.get(alloc.id, alloc).status == "stopping":
+                    stop = c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
+                    await self.ledger.propose_command(stop)
+
+    async def deploy(self, source: str, text: str) -> None:
+        state = self.ledger.state
+        request = DeployRequest(
+            files={"app.mill": text.encode()},
+            owner=source,
+            prune=True,
+            preview=preview_namespace(state, source) if source in state.previewed else None,
+            origin=DeployTrigger(kind="git", source=source, commit=f"{state.index:040}"),
+        )
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            await self.deploys.start(request)
+            await self.ledger.wait_until(lambda now: not now.running_deploys())
+
+    async def begin_preview(self, slug: str) -> None:
+        source = Source(name=f"shop-{slug}", url="/srv/shop")
+        preview = Preview(of="shop", ref=f"refs/heads/{slug}", slug=slug)
+        await self.ledger.propose_command(c.BeginPreview(source, preview))
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def shop(admission_cluster: AdmissionCluster) -> AsyncIterator[Shop]:
+    """Yield production and the preview of the branch `v2`, both running `WEB`."""
+    shop = Shop(admission_cluster)
+    await upgrade_node_format(shop.ledger)
+    executor = asyncio.create_task(shop.execute())
+    await shop.ledger.propose_command(c.PutSource(Source(name="shop", url="/srv/shop")))
+    await shop.ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="p.test")))
+    await shop.begin_preview("v2")
+    for source in ("shop", "shop-v2"):
+        await shop.deploy(source, WEB)
+    yield shop
+    executor.cancel()
+    await asyncio.gather(executor, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        f'service "web-v2" {{ {IMAGE} }}',
+        f'task "web-v2" {{ {IMAGE} }}',
+        f'service "job-v2" {{ {IMAGE} }}',
+        f'service "new" {{ {IMAGE}; port = 80; route "v2.p.test" {{ }} }}',
+        USES_VOLUME,
+    ],
+    ids=["service", "task for service", "service for task", "host", "volume"],
+)
+async def test_production_evicts_the_preview_which_returns_under_other_names(
+    shop: Shop, block: str
+) -> None:
+    old_folder = shop.ledger.state.volumes["data-v2"].folder
+    await shop.deploy("shop", WEB + block)
+    state = shop.ledger.state
+    assert not state.previewed
+    assert {item.owner for item in (*state.services.values(), *state.tasks.values())} == {"shop"}
+    volume = state.volumes["data-v2"]
+    assert volume.folder != old_folder
+    assert not (volume.folder and volume.preview)
+    tip = RefWithHeadCommit("refs/heads/v2", "1" * 40, 0)
+    changes = plan_previews(state.sources["shop"], state.previews["shop"], [tip], state, 0)
+    ((_, preview),) = changes.to_create
+    assert preview.slug.startswith("v2-")
+
+
+async def test_plan_and_refused_deploy_evict_nothing_but_a_manual_deploy_does(shop: Shop) -> None:
+    async def post(path: str, text: str) -> tuple[int, str]:
+        response = await shop.api.post(path, content=text, headers=TEXT_HEADERS)
+        return response.status_code, response.text
+
+    text = f'project = "v2"\nservice "web" {{ {IMAGE} }}'
+    status, plan = await post("/v1/plan", text)
+    assert status == 200, plan
+    assert "preview shop-v2 (v2 of shop) is deleted with its data" in plan
+    assert (await post("/v1/deploy?detach=true", text.replace("0.05", "900")))[0] in (409, 422)
+    assert "shop-v2" in shop.ledger.state.previewed
+    assert (await post("/v1/deploy?detach=true", text))[0] == 202
+    assert not shop.ledger.state.previewed
+
+
+async def test_preview_takes_no_name_that_is_in_use_or_only_declared(shop: Shop) -> None:
+    idle = f'task "idle" {{ {IMAGE}; volume "data-a" {{ path = "/d"; size = "1G" }} }}'
+    manual = f'service "web-b" {{ {IMAGE} }}\n{idle}'
+    await shop.api.post("/v1/deploy?detach=true", content=manual, headers=TEXT_HEADERS)
+    await shop.ledger.wait_until(lambda state: not state.running_deploys())
+    for slug, text, message in (
+        ("a", WEB, "the volume data-a, which belongs to a manual deploy"),
+        ("b", WEB, "the name web-b, which belongs to a manual deploy"),
+    ):
+        await shop.begin_preview(slug)
+        with pytest.raises(Conflict, match=message):
+            await shop.deploy(f"shop-{slug}", text)
+    await shop.deploy("shop-v2", WEB + f'service "api-b" {{ {IMAGE} }}')
+    await shop.begin_preview("b-v2")
+    with pytest.raises(Conflict, match=r"belongs to preview shop-v2 \(v2 of shop\)"):
+        await shop.deploy("shop-b-v2", f'service "api" {{ {IMAGE} }}')
+
+
+async def test_volume_that_an_older_version_let_production_use_outlives_the_preview(
+    shop: Shop,
+) -> None:
+    state = shop.ledger.state
+    assert plan_volume_release(state) is None
+    key = state.live_revision("web").spec_hash
+    spec = replace(state.specs[key], volumes=(Volume(name="data-v2", path="/d", size_bytes=1),))
+    release = plan_volume_release(replace(state, specs={**state.specs, key: spec}))
+    assert release is not None
+    await shop.ledger.propose_command(release)
+    await remove_preview(shop.ledger, shop.deploys.start, "shop-v2")
+    assert shop.ledger.state.volumes["data-v2"].folder == state.volumes["data-v2"].folder
+
+
+async def test_preview_is_due_for_a_deploy_after_its_domain_changes(shop: Shop) -> None:
+    assert list_previews_with_old_host(shop.ledger.state, "shop") == []
+    await shop.ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="q.test")))
+    assert list_previews_with_old_host(shop.ledger.state, "shop") == ["shop-v2"]
+    await shop.deploy("shop-v2", WEB)
+    assert list_previews_with_old_host(shop.ledger.state, "shop") == []
+
+
+async def test_new_source_evicts_the_preview_that_has_its_name(shop: Shop) -> None:
+    body = {"name": "shop-v2", "url": "https://git.test/other.git"}
+    assert (await shop.api.post("/v1/sources", json=body)).status_code == 201
+    state = shop.ledger.state
+    assert (state.previewed, state.sources["shop-v2"].url) == ({}, body["url"])
