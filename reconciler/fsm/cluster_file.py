@@ -14,9 +14,12 @@ class AppliedClusterFile(ImmutableRecord, frozen=True, kw_only=True, since=10):
     """The cluster's settings just after a cluster file was applied, and that file's hash.
 
     `changed_by`: the user who has since changed a setting with a command, by the setting's name.
+    `earlier_sha256`: the hashes of the files that were applied before it, oldest first.
     """
 
     settings: ClusterSettings
     sha256: str
     by: str = ""
     changed_by: dict[str, str] = added_in_format(10, {})
+    at_ms: int = added_in_format(12, 0)
+    earlier_sha256: tuple[str, ...] = added_in_format(12, ())

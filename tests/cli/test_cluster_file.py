@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections.abc import AsyncIterator
@@ -17,10 +18,17 @@ from reconciler.executor.leader.admission.deploy_admission import DeployAdmissio
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import Preview, Source
 from reconciler.versioned_structs import FORMAT
-from tests.api.admission_cluster import MODULE_EVENT_LOOP, decrypt_secret, parser_pool  # noqa: F401
+from tests.api.admission_cluster import (  # noqa: F401
+    MODULE_EVENT_LOOP,
+    AdmissionCluster,
+    decrypt_secret,
+    parser_pool,
+)
 from tests.api.cluster import TOKENS, ApiTestCluster, running_cluster
 from tests.cli.conftest import CliResult, CliRunner
+from tests.executor.admission_harness import PINNED
 from tests.git.test_example_repository import EXAMPLE_REPO_DIR
 from tests.ui.oidc_provider import run_oidc_provider
 
@@ -299,9 +307,90 @@ async def test_plan_names_redeploys_and_ended_approvals_and_apply_resumes_nothin
         await propose(c.ApproveCommit("prod", "a" * 40, "ada"))
         await propose(c.RecordSourcePoll(name="prod", status="suspended"))
         result = await admin.apply(FILE.replace('"3"', '"4"'))
-        assert "source prod deploys its current commit again" in result.out
+        assert "source prod deploys its current commit again once it is resumed" in result.out
         assert "the approval of aaaaaaa for prod by ada ends" in result.out
         assert admin.state.sources["prod"].status == "suspended"
+
+
+async def test_certificate_is_accepted_as_by_the_command(connect) -> None:
+    text = FILE.replace("max = 3", 'max = 3; tls_secret = "wild"')
+    async with connect() as admin:
+        result = await admin.apply(text)
+        assert (result.code, result.err.count("certificate wild of")) == (0, 1), result.err
+        for name in ("wild.crt", "wild.key"):
+            await admin.cluster.nodes[0].ledger.propose_command(c.SetSecret(name, b"", b""))
+        result = await admin.apply(text.replace("max = 3", "max = 4"))
+        assert (result.code, "wild" in result.err) == (0, False), result.err
+
+
+async def test_all_missing_secrets_are_reported_at_once(connect) -> None:
+    text = FILE.replace('"token"', '"forge"; secret_ref = "git"')
+    async with connect() as admin:
+        result = await admin.apply(text.replace("max = 3", 'auth = "users"; tls_secret = "wild"'))
+        assert result.code == 5
+        assert "secrets git, forge, wild, users not found" in result.err
+
+
+async def test_apply_says_that_a_different_file_was_applied_since(connect) -> None:
+    newer = FILE.replace('"ada", "ben"', '"ada"')
+    async with connect() as admin:
+        created = await admin.check("token", "create", "--name", "ben", "--role", "admin", "--json")
+        ben = json.loads(created.out)["token"]
+        for text in (FILE, newer):
+            assert "different file" not in (await admin.apply(text)).err
+        assert "since this one was applied" in (await admin.apply(FILE)).err
+        admin.cli.write("cluster.mill", FILE.replace("max = 3", "max = 2"))
+        assert (await admin.run("cluster", "apply", "--yes", token=ben)).code == 0
+        result = await admin.apply(FILE.replace("max = 3", "max = 4"), "--json")
+        assert "ben applied a different file at " in json.loads(result.out)["warnings"][0]
+
+
+async def test_source_of_the_file_takes_the_name_of_a_preview(connect) -> None:
+    async with connect() as admin:
+        await admin.apply(FILE)
+        source = Source(name="staging-eu", url="mill://staging")
+        preview = Preview(of="staging", ref="refs/heads/eu", slug="eu")
+        await admin.cluster.nodes[0].ledger.propose_command(c.BeginPreview(source, preview))
+        result = await admin.apply(FILE + 'source "staging-eu" { url = "https://git.test/eu" }')
+        assert "preview staging-eu is deleted with its data" in result.out, result.err
+        assert admin.state.previewed == {}
+        assert admin.state.sources["staging-eu"].url == "https://git.test/eu"
+
+
+async def test_plan_names_the_services_that_need_a_removed_label(connect) -> None:
+    text = 'cluster {}\nnode "node-2" { labels = ["gpu"] }\nnode "later" { labels = ["gpu"] }'
+    manifest = f'task "train" {{ image = "{PINNED}"; nodes = ["gpu"]; cpu = 0.1 }}'
+    async with connect() as admin:
+        await admin.apply(text)
+        assert (await AdmissionCluster(admin.cluster).deploy(manifest)).status_code == 202
+        result = await admin.apply("cluster {}", "--prune")
+        assert result.err == "warning: train may no longer run on node-2, and has no other node\n"
+
+
+async def test_plan_of_a_commit_shows_all_of_its_problems(offline: CliRunner) -> None:
+    errors = [
+        {"file": "app.mill", "line": 1, "column": 1, "message": f"{name} not found", "hint": ""}
+        for name in ("first", "second")
+    ]
+    body = json.dumps(
+        {
+            "type": "about:blank",
+            "title": "",
+            "status": 422,
+            "detail": "2 problems",
+            "errors": errors,
+        }
+    )
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(f"HTTP/1.1 422 \r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.1") as server:
+        offline.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        result = await offline.run_async("plan", "--source", "shop")
+    assert (result.code, result.err.count("not found")) == (2, 2), result.err
 
 
 async def test_stale_plan_is_refused(connect) -> None:

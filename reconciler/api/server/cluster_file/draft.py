@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hmac
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from reconciler.executor.leader.volumes.backup_operations import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_placement import MAX_LABELS_PER_NODE
+from reconciler.fsm.certificate_hosts import certificate_secret_names
 from reconciler.fsm.cluster_file import ClusterSettings
 from reconciler.fsm.state import State
 from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
@@ -54,6 +56,28 @@ def find_blocks_to_run(current: ClusterSettings, stated: ClusterSettings) -> lis
         for path in dict.fromkeys(paths)
         if path.kind not in ("gate", "previews") or BlockPath("source", path.name).key in stated
     ]
+
+
+class MissingSecret(NamedTuple):
+    """An attribute that names a secret which the cluster lacks."""
+
+    path: BlockPath
+    attribute: str
+    name: str
+
+    @property
+    def is_certificate(self) -> bool:
+        """True if the name may stand for two secrets. Its command does not require them."""
+        return self.attribute == "tls_secret"
+
+
+def iter_missing_secrets(state: State, file: ClusterFileReadResult) -> Iterator[MissingSecret]:
+    for path in sort_blocks(file.settings):
+        for attribute, name in iter_named_secrets(path.kind, file.settings[path.key]):
+            item = MissingSecret(path, attribute, name)
+            is_pair = item.is_certificate and certificate_secret_names(state.secrets, name)
+            if name not in state.secrets and not is_pair:
+                yield item
 
 
 class SettingsDraft:
@@ -98,7 +122,8 @@ class SettingsDraft:
         """Run all blocks, and return an order in which they succeed.
 
         A block may depend on a later one, as a gate does on its `after` source, so a failed block
-        is repeated after the others. Raises the first error once none of them succeeds.
+        is repeated after the others. Once none of them succeeds, raises an error that names all
+        missing secrets, or else the first error.
         """
         finished: list[BlockPath] = []
         while paths:
@@ -113,7 +138,7 @@ class SettingsDraft:
                     errors[path] = error
                 await asyncio.sleep(0)  # a large file must not stall the node
             if len(errors) == len(paths):
-                raise errors[paths[0]]
+                raise self._explain_missing_secrets(paths) or errors[paths[0]]
             paths = list(errors)
         return finished
 
@@ -121,11 +146,10 @@ class SettingsDraft:
         """Give one block the settings of the file. An error gets the block's position."""
         values = self._file.settings.get(path.key, {})
         try:
-            self._check_secrets_exist(path)
             nodes = values.get("nodes") if path.kind == "folder" else None
             for node in nodes if isinstance(nodes, tuple) else ():
                 if node not in self.ledger.state.absent_nodes:
-                    await self._remember_absent_node(node, ())
+                    await self._remember_absent_node(node, (), is_for_folder=True)
             if path.kind == "node" and path.name not in self.ledger.state.nodes:
                 labels = values.get("labels")
                 await self._remember_absent_node(
@@ -138,17 +162,28 @@ class SettingsDraft:
             error.at = error.at or self._file.locate(path, _guess_attribute(values, error))
             raise
 
-    def _check_secrets_exist(self, path: BlockPath) -> None:
-        values = self._file.settings.get(path.key, {})
-        for attribute, secret in iter_named_secrets(path.kind, values):
-            if secret not in self.ledger.state.secrets:
-                raise NotFound(
-                    f"secret {secret} not found",
-                    at=self._file.locate(path, attribute),
-                    hint=f"create it with: mill secret set {secret}",
-                )
+    def _explain_missing_secrets(self, failed: Sequence[BlockPath]) -> NotFound | None:
+        """Return an error with all missing secrets of the file, if a failed block needs one.
 
-    async def _remember_absent_node(self, name: str, labels: tuple[str, ...]) -> None:
+        Only the handlers decide what is refused; each of them stops at its first secret.
+        """
+        state, file = self.ledger.state, self._file
+        missing = list(iter_missing_secrets(state, file))
+        needed = [item for item in missing if item.path in failed and not item.is_certificate]
+        if not needed:
+            return None
+        names = list(dict.fromkeys(item.name for item in missing))
+        return NotFound(
+            f"secret{'s' * (len(names) > 1)} {', '.join(names)} not found",
+            at=file.locate(needed[0].path, needed[0].attribute),
+            hint=f"create it with: mill secret set {names[0]}"
+            if len(names) == 1
+            else "create each with: mill secret set NAME",
+        )
+
+    async def _remember_absent_node(
+        self, name: str, labels: tuple[str, ...], *, is_for_folder: bool = False
+    ) -> None:
         if name in self.ledger.state.nodes:
             return
         for label in (name, *labels):
@@ -159,7 +194,8 @@ class SettingsDraft:
                 f"node {name} exceeds the limit of {MAX_LABELS_PER_NODE} labels", hint="remove some"
             )
         await self.ledger.propose_command(c.LabelAbsentNode(name, tuple(sorted(set(labels)))))
-        self.warnings.append(f"node {name} has not joined; it gets its settings when it does")
+        if labels or is_for_folder:
+            self.warnings.append(f"node {name} has not joined; it gets its settings when it does")
 
     async def _run_call(self, call: BaseCall) -> None:
         endpoint = self._ctx.server_context.endpoints[type(call)]

@@ -9,14 +9,20 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from reconciler.alarms.alarm import format_name_list
-from reconciler.api.server.cluster_file.draft import SettingsDraft, find_blocks_to_run
+from reconciler.api.server.cluster_file.draft import (
+    SettingsDraft,
+    find_blocks_to_run,
+    iter_missing_secrets,
+)
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.responses import format_rfc3339
 from reconciler.api.types.cluster_file import (
     ClusterFileRequest,
     ClusterPlanResponse,
     SettingChangeRow,
 )
 from reconciler.errors import Conflict, NotFound
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.leader.certificates.acme_configuration import ACME_DIRECTORY_ALIASES
 from reconciler.executor.leader.cluster_settings import export_settings, find_drift
 from reconciler.fsm.state import State
@@ -24,6 +30,7 @@ from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.cluster_file.changes import SettingChange, diff_settings, is_removal
 from reconciler.plan.cluster_file.read import ClusterFileReadResult
 from reconciler.plan.cluster_file.settings import BlockPath, sort_blocks
+from reconciler.plan.preview_names import state_without_previews
 
 
 class ClusterPlan(NamedTuple):
@@ -38,6 +45,8 @@ class ClusterPlan(NamedTuple):
     changes: Sequence[SettingChange]
     refusal: Conflict | None
     response: ClusterPlanResponse
+    warnings: Sequence[str]
+    """The warnings that still hold after the apply, apart from those of the commands."""
 
 
 async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> ClusterPlan:
@@ -50,7 +59,8 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
     _check_gates_name_sources(file)
     state = await ctx.read_cluster_state()
     current = export_settings(state)
-    draft = SettingsDraft(ctx, state, file, is_dry_run=True)
+    previews = list_previews_in_the_way(state, file)
+    draft = SettingsDraft(ctx, state_without_previews(state, previews), file, is_dry_run=True)
     order = await draft.run_blocks_in_any_order(find_blocks_to_run(current, file.settings))
     desired = export_settings(draft.ledger.state)
     changes = list(diff_settings(current, desired))
@@ -58,18 +68,50 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
     rows = tuple(_build_row(change, file, manual) for change in changes)
     refusal = _find_refusal(state, body, rows, changes)
     sha256 = hashlib.sha256(data).hexdigest()
+    warnings = (
+        *_warn_about_file(state, file, sha256, ctx.caller_name, has_changes=bool(changes)),
+        *_warn_about_lost_nodes(state, draft.ledger.state),
+    )
     response = ClusterPlanResponse(
         index=state.index,
         changes=rows,
         effects=tuple(_describe_effects(state, draft.ledger.state)),
-        warnings=tuple(dict.fromkeys((*draft.warnings, *_warn_about_eab(changes)))),
+        warnings=tuple(dict.fromkeys((*warnings, *draft.warnings, *_warn_about_eab(changes)))),
         refusal=f"{refusal.what}; {refusal.hint}" if refusal else "",
         sha256=sha256,
         plan=identify_plan(state, sha256),
     )
     changed = set(find_blocks_to_run(current, desired))
     blocks = [path for path in order if path in changed]
-    return ClusterPlan(state, file, draft, blocks, changes, refusal, response)
+    return ClusterPlan(state, file, draft, blocks, changes, refusal, response, warnings)
+
+
+def list_previews_in_the_way(state: State, file: ClusterFileReadResult) -> list[str]:
+    """Return the previews that have the name of one of the file's sources."""
+    return [name for name in state.previewed if BlockPath("source", name).key in file.settings]
+
+
+def _warn_about_file(
+    state: State, file: ClusterFileReadResult, sha256: str, caller: str, *, has_changes: bool
+) -> Iterator[str]:
+    """Yield a warning for each missing certificate, and one if the file may be outdated."""
+    for item in iter_missing_secrets(state, file):
+        if item.is_certificate:
+            yield (
+                f"certificate {item.name} of {item.path.name_setting()} does not exist, so no "
+                f"preview with a route starts; set the secrets {item.name}.crt and {item.name}.key"
+            )
+    last = state.cluster_file
+    if last is None or last.sha256 == sha256 or not has_changes:
+        return
+    is_older = sha256 in last.earlier_sha256
+    if is_older or last.by != caller:
+        when = f" at {format_rfc3339(last.at_ms)}" if last.at_ms else ""
+        yield (
+            f"{last.by or 'someone else'} applied a different file{when}"
+            + (", since this one was applied" if is_older else "")
+            + "; check that this file does not undo its changes"
+        )
 
 
 def identify_plan(state: State, file_sha256: str) -> str:
@@ -140,6 +182,20 @@ def _find_refusal(
     return None
 
 
+def _warn_about_lost_nodes(before: State, after: State) -> Iterator[str]:
+    """Yield a warning for each workload that loses a label or a folder that it needs on a node."""
+    if before.nodes is after.nodes and before.folders is after.folders:
+        return
+    for spec in sorted(
+        (item.spec for item in iter_running_workloads(before)), key=lambda s: s.name
+    ):
+        old, new = before.eligible_nodes(spec), after.eligible_nodes(spec)
+        if old is not None and new is not None and old - new:
+            yield f"{spec.name} may no longer run on {format_name_list(sorted(old - new))}" + (
+                "" if new else ", and has no other node"
+            )
+
+
 def _warn_about_eab(changes: Sequence[SettingChange]) -> Iterator[str]:
     for change in changes:
         is_new_authority = change.setting == "certificates.authority" and change.after
@@ -156,9 +212,11 @@ def _describe_effects(before: State, after: State) -> Iterator[str]:
     for name in sorted(before.sources.keys() | after.sources.keys()):
         old, new = before.sources.get(name), after.sources.get(name)
         if name in before.previewed:
-            if before.previewed[name].of not in after.previews:
+            if before.previewed[name].of not in after.previews or name not in after.previewed:
                 yield f"preview {name} is deleted with its data"
-        elif old is None:
+            if name in after.previewed:
+                continue
+        if old is None or name in before.previewed:
             yield f"source {name} starts to deploy" + (
                 " behind its gates" if new and new.gates else ""
             )
@@ -166,7 +224,9 @@ def _describe_effects(before: State, after: State) -> Iterator[str]:
             yield f"source {name} stops deploying; its services and volumes stay"
         else:
             if new.redeploy_index != old.redeploy_index:
-                yield f"source {name} deploys its current commit again"
+                yield f"source {name} deploys its current commit again" + (
+                    " once it is resumed" if new.is_suspended or new.hold else ""
+                )
             for approval in old.gate_progress.approvals:
                 if approval not in new.gate_progress.approvals:
                     yield f"the approval of {approval.commit[:7]} for {name} by {approval.by} ends"

@@ -332,7 +332,7 @@ def _uncertified_reason(host: str, state: State) -> str:
     if state.acme is None:
         return (
             "no certificate authority is configured; run: mill certificates set letsencrypt "
-            "--contact YOU@EXAMPLE.COM --agree"
+            "--email YOU@EXAMPLE.COM --agree-tos"
         )
     return ""
 

@@ -418,9 +418,9 @@ limit.
 _BUSY_STATUSES = (429, _OVERLOADED_STATUS)
 _MIN_SERVER_ERROR_STATUS = 500
 ACCOUNT_ERROR_HINTS = {
-    "accountDoesNotExist": "create a new account: mill certificates set --agree",
+    "accountDoesNotExist": "create a new account: mill certificates set --agree-tos",
     "externalAccountRequired": "provide External Account Binding (EAB) credentials: mill "
-    "certificates set --eab-kid ID --eab-key-file FILE --agree",
+    "certificates set --eab-kid ID --eab-key-file FILE --agree-tos",
     "userActionRequired": "follow the certificate authority's instructions, such as accepting new "
     "terms of service",
 }
@@ -553,7 +553,7 @@ def translate_acme_errors(directory: str, network: AcmeTransport) -> Iterator[No
             f"{_root_cause_message(error)}",
             hint="check this machine's clock"
             if is_clock_error
-            else "provide its root certificate: mill certificates set URL --root FILE",
+            else "provide its root certificate: mill certificates set URL --ca-file FILE",
         ) from error
     except (requests.RequestException, OSError) as error:
         raise AcmeUnavailableError(

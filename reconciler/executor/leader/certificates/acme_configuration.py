@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from urllib.parse import urlsplit
 
 import msgspec
@@ -29,7 +29,7 @@ ACME_DIRECTORY_ALIASES = {
 MAX_ADDRESSES = 100
 MAX_ROOT_BYTES = 64 * 1024
 _EMAIL_RE = re.compile(r"[A-Za-z0-9.!#$&'*+/=^_`{|}~-]{1,64}@[A-Za-z0-9.-]{1,190}")
-_SETUP_HINT = "mill certificates set letsencrypt --contact YOU@EXAMPLE.COM --agree"
+_SETUP_HINT = "mill certificates set letsencrypt --email YOU@EXAMPLE.COM --agree-tos"
 
 
 def ca_display_name(directory: str) -> str:
@@ -65,8 +65,10 @@ class CertificateOperations(msgspec.Struct, frozen=True):
         if settings.dns_task and settings.dns_task not in self.ledger.state.tasks:
             raise Unprocessable(
                 f"DNS challenge task {settings.dns_task[:64]!r} not found",
-                hint="deploy it first; list tasks with: mill tasks",
+                hint="leave this setting out until it is deployed; list tasks with: mill tasks",
             )
+        if not is_dry_run and old is not None and desired.profile not in ("", old.profile):
+            await self._check_new_profile(desired)
         if is_dry_run:
             if not settings.agree and (old is None or old.directory != desired.directory):
                 raise Unprocessable(
@@ -85,6 +87,14 @@ class CertificateOperations(msgspec.Struct, frozen=True):
             await self._update_contact(desired)
         await self.ledger.propose_command(c.SetAcmeAccount(desired))
         return self.ledger.state.acme or desired
+
+    async def _check_new_profile(self, account: AcmeAccount) -> None:
+        from reconciler.executor.leader.certificates.acme import AcmeClient
+
+        key = decrypt_secret_value(self.cluster_key, ACCOUNT_KEY_LABEL, account.key)
+        client = AcmeClient(account.directory, "", key, account.root)
+        directory = await run_in_daemon_thread(client.get_acme_directory)
+        _check_profile_exists(account, directory.meta.profiles)
 
     async def _is_account_active(self, account: AcmeAccount) -> bool:
         """Update the account's contact, and return False if the server no longer accepts the
@@ -116,18 +126,14 @@ class CertificateOperations(msgspec.Struct, frozen=True):
             terms = f": {meta.terms_of_service}" if meta.terms_of_service else ""
             raise Unprocessable(
                 f"{name} requires you to agree to its terms of service{terms}",
-                hint="read them, then pass --agree",
+                hint="read them, then pass --agree-tos",
             )
         if meta.external_account_required and settings.customer is None:
             raise Unprocessable(
                 f"{name} requires External Account Binding (EAB)",
                 hint="pass the credentials that it issued to you: --eab-kid ID --eab-key-file FILE",
             )
-        if account.profile and account.profile not in meta.profiles:
-            raise Unprocessable(
-                f"certificate authority {name} has no profile {account.profile!r}",
-                hint=f"use one of its profiles: {', '.join(meta.profiles) or 'none'}",
-            )
+        _check_profile_exists(account, meta.profiles)
         eab_credentials = (
             (settings.customer, settings.customer_key or "")
             if settings.customer is not None
@@ -140,6 +146,15 @@ class CertificateOperations(msgspec.Struct, frozen=True):
             account,
             url=url,
             key=encrypt_with_new_nonce(self.cluster_key, self.random, ACCOUNT_KEY_LABEL, key),
+        )
+
+
+def _check_profile_exists(account: AcmeAccount, profiles: Collection[str]) -> None:
+    if account.profile and account.profile not in profiles:
+        raise Unprocessable(
+            f"certificate authority {ca_display_name(account.directory)} has no profile "
+            f"{account.profile!r}",
+            hint=f"use one of its profiles: {', '.join(profiles) or 'none'}",
         )
 
 
@@ -161,12 +176,12 @@ def _merge_account_settings(settings: ConfigureAcmeRequest, old: AcmeAccount | N
     if not account.contact:
         raise Unprocessable(
             "a contact email address is required for the ACME account",
-            hint="pass --contact YOU@EXAMPLE.COM",
+            hint="pass --email YOU@EXAMPLE.COM",
         )
     for address in account.contact:
         if not _EMAIL_RE.fullmatch(address):
             raise Unprocessable(
-                f"invalid email address: {address[:80]!r}", hint="pass --contact YOU@EXAMPLE.COM"
+                f"invalid email address: {address[:80]!r}", hint="pass --email YOU@EXAMPLE.COM"
             )
     if account.root:
         _check_root(account.root)
