@@ -148,6 +148,79 @@ def _split_connection_args(args: tuple[str, ...]) -> tuple[list[str], list[str]]
     return connection_args, other_args
 
 
+_DUMP_TOOL_RE = re.compile(
+    r"(?:^|[\s/;&|(])(pg_dumpall|pg_dump|mysqldump|mariadb-dump|mongodump)(?=$|[\s;&|)])([^;&|\n]*)"
+)
+_ENGINES_BY_TOOL = {
+    "pg_dump": "postgres",
+    "pg_dumpall": "postgres",
+    "mysqldump": "mysql",
+    "mariadb-dump": "mariadb",
+    "mongodump": "mongodb",
+}
+
+
+def find_dump_engine(dump_command: tuple[str, ...]) -> str:
+    """Return the `dump` value for the tool that a command runs, also through a shell, or ""."""
+    match = _DUMP_TOOL_RE.search(" ".join(dump_command))
+    return _ENGINES_BY_TOOL[match[1]] if match else ""
+
+
+def list_dump_omissions(dump_command: tuple[str, ...]) -> list[str]:
+    """Return what a dump command is known to leave out of a database server."""
+    calls = _DUMP_TOOL_RE.findall(" ".join(dump_command).replace("\\\n", " "))
+    tools = {tool for tool, _ in calls}
+    options = {
+        word.strip("'\"").partition("=")[0]
+        for _, arguments in calls
+        for word in arguments.split()
+        if not word.endswith(("=false", "=0"))
+    }
+
+    def has(names: str) -> bool:
+        return not options.isdisjoint(names.split())
+
+    if tools & {"mysqldump", "mariadb-dump"}:
+        for word in [word for word in options if re.fullmatch(r"-[ABERcdeq]{2,}", word)]:
+            options |= {f"-{letter}" for letter in word[1:]}
+        has_all = has("--all-databases -A")
+        # MariaDB keeps routines in a table of the database `mysql`.
+        has_routines = has("--routines -R") or (has_all and "mariadb-dump" in tools)
+        omissions = {
+            "other databases": not has_all,
+            "users and grants": not has_all and not has("--system mysql"),
+            "routines": not has_routines,
+            "events": not has("--events -E"),
+            "triggers": has("--skip-triggers"),
+            "rows": has("--no-data -d"),
+            "some tables": has("--ignore-table --ignore-table-data --tables"),
+        }
+    elif "mongodump" in tools:
+        omissions = {
+            "other databases": has("--db -d"),
+            "users and roles": has("--db -d") and not has("--dumpDbUsersAndRoles"),
+            "some collections": has("--collection -c --excludeCollection"),
+        }
+    elif tools:
+        is_partial = has("--globals-only -g --roles-only -r")
+        omissions = {
+            "roles": "pg_dumpall" not in tools,
+            "other databases": "pg_dump" in tools or has("--exclude-database"),
+            "all databases": is_partial and "pg_dump" not in tools,
+            "passwords": has("--no-role-passwords"),
+            "grants": has("--no-acl --no-privileges -x"),
+            "owners": has("--no-owner -O"),
+            "rows": has("--schema-only -s"),
+            "the schema": has("--data-only -a"),
+            "some tables": has(
+                "--table -t --exclude-table -T --exclude-table-data --schema -n --exclude-schema -N"
+            ),
+        }
+    else:
+        omissions = {}
+    return [name for name, is_omitted in omissions.items() if is_omitted]
+
+
 # Backup locations as users write them: a directory, `s3:` or `sftp:`.
 
 

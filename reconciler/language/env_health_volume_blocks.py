@@ -33,6 +33,7 @@ from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadC
 from reconciler.language.syntax_tree import Attribute, Block, BlockLabel, SyntaxValue
 from reconciler.language.value_parsers import (
     InvalidValueError,
+    make_choice_parser,
     make_integer_parser,
     make_size_parser,
     read_argv,
@@ -232,6 +233,9 @@ BACKUP_SCHEMA = BlockSchema(
         "schedule": AttributeSchema("schedule", read_schedule, '"0 3 * * *"'),
         "timezone": AttributeSchema("timezone", read_timezone, '"Europe/Berlin"'),
         "keep": AttributeSchema("keep", make_integer_parser(1, MAX_RETAINED_BACKUPS), "14"),
+        "dump": AttributeSchema(
+            "dump", make_choice_parser("postgres", "mariadb", "mysql", "mongodb"), '"postgres"'
+        ),
         "command": AttributeSchema(
             "command", read_argv, '["pg_dump", "-Fc", "app"]', value_formatting.format_nonempty_list
         ),
@@ -270,9 +274,17 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
                 DiagnosticError(
                     starts[name],
                     f"`{name}` requires `command`",
-                    "remove it: a backup of the volume's files is restored without it",
+                    "remove it: mill restores a `dump`, or the volume's files, without it",
                 )
             )
+    if contents.has_attribute_or_block("dump") and contents.has_attribute_or_block("command"):
+        cursor.report_error(
+            DiagnosticError(
+                starts["command"],
+                "`dump` and `command` are mutually exclusive",
+                "remove `command`: `dump` replaces it",
+            )
+        )
     if len(restore_attributes) > 1:
         cursor.report_error(
             DiagnosticError(

@@ -203,6 +203,9 @@ class ListenPortSpec(
     proxy_protocol: ProxyProtocol = added_in_format(3, "")
 
 
+DumpEngine = Literal["", "postgres", "mariadb", "mysql", "mongodb"]
+
+
 class VolumeBackupSpec(
     VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3
 ):
@@ -214,6 +217,8 @@ class VolumeBackupSpec(
     freshly started, empty service; if neither is set, `infer_restore_method` decides. `check`
     verifies a restored backup. `to` and `secret` give a location other than the cluster's store,
     and its credentials.
+
+    `dump` replaces `command` with mill's own for that engine.
     """
 
     schedule: str = ""
@@ -225,6 +230,7 @@ class VolumeBackupSpec(
     check: tuple[str, ...] = ()
     to: str = ""
     secret: str = ""
+    dump: DumpEngine = added_in_format(12, "")
 
 
 class Volume(

@@ -50,6 +50,7 @@ from reconciler.plan.diff import (
     diff_alarms,
     diff_services,
 )
+from reconciler.plan.dump_warnings import warn_about_incomplete_dumps
 from reconciler.plan.log_exports import build_log_export_plan, diff_log_exports
 from reconciler.plan.placement import (
     MAX_SHORTAGES,
@@ -284,6 +285,7 @@ def make_deploy_plan(
             *watch_warnings,
             *abandoned_volume_warnings(after, state),
             *missing_backup_store_warnings(specs, state),
+            *warn_about_incomplete_dumps(specs),
         )
     )
     changes = tuple(

@@ -133,6 +133,8 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
     if attribute == "auth_headers":
         value += '; forward_auth = "http://${service.auth.address}/verify"'
         template += '\nservice "auth" {{ image = "a"; port = 1 }}'
+    if attribute == "dump":
+        template = template.replace(' command = ["pg_dump"];', "")
     if attribute == "aliases":
         template += '\nproject = "shop"'
     if attribute == "watch_errors":

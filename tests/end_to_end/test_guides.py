@@ -26,6 +26,13 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
 
 GUIDES = FIRST_SETUP[FIRST_SETUP.index("docs/start/first-app.md") :]
 _MARKER = "--- block "
+COPY = f"""
+echo '{_MARKER}the copy into staging'
+mill volume restore db-data-staging --from db-data --yes
+mill exec db-staging -- sh -c \\
+  'PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U postgres app -Atc "table notes"' | grep keep
+"""
+"""Follows the last guide: staging must get production's rows, and still accept its own password."""
 
 
 def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, str]:
@@ -86,7 +93,7 @@ async def test_guides_work_as_written(registry: str, tmp_path: Path) -> None:
     async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
         substitutions = list_substitutions(cluster, tmp_path)
         shell = await asyncio.create_subprocess_exec(
-            *("bash", "-e", "-o", "pipefail", "-c", render_script(blocks, substitutions)),
+            *("bash", "-e", "-o", "pipefail", "-c", render_script(blocks, substitutions) + COPY),
             cwd=home,
             env={
                 "PATH": os.pathsep.join([*(str(p.parent) for p in programs), os.defpath]),

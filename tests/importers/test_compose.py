@@ -774,24 +774,14 @@ def test_non_compose_file_is_rejected_with_reason(text: str, expected: str) -> N
 @pytest.mark.parametrize(
     ("image", "variables", "dump"),
     [
-        ("postgres:16", "{POSTGRES_USER: app}", ("pg_dumpall", "-U", "app")),
-        (
-            "mysql:8",
-            "{MYSQL_ROOT_PASSWORD: x1}",
-            (
-                "/bin/sh",
-                "-c",
-                'exec mysqldump -uroot -p"'
-                '$MYSQL_ROOT_PASSWORD" --all-databases --single-transaction',
-            ),
-        ),
-        ("mysql:8", "{MYSQL_ROOT_PASSWORD_FILE: /run/x}", ()),
-        ("redis:7", "{}", ()),
+        ("postgres:16", "{POSTGRES_USER: app}", "postgres"),
+        ("mysql:8", "{MYSQL_ROOT_PASSWORD: x1}", "mysql"),
+        ("mysql:8", "{MYSQL_ROOT_PASSWORD_FILE: /run/x}", "mysql"),
+        ("mysql:8", "{MYSQL_RANDOM_ROOT_PASSWORD: 'yes'}", ""),
+        ("redis:7", "{}", ""),
     ],
 )
-def test_known_database_gets_nightly_backup(
-    image: str, variables: str, dump: tuple[str, ...]
-) -> None:
+def test_known_database_gets_nightly_backup(image: str, variables: str, dump: str) -> None:
     data_dir = "/var/lib/mysql" if "mysql" in image else "/var/lib/postgresql/data"
     db = import_service(
         f"services: {{db: {{image: '{image}', environment: {variables}, "
@@ -800,7 +790,7 @@ def test_known_database_gets_nightly_backup(
     )
     backup = db.volumes[0].backup
     assert backup is not None
-    assert backup.command == dump
+    assert (backup.dump, backup.command) == (dump, ())
 
 
 @pytest.mark.parametrize(

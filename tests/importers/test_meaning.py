@@ -243,15 +243,15 @@ def test_every_volume_but_a_cache_gets_one_backup() -> None:
         )
     )
     assert {
-        volume.path: volume.backup and volume.backup.command
+        volume.path: volume.backup and volume.backup.dump
         for spec in by_name.values()
         for volume in spec.volumes
     } == {
-        "/var/lib/postgresql/data": ("pg_dumpall", "-U", "shop"),
+        "/var/lib/postgresql/data": "postgres",
         "/up": None,
-        "/srv/up": (),
+        "/srv/up": "",
         "/app/cache": None,
-        "/data": (),
+        "/data": "",
     }
     assert isinstance(by_name["store"], ServiceSpec)
     assert by_name["store"].port == 5432

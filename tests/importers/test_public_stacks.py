@@ -216,7 +216,7 @@ def test_application_gets_time_to_start_and_room_for_its_heap():
 
 def test_postgres_image_with_unknown_login_is_backed_up_as_files():
     text = stack("db: {image: 'example/my-postgresql:17', volumes: ['db:/var/lib/postgresql']}")
-    assert "pg_dumpall" not in run_import(text).text
+    assert not re.search(r"dump +=", run_import(text).text)
 
 
 @pytest.mark.parametrize(

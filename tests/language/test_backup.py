@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.language.backups import RestoreMethod, infer_restore_method, parse_backup_location
+from reconciler.language.backups import (
+    RestoreMethod,
+    infer_restore_method,
+    list_dump_omissions,
+    parse_backup_location,
+)
 from reconciler.language.spec import ServiceSpec, can_update_without_replacing_containers
 from tests.language.manifests import read_texts
 
@@ -81,6 +86,8 @@ def test_invalid_backup_location_is_rejected_with_explanation(raw: str, message:
     [
         ('command = ["tar", "c", "/data"]', "cannot determine how to restore"),
         ('restore_file = "a.db"', "requires `command`"),
+        ('dump = "postgres"; command = ["pg_dump"]', "mutually exclusive"),
+        ('dump = "postgresql"', 'must be "postgres"'),
         ('command = ["a"]; restore_file = "a"; restore_command = ["a"]', "mutually exclusive"),
         ("command = []", "must not be empty"),
         ('secret = "key"', "requires `to`"),
@@ -115,3 +122,22 @@ def test_changing_backup_schedule_or_volume_size_keeps_containers() -> None:
     )
     assert can_update_without_replacing_containers(spec(""), spec("", "2G"))
     assert not can_update_without_replacing_containers(spec(""), spec("shared = true"))
+
+
+@pytest.mark.parametrize(
+    ("command", "omissions"),
+    [
+        ("pg_dumpall -U postgres", ""),
+        ("/usr/bin/pg_dump -Fc app", "roles, other databases"),
+        ("sh -c pg_dumpall --no-role-passwords | gzip -t", "passwords"),
+        ("sh -c pg_dumpall -g && pg_dump app", "other databases"),
+        ("sh -c exec mariadb-dump -uroot --all-databases", "events"),
+        ("sh -c exec mysqldump -uroot --all-databases", "routines, events"),
+        ("mysqldump -ARE", ""),
+        ("mysqldump -R --events=false app", "other databases, users and grants, events"),
+        ("mongodump --archive --db=app", "other databases, users and roles"),
+        ("cat /data/pg_dump.sql", ""),
+    ],
+)
+def test_known_dump_command_has_its_omissions_named(command: str, omissions: str) -> None:
+    assert ", ".join(list_dump_omissions(tuple(command.split()))) == omissions

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.language.backups import infer_restore_method
+from reconciler.language.dump_scripts import build_dump_command, build_load_command
 
 POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/none"))
 pytestmark = pytest.mark.skipif(
@@ -65,7 +66,12 @@ class PostgresServer:
             cwd="/",
             timeout=60,
             check=False,
-            env={"PATH": f"{POSTGRES_BIN_DIR}:/usr/bin:/bin", "LC_ALL": "C"},
+            env={
+                "PATH": f"{POSTGRES_BIN_DIR}:/usr/bin:/bin",
+                "LC_ALL": "C",
+                "PGHOST": str(self.directory),
+                "POSTGRES_USER": "me",
+            },
         )
         assert (process.returncode == 0) is expect_success, process.stderr
         return process.stdout
@@ -110,6 +116,34 @@ def servers(template_server: PostgresServer) -> Iterator[list[PostgresServer]]:
         for server in started:
             server.run("pg_ctl", "stop", "-m", "immediate", "-D", f"{server.directory}/data")
             shutil.rmtree(server.directory)
+
+
+def test_own_dump_brings_roles_and_settings_but_not_the_passwords_of_the_image(
+    servers: list[PostgresServer],
+) -> None:
+    old, new = servers
+    passwords = (
+        "select rolname, rolpassword from pg_authid where rolpassword is not null order by 1"
+    )
+    old.run_sql(
+        "alter role me password 'production'; create role reports login password 'by hand';",
+        "create role readers role reports; alter database postgres set work_mem = '7MB';",
+        r"\connect shop",
+        "grant select on genres to readers; delete from genres where id = 2;",
+    )
+    new.run_sql("alter role me password 'staging';")
+    expected = [*new.run_sql(passwords).split(), old.run_sql(passwords).split()[1]]
+    text, load = (
+        old.run(*build_dump_command("postgres", 5432)),
+        build_load_command("postgres", 5432),
+    )
+    new.run(*load, stdin=text)
+    assert new.run_sql(passwords).split() == expected
+    assert new.run_sql("set role reports; select name from genres", database="shop") == "crime\n"
+    assert new.run_sql("show work_mem") == "7MB\n"
+    new.run(
+        *load, stdin=text.replace("ALTER ROLE reports", "ALTER ROLE gone"), expect_success=False
+    )
 
 
 @pytest.mark.parametrize("options", [(), ("--clean",)])

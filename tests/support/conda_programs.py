@@ -15,6 +15,11 @@ CONDA_PACKAGES = {
     "age-keygen": "age=1.3.1",
     "gitea": "gitea=1.25.5",
     "oauth2-proxy": "oauth2-proxy=7.15.1",
+    "mongo": "mongodb=4.2",  # the last shell that conda-forge has
+    "mongod": "mongodb=8",
+    "mongodump": "mongo-tools=100",
+    "mysql": "mysql-client=9",
+    "mysqld": "mysql-server=9",
     "postgres": "postgresql=18",
     "rclone": "rclone=1",
 }

@@ -15,6 +15,7 @@ from reconciler.executor.containerd.exec import (
     kill_orphaned_execs,
     start_exec,
 )
+from reconciler.language.dump_scripts import describe_command
 
 PIPE_CHUNK_BYTES = 1 << 20
 MAX_STDERR_BYTES = 500
@@ -45,7 +46,7 @@ class BackupCommandRunner:
         await kill_orphaned_execs(self._client, self._directory)
 
     async def stream_output(
-        self, alloc: str, command: tuple[str, ...]
+        self, alloc: str, command: tuple[str, ...], *, may_be_empty: bool = False
     ) -> AsyncGenerator[bytes, None]:
         """Run a command and yield its standard output.
 
@@ -62,14 +63,19 @@ class BackupCommandRunner:
             code = await process.wait()
             ended = True
             _check_exit_code(command, code, await stderr)
-            if not output_bytes:
+            if not output_bytes and not may_be_empty:
                 raise BackupCommandError(
-                    f"backup command {command[0]} produced no output",
+                    f"backup command {describe_command(command)} produced no output",
                     at=alloc,
                     hint="make the command write the backup to standard output",
                 )
         finally:
             await _clean_up_command(process, stderr, ended=ended)
+
+    async def read_output(self, alloc: str, command: tuple[str, ...]) -> bytes:
+        """Run a command and return its short output. Raises BackupCommandError if it fails."""
+        chunks = self.stream_output(alloc, command, may_be_empty=True)
+        return b"".join([chunk async for chunk in chunks])
 
     async def run_with_input(
         self, alloc: str, command: tuple[str, ...], produce: ChunkProducer
@@ -129,7 +135,7 @@ def _check_exit_code(command: tuple[str, ...], code: int, stderr: str) -> None:
     if code:
         summary = " | ".join(printable(line) for line in stderr.splitlines() if line.strip())
         raise BackupCommandError(
-            f"backup or restore command {command[0]} exited with code {code}"
+            f"backup or restore command {describe_command(command)} exited with code {code}"
             + (f": {summary}" if summary else "")
         )
 

@@ -4,23 +4,50 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+import re
+import shutil
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent.backup_commands import BackupCommandRunner, ChunkProducer
+from reconciler.executor.agent.backup_commands import (
+    BackupCommandError,
+    BackupCommandRunner,
+    ChunkConsumer,
+    ChunkProducer,
+)
 from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
+from reconciler.executor.agent.dump_formats import (
+    FAMILIES,
+    DumpFormat,
+    choose_load_command,
+    detect_dump_format,
+)
+from reconciler.executor.agent.dump_stream import DumpStream, open_dump
+from reconciler.executor.agent.mongodb_archive import keep_own_users
 from reconciler.executor.agent.temporary_instances import (
+    BackupCheckError,
+    BackupCheckNotRunError,
     run_backup_check_container,
     run_temporary_service_container,
+    wait_until_server_is_public,
 )
+from reconciler.executor.containerd.client import ContainerRuntimeError
 from reconciler.executor.rpc.messages import StartRequest, VolumeRestoreRequest
+from reconciler.language import dump_scripts
 
 STAGING_DIR, STAGING_TRASH_DIR = ".restoring", ".restoring-away"
 """Inside the volumes directory, so that a rename completes a restore. No volume has these names."""
+DATABASE_STOP_TIMEOUT_S = 300.0
+"""The least time that a database gets to stop after a load, which leaves it much to write."""
+_MISSING_ROLE_RE = re.compile(r'role ".*" does not exist')
+_MISSING_ROLE_HINT = (
+    "pg_dump saves no roles: deploy a `restore_command` that creates the role first, or that runs "
+    'pg_restore with --no-owner and --no-acl; for complete backups, use dump = "postgres"'
+)
 
 
 class BackupLoader:
@@ -64,40 +91,157 @@ class BackupLoader:
         staged_dir: Path,
         on_progress: Callable[[str], None],
     ) -> None:
-        """Create `staged_dir` from a dump. `tags` are those of the dump's snapshot."""
+        """Create `staged_dir` from a dump, and prove that the service starts on it."""
         if request.file:
-            await asyncio.to_thread(
-                _create_directory_like, staged_dir, self._volumes_dir / request.like
-            )
-            await _write_stream_to_file(staged_dir / request.file, produce)
-            await self.check_files(request, on_progress)
+            await self._restore_as_file(request, produce, staged_dir, on_progress)
             return
-        instance = (
-            _with_staged_mounts(request.trial, request.into, new=True) if request.trial else None
-        )
-        if instance is None or not request.command:
-            raise Unprocessable(
+        if request.trial is None:
+            raise BackupCheckNotRunError(
                 "cannot restore this backup, which is a dump: no service defines a restore command "
                 "for it",
-                hint="deploy the service with `backup { command = ... }` first",
+                hint="deploy the service with `dump` or `command` in its `backup` block first",
             )
-        on_progress(f"starting a temporary {instance.service} instance")
-        with self._claim_container(instance.alloc):
-            await self._load_into_temporary_instance(request, instance, produce, on_progress)
+        empty = _with_staged_mounts(request.trial, request.into, new=True)
+        loaded = _with_staged_mounts(request.trial, request.into)
+        grace_s = loaded.stop_timeout_ms / 1000
+        with self._claim_container(empty.alloc):
+            on_progress(f"starting a temporary {empty.service} instance")
+            async with run_temporary_service_container(self._runtime, empty, has_data=False):
+                if await self._load(request, empty, produce, on_progress):
+                    grace_s = max(grace_s, DATABASE_STOP_TIMEOUT_S)
+                await self._runtime.stop(empty.alloc, grace_s)
+            await _require_data_in_volume(empty.service, staged_dir)
+            # A database reads its accounts and settings only when it starts.
+            on_progress(f"restarting the temporary {empty.service} instance on the loaded data")
+            async with run_temporary_service_container(self._runtime, loaded, has_data=True):
+                if request.check:
+                    on_progress(f"checking: {request.check[0]}")
+                    await self._commands.run(loaded.alloc, request.check)
+                if not request.verify:
+                    await self._runtime.stop(loaded.alloc, grace_s)
 
-    async def _load_into_temporary_instance(
+    async def _load(
         self,
         request: VolumeRestoreRequest,
         instance: StartRequest,
         produce: ChunkProducer,
         on_progress: Callable[[str], None],
+    ) -> bool:
+        """Load a dump into a running instance. Return True if it is of a known database."""
+        async with open_dump(produce) as dump:
+            dump_format = detect_dump_format(dump.head)
+            command, chunks = request.command, dump.read()
+            if dump_format is not None:
+                command, chunks = await self._prepare_load(request, instance, dump, dump_format)
+            elif not command:
+                raise Unprocessable(
+                    "cannot load this backup: a `command` made it, in a format that mill does not "
+                    "know",
+                    hint="deploy the `backup` block of that time again, or choose a newer backup",
+                )
+
+            async def send(consume: ChunkConsumer) -> None:
+                async for chunk in chunks:
+                    await consume(chunk)
+
+            on_progress(f"loading the backup with {dump_scripts.describe_command(command)}")
+            try:
+                await self._commands.run_with_input(instance.alloc, command, send)
+            except BackupCommandError as error:
+                if _MISSING_ROLE_RE.search(error.what) and dump_format in ("pg_dump", "pg_archive"):
+                    raise BackupCommandError(error.what, hint=_MISSING_ROLE_HINT) from error
+                raise
+        return dump_format is not None
+
+    async def _prepare_load(
+        self,
+        request: VolumeRestoreRequest,
+        instance: StartRequest,
+        dump: DumpStream,
+        dump_format: DumpFormat,
+    ) -> tuple[tuple[str, ...], AsyncIterator[bytes]]:
+        """Return the command that loads a known database's dump, and its input.
+
+        If mill cannot log in, the manifest's own restore command runs as it is.
+        """
+        family = FAMILIES[dump_format]
+        own_command = () if dump_format.startswith("mill-") else request.command
+        if not await wait_until_server_is_public(self._runtime, instance) and not own_command:
+            raise BackupCheckNotRunError(
+                f"cannot load the backup: the temporary {instance.service} instance has not "
+                "finished initializing: it listens only locally",
+                hint="if it needs more time, raise `deadline` in the service's `health` block",
+            )
+        login = dump_scripts.build_login_test_command(family, instance.port)
+        try:
+            own_users = await self._commands.read_output(instance.alloc, login)
+        except (BackupCommandError, ContainerRuntimeError):
+            if not own_command:
+                raise
+            return own_command, dump.read()
+        chunks = dump.read() if own_command else dump.read_decompressed()
+        if family == "mongodb" and not (own_command and dump.is_compressed):
+            chunks = keep_own_users(chunks, own_users)
+        return choose_load_command(dump_format, dump.head, instance.port, own_command), chunks
+
+    async def _restore_as_file(
+        self,
+        request: VolumeRestoreRequest,
+        produce: ChunkProducer,
+        staged_dir: Path,
+        on_progress: Callable[[str], None],
     ) -> None:
-        async with run_temporary_service_container(self._runtime, instance):
-            on_progress(f"loading the backup with {request.command[0]}")
-            await self._commands.run_with_input(instance.alloc, request.command, produce)
-            if request.check:
-                on_progress(f"checking: {request.check[0]}")
-                await self._commands.run(instance.alloc, request.check)
+        async def write_file() -> None:
+            await asyncio.to_thread(shutil.rmtree, staged_dir, ignore_errors=True)
+            like = self._volumes_dir / request.like
+            await asyncio.to_thread(_create_directory_like, staged_dir, like)
+            await _write_stream_to_file(staged_dir / request.file, produce)
+
+        await write_file()
+        await self.check_files(request, on_progress)
+        if request.trial is None:
+            return
+        empty = _with_staged_mounts(request.trial, request.into, new=True)
+        loaded = _with_staged_mounts(request.trial, request.into)
+        try:
+            await self._test_start(empty, loaded, staged_dir, on_progress)
+        except BackupCheckNotRunError:
+            if request.verify and not request.check:
+                raise
+            on_progress(f"{empty.service} cannot start without a network, so it was not tested")
+        if not request.verify:
+            # The service may be an application, and what it did without a network must not stay.
+            await write_file()
+
+    async def _test_start(
+        self,
+        empty: StartRequest,
+        loaded: StartRequest,
+        staged_dir: Path,
+        on_progress: Callable[[str], None],
+    ) -> None:
+        """Start the service on the staged data. If that fails, start it without the data, to learn
+        whether the data is the cause.
+        """
+        on_progress(f"starting a temporary {loaded.service} instance on the restored data")
+        with self._claim_container(loaded.alloc):
+            try:
+                async with run_temporary_service_container(self._runtime, loaded, has_data=True):
+                    pass
+            except BackupCheckError:
+                on_progress(f"{empty.service} did not start; trying an empty volume")
+                await asyncio.to_thread(shutil.rmtree, staged_dir)
+                async with run_temporary_service_container(self._runtime, empty, has_data=False):
+                    raise
+
+
+async def _require_data_in_volume(service: str, staged_dir: Path) -> None:
+    """Raise if a load left the volume empty. The service would start anyway, without the data."""
+    if not await asyncio.to_thread(os.listdir, staged_dir):
+        raise BackupCheckError(
+            f"cannot restore the dump: {service} loaded it, but wrote nothing to this volume",
+            hint="put the `backup` block into the volume that holds the service's data directory",
+        )
 
 
 def _with_staged_mounts(instance: StartRequest, into: str, *, new: bool = False) -> StartRequest:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from ipaddress import ip_address
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
@@ -14,6 +15,9 @@ from reconciler.executor.rpc.messages import StartRequest
 TAIL_LINES = 5
 CHECK_TIMEOUT_S = 3600.0
 """The maximum duration of a backup check."""
+MIN_UPTIME_S = 2.0
+"""How long a service without a health check must keep running, to count as started."""
+LISTENER_POLL_INTERVAL_S = 0.2
 
 
 class BackupCheckError(MillError):
@@ -24,20 +28,54 @@ class BackupCheckError(MillError):
     problem_type = "trial-failed"
 
 
+class BackupCheckNotRunError(BackupCheckError):
+    """The service does not start in isolation even without the backup, so nothing is known about
+    the backup.
+    """
+
+    problem_type = "trial-not-run"
+
+
 @contextlib.asynccontextmanager
 async def run_temporary_service_container(
-    runtime: ContainerRuntime, request: StartRequest
+    runtime: ContainerRuntime, request: StartRequest, *, has_data: bool
 ) -> AsyncIterator[None]:
-    """Run a healthy instance of the service for the duration of the block.
+    """Run a healthy instance of the service for the duration of the block, and then kill it.
 
-    Afterwards it is stopped gracefully and removed, leaving only the data in its volume.
+    Raises BackupCheckError if it does not become healthy on restored data (`has_data`), and
+    BackupCheckNotRunError if it does not on an empty volume.
     """
     try:
         await runtime.start(request)
-        await _wait_until_healthy(runtime, request)
+        if problem := await _wait_until_healthy(runtime, request):
+            problem += await _format_last_output(runtime, request)
+            if has_data:
+                raise BackupCheckError(
+                    f"{request.service} does not start on the restored data: it {problem}"
+                )
+            raise BackupCheckNotRunError(
+                f"cannot start a temporary {request.service} instance, with an empty volume and no "
+                f"network: it {problem}"
+            )
         yield
     finally:
-        await asyncio.shield(runtime.stop(request.alloc, request.stop_timeout_ms / 1000))
+        await asyncio.shield(runtime.stop(request.alloc, 0.0))
+
+
+async def wait_until_server_is_public(runtime: ContainerRuntime, request: StartRequest) -> bool:
+    """Wait until the instance listens on all addresses. Return False after its health deadline.
+
+    The official database images initialize a volume with a temporary server that listens only
+    locally. That server can pass the health check, but it stops in the middle of a load.
+    """
+    target = runtime.get_health_probe_target(request)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(request.probe.deadline_ms / 1000):
+            while (listeners := await target.listeners()) is not None:
+                if any(ip_address(address).is_unspecified for address, _ in listeners):
+                    return True
+                await asyncio.sleep(LISTENER_POLL_INTERVAL_S)
+    return False
 
 
 async def run_backup_check_container(runtime: ContainerRuntime, request: StartRequest) -> None:
@@ -60,24 +98,20 @@ async def run_backup_check_container(runtime: ContainerRuntime, request: StartRe
         await asyncio.shield(runtime.stop(request.alloc, 0.0))
 
 
-async def _wait_until_healthy(runtime: ContainerRuntime, request: StartRequest) -> None:
-    """Wait until the instance passes the service's health check, within that check's deadline."""
+async def _wait_until_healthy(runtime: ContainerRuntime, request: StartRequest) -> str:
+    """Wait until the instance passes the service's health check, within that check's deadline.
+
+    Returns "", or what the instance did instead.
+    """
     exit_task = asyncio.ensure_future(runtime.wait_for_exit(request.alloc))
     probe_task = asyncio.ensure_future(_probe_until_decided(runtime, request))
     try:
         await asyncio.wait({exit_task, probe_task}, return_when=asyncio.FIRST_COMPLETED)
+        if request.probe.kind == "running":
+            await asyncio.wait({exit_task}, timeout=MIN_UPTIME_S)
         if exit_task.done():
-            raise BackupCheckError(
-                f"cannot verify the backup: the temporary {request.service} instance exited with "
-                f"code {exit_task.result().code} before it was "
-                f"healthy{await _format_last_output(runtime, request)}"
-            )
-        if reason := probe_task.result():
-            raise BackupCheckError(
-                f"cannot verify the backup: the temporary {request.service} instance is not "
-                f"healthy: {reason}"
-                f"{await _format_last_output(runtime, request)}"
-            )
+            return f"exited with code {exit_task.result().code} before it was healthy"
+        return f"is not healthy: {probe_task.result()}" if probe_task.result() else ""
     finally:
         for task in (exit_task, probe_task):
             task.cancel()
@@ -98,7 +132,8 @@ async def _probe_until_decided(runtime: ContainerRuntime, request: StartRequest)
         result = await run_probe(request.probe, target, first=True)
         tracker.record_probe_result(result, round((loop.time() - started_at) * 1000))
         if tracker.healthy is not None:
-            return "" if tracker.healthy else result.description
+            detail = f" ({result.output.strip()})" if result.output.strip() else ""
+            return "" if tracker.healthy else result.description + detail
 
 
 async def _format_last_output(runtime: ContainerRuntime, request: StartRequest) -> str:

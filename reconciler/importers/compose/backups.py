@@ -6,15 +6,14 @@ import re
 
 from reconciler.importers.compose.mounts import persistent_volumes
 from reconciler.importers.known_images import image_base_name, image_data_dir
-from reconciler.importers.manifest_writer import (
-    SECRET_PLACEHOLDER_RE,
-    ImportedService,
-    ManifestOutputBlock,
-    OutputValue,
-)
+from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock, OutputValue
 
 NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
 _MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")
+_MYSQL_ROOT_VARIABLES = (
+    *("MARIADB_ROOT_PASSWORD", "MARIADB_ROOT_PASSWORD_FILE", "MARIADB_ALLOW_EMPTY_ROOT_PASSWORD"),
+    *("MYSQL_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD_FILE", "MYSQL_ALLOW_EMPTY_PASSWORD"),
+)
 _DATABASE_DATA_DIRS = ("/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/home/postgres")
 _CACHE_PATH_RE = re.compile(
     r"/[._]?(\w+[-_])?(caches?|tmp|temp|node_modules)$|^/(var/)?(cache|run)(/|$)|/\.cache/"
@@ -66,10 +65,7 @@ def _is_cache(service: ImportedService, volume: ManifestOutputBlock) -> bool:
 
 
 def _dump_settings(service: ImportedService, volume: ManifestOutputBlock) -> dict[str, OutputValue]:
-    """Return the `backup` attributes that dump the database in a volume, or {} to copy its files.
-
-    `restore_command` is left out if mill can infer it.
-    """
+    """Return the attributes that dump the database in a volume, or {} to copy its files."""
     env, path = service.env, f"{volume.attributes['path']}/"
     image = image_base_name(service.base)
     holds_data = (
@@ -80,39 +76,12 @@ def _dump_settings(service: ImportedService, volume: ManifestOutputBlock) -> dic
     if not holds_data or service.runs_image_server == "no":
         return {}
     if service.known.program == "postgres":
-        user = str(env.get("POSTGRES_USER") or "postgres")
-        # Other images than the official ones may not let root connect without a password.
-        is_unknown = (
-            SECRET_PLACEHOLDER_RE.search(user)
-            or "POSTGRES_USER_FILE" in env
-            or not (image_data_dir(service.base) or any(key.startswith("POSTGRES_") for key in env))
-        )
-        port = ["-p", str(service.ports[0])] if service.ports[:1] not in ([], [5432]) else []
-        return {} if is_unknown else {"command": ["pg_dumpall", "-U", user, *port]}
-    password_variable = next(
-        (name for name in ("MARIADB_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD") if env.get(name)), ""
+        # Other images than the official ones may have other variables for the administrator.
+        is_known = image_data_dir(service.base) or any(key.startswith("POSTGRES_") for key in env)
+        return {"dump": "postgres"} if is_known else {}
+    has_known_password = any(env.get(name) for name in _MYSQL_ROOT_VARIABLES) and not any(
+        name.endswith("_RANDOM_ROOT_PASSWORD") for name in env
     )
-    has_random_password = any(name.endswith("_RANDOM_ROOT_PASSWORD") for name in env)
-    if _MYSQL_IMAGE_RE.fullmatch(image) and password_variable and not has_random_password:
-        tool, client = ("mariadb-dump", "mariadb") if image == "mariadb" else ("mysqldump", "mysql")
-        credentials = f'-uroot -p"${password_variable}"'
-        return _shell_commands(
-            f"{tool} {credentials} --all-databases --single-transaction", f"{client} {credentials}"
-        )
-    if image == "mongo" and "MONGO_INITDB_ROOT_PASSWORD_FILE" not in env:
-        credentials = (
-            ' -u "$MONGO_INITDB_ROOT_USERNAME" -p "$MONGO_INITDB_ROOT_PASSWORD"'
-            if "MONGO_INITDB_ROOT_PASSWORD" in env
-            else ""
-        )
-        return _shell_commands(
-            f"mongodump --archive{credentials}", f"mongorestore --drop --archive{credentials}"
-        )
-    return {}
-
-
-def _shell_commands(dump: str, restore: str) -> dict[str, OutputValue]:
-    return {
-        "command": ["/bin/sh", "-c", f"exec {dump}"],
-        "restore_command": ["/bin/sh", "-c", f"exec {restore}"],
-    }
+    if _MYSQL_IMAGE_RE.fullmatch(image) and has_known_password:
+        return {"dump": "mariadb" if image == "mariadb" else "mysql"}
+    return {"dump": "mongodb"} if image == "mongo" else {}

@@ -33,7 +33,7 @@ class DatabaseServer(NamedTuple):
     url: str
     data_dir: str
     env: Mapping[str, str] = {}
-    dump: tuple[str, ...] = ()
+    dump: str = ""
     driver_urls: Mapping[str, str] = {}
     """Replacements for `url` that some drivers need, by the end of the driver's name."""
     is_primary: bool = True
@@ -51,7 +51,7 @@ DATABASE_SERVERS = (
         "postgresql://app:PASSWORD@HOST:5432/app",
         "/var/lib/postgresql/data",
         {"POSTGRES_USER": "app", "POSTGRES_PASSWORD": _PLACEHOLDER},
-        ("pg_dumpall", "-U", "app"),
+        "postgres",
         # lib/pq requires TLS by default.
         {"/lib/pq": "postgresql://app:PASSWORD@HOST:5432/app?sslmode=disable"},
     ),
@@ -64,6 +64,7 @@ DATABASE_SERVERS = (
         "mysql://root:PASSWORD@HOST:3306/app",
         "/var/lib/mysql",
         {"MYSQL_DATABASE": "app", "MYSQL_ROOT_PASSWORD": _PLACEHOLDER},
+        "mysql",
         driver_urls={"driver/mysql": "root:PASSWORD@tcp(HOST:3306)/app"},
     ),
     DatabaseServer(
@@ -75,6 +76,7 @@ DATABASE_SERVERS = (
         "mongodb://app:PASSWORD@HOST:27017/app?authSource=admin",
         "/data/db",
         {"MONGO_INITDB_ROOT_USERNAME": "app", "MONGO_INITDB_ROOT_PASSWORD": _PLACEHOLDER},
+        "mongodb",
     ),
     DatabaseServer(
         "Redis",
@@ -110,7 +112,7 @@ def describe_service(server: DatabaseServer, name: str) -> tuple[list[ManifestOu
     password = secret_placeholder(f"{name}.password")
     backup = create_backup_block()
     if server.dump:
-        backup.attributes["command"] = server.dump
+        backup.attributes["dump"] = server.dump
     volume = ManifestOutputBlock(
         "volume", name, {"path": server.data_dir, "size": "10Gi"}, [backup]
     )

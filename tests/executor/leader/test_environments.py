@@ -233,9 +233,8 @@ def record_backup(harness: AdmissionHarness, volume: str, location: str = "") ->
     harness.cluster.submit(
         c.BeginBackupJob(job="b", kind="backup", volume=volume, node="node-1", location=location)
     )
-    harness.cluster.submit(
-        c.EndBackupJob(volume=volume, job="b", snapshots=(BackupSnapshot(id="ab12", at_ms=1),))
-    )
+    snapshot = BackupSnapshot(id="ab12", at_ms=1, dump=True)
+    harness.cluster.submit(c.EndBackupJob(volume=volume, job="b", snapshots=(snapshot,)))
 
 
 async def test_seeding_reads_production_backup_into_instance_with_own_secrets(

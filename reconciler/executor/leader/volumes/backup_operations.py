@@ -57,6 +57,7 @@ from reconciler.plan.backups import (
     find_backup_location,
     find_backup_policy,
 )
+from reconciler.plan.dump_warnings import warn_about_incomplete_dump
 from reconciler.plan.restore_placement import plan_restored_services
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
@@ -223,13 +224,16 @@ class BackupOperations(msgspec.Struct, frozen=True):
         clock, last_progress = self.ledger.clock, ""
         yield BackupJobProgress(phase="begun", volume=volume, node=job.node, message=job.kind)
         migration_warnings: tuple[str, ...] = ()
+        if job.kind == "backup" and (policy := find_backup_policy(self.ledger.state, volume)):
+            for warning in warn_about_incomplete_dump(policy.volume):
+                yield BackupJobProgress(phase="doing", volume=volume, message=f"warning: {warning}")
         if job.kind == "restore":
             state = self.ledger.state
             migration_warnings = warn_about_migrations_newer_than_data(
                 state, volume, job.snapshot, is_seeded=bool(job.like)
             )
             for warning in (
-                restore_from_other_volume_warnings(state, volume, job.like)
+                restore_from_other_volume_warnings(state, volume, job.like, job.snapshot)
                 if job.like
                 else warn_about_secrets_newer_than_backup(state, volume, job.snapshot)
             ):

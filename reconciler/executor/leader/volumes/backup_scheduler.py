@@ -62,6 +62,7 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.backups import RestoreMethod
+from reconciler.language.dump_scripts import build_dump_command, describe_command
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.backups import (
     NO_STORE_HINT,
@@ -609,6 +610,8 @@ def _build_backup_request(
             hint=f"try again: mill volume backup {volume}",
         )
     command = config.backup.command if config else ()
+    if config and config.backup.dump and (spec := state.live_spec(config.service)):
+        command = build_dump_command(config.backup.dump, spec.port)
     alloc = ""
     holder_ids: tuple[str, ...] = ()
     if command:
@@ -623,7 +626,8 @@ def _build_backup_request(
         )
         if not alloc:
             raise BackupJobNotReadyError(
-                f"cannot run {command[0]} for the backup: {config.service} is not healthy",
+                f"cannot run {describe_command(command)} for the backup: {config.service} is not "
+                "healthy",
                 hint=f"see why with: mill logs {config.service}",
             )
     else:

@@ -10,6 +10,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY, VolumeBackups
 from reconciler.language.spec import container_secret_names
 from reconciler.plan.backups import find_backup_policy
+from reconciler.plan.dump_warnings import restore_keeps_own_passwords
 from reconciler.versioned_structs import DataFormatRequirement
 
 SEEDING_FORMAT = 7
@@ -50,19 +51,18 @@ def check_can_restore_from_other_volume(
 
 
 def restore_from_other_volume_warnings(
-    state: State, volume: str, from_volume: str
+    state: State, volume: str, from_volume: str, snapshot: str = ""
 ) -> tuple[str, ...]:
-    """Return a warning if the seeded files may contain passwords that differ from the secrets of
-    the volume's services. A dump is loaded into an instance that was set up with those secrets.
+    """Return a warning if the seeded data may contain passwords that differ from the secrets of
+    the volume's services.
     """
-    policy = find_backup_policy(state, volume)
-    if policy is not None and policy.restore_method.command:
-        return ()
     differing = _secrets_of_volume(state, volume) - _secrets_of_volume(state, from_volume)
-    if not differing:
+    if not differing or restore_keeps_own_passwords(state, volume, snapshot, from_volume):
         return ()
+    policy = find_backup_policy(state, volume)
+    subject = "dump may keep" if policy and policy.restore_method.command else "files keep"
     return (
-        f"the files keep the passwords of {from_volume}. If the data stores the value of secret "
+        f"the {subject} the passwords of {from_volume}. If the data stores the value of secret "
         f"{' or '.join(sorted(differing))}, as a database stores its passwords, change it there "
         "afterwards",
     )

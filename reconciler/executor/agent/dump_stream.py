@@ -1,0 +1,83 @@
+"""Read a dump from the store with a look at its start, which decides how it is loaded."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import zlib
+from collections.abc import AsyncIterator
+
+from reconciler.errors import Unprocessable
+from reconciler.executor.agent.backup_commands import PIPE_CHUNK_BYTES, ChunkProducer
+
+HEAD_BYTES = 4096
+_GZIP_MAGIC, _GZIP_WINDOW_BITS = b"\x1f\x8b", 31
+
+
+class DumpStream:
+    """A dump that can be read once. `head` is its start, decompressed if it is gzip."""
+
+    def __init__(self, start: bytes, rest: AsyncIterator[bytes]) -> None:
+        self._start, self._rest = start, rest
+        self.is_compressed = start.startswith(_GZIP_MAGIC)
+        self.head = start[:HEAD_BYTES]
+        if self.is_compressed:
+            with contextlib.suppress(zlib.error):
+                self.head = zlib.decompressobj(_GZIP_WINDOW_BITS).decompress(start, HEAD_BYTES)
+
+    async def read(self) -> AsyncIterator[bytes]:
+        """Yield the dump as it is stored. Raises the store's error."""
+        yield self._start
+        async for chunk in self._rest:
+            yield chunk
+
+    async def read_decompressed(self) -> AsyncIterator[bytes]:
+        """Yield the dump without any gzip compression. Raises Unprocessable if that is damaged."""
+        inflater = zlib.decompressobj(_GZIP_WINDOW_BITS)
+        async for chunk in self.read():
+            if not self.is_compressed:
+                yield chunk
+                continue
+            pending = chunk
+            while pending:
+                if inflater.eof:
+                    inflater = zlib.decompressobj(_GZIP_WINDOW_BITS)
+                try:
+                    data = inflater.decompress(pending, PIPE_CHUNK_BYTES)
+                except zlib.error as error:
+                    raise Unprocessable(f"cannot decompress the backup: {error}") from error
+                yield data
+                pending = inflater.unused_data if inflater.eof else inflater.unconsumed_tail
+        if self.is_compressed and not inflater.eof:
+            raise Unprocessable("cannot decompress the backup: its gzip data is incomplete")
+
+
+@contextlib.asynccontextmanager
+async def open_dump(produce: ChunkProducer) -> AsyncIterator[DumpStream]:
+    """Run `produce` for the duration of the block, no faster than its chunks are read."""
+    queue: asyncio.Queue[bytes | None] = asyncio.Queue(1)
+
+    async def download() -> None:
+        try:
+            await produce(queue.put)
+        except Exception:
+            await queue.put(None)
+            raise
+        await queue.put(None)
+
+    async def read_chunks() -> AsyncIterator[bytes]:
+        while (chunk := await queue.get()) is not None:
+            yield chunk
+        await task  # raises if the dump is incomplete
+
+    task = asyncio.create_task(download())
+    try:
+        start, chunks = b"", read_chunks()
+        async for chunk in chunks:
+            start += chunk
+            if len(start) >= HEAD_BYTES:
+                break
+        yield DumpStream(start, chunks)
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,155 @@
+"""Put an instance's own users into the stream of `mongodump --archive`.
+
+mongorestore either replaces all users or updates none, and an image need not have a shell that
+could change them afterwards.
+
+An archive is a magic number and a series of blocks. A block is a header document, more documents
+and a terminator. The first block lists the collections. Each later one belongs to one collection,
+whose last block has `EOF` set and a checksum of its documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from reconciler.errors import Unprocessable
+
+ARCHIVE_MAGIC = bytes.fromhex("6de29981")
+MAX_DOCUMENT_BYTES = 32 << 20
+"""Twice MongoDB's limit for a document."""
+_TERMINATOR = b"\xff\xff\xff\xff"
+_CRC64_POLYNOMIAL, _CRC64_MASK = 0xC96C5795D7870F42, (1 << 64) - 1
+_FIXED_VALUE_BYTES = {0x01: 8, 0x07: 12, 0x08: 1, 0x09: 8, 0x0A: 0, 0x10: 4, 0x11: 8, 0x12: 8}
+_BYTES_BEYOND_LENGTH = {0x02: 4, 0x03: 0, 0x04: 0, 0x05: 5}
+"""By BSON type: the part of a value that its length prefix does not count."""
+
+_Fields = dict[bytes, bytes]
+"""The encoded elements of a BSON document, by name."""
+
+
+async def keep_own_users(archive: AsyncIterator[bytes], own_users: bytes) -> AsyncIterator[bytes]:
+    """Yield the archive with the credentials of `own_users`, a series of BSON documents.
+
+    Their roles are those of the archive. Raises Unprocessable if the archive is malformed.
+    """
+    reader = _ArchiveReader(archive)
+    yield await reader.read(len(ARCHIVE_MAGIC))
+    yield await reader.read_document()
+    has_users = False
+    while (document := await reader.read_document()) != _TERMINATOR:
+        has_users = has_users or _names_users_collection(_split_fields(document))
+        yield document
+    yield _TERMINATOR
+    users: list[bytes] = []
+    while has_users:  # mongodump writes the users before the data, so little is parsed
+        header = await reader.read_document()
+        fields = _split_fields(header)
+        is_users = _names_users_collection(fields)
+        if not is_users:
+            yield header
+        while (document := await reader.read_document()) != _TERMINATOR:
+            if is_users:
+                users.append(document)
+            else:
+                yield document
+        if not is_users:
+            yield _TERMINATOR
+        elif fields.get(b"EOF", b"").endswith(b"\x01"):
+            yield _encode_collection(fields, _merge_users(users, own_users))
+            break
+    yield bytes(reader.buffer)
+    async for chunk in archive:
+        yield chunk
+
+
+class _ArchiveReader:
+    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
+        self._chunks = chunks
+        self.buffer = bytearray()
+
+    async def read(self, size: int) -> bytes:
+        while len(self.buffer) < size:
+            chunk = await anext(self._chunks, None)
+            if chunk is None:
+                raise _malformed_archive_error()
+            self.buffer += chunk
+        data = bytes(self.buffer[:size])
+        del self.buffer[:size]
+        return data
+
+    async def read_document(self) -> bytes:
+        """Return the next document or terminator."""
+        prefix = await self.read(4)
+        if prefix == _TERMINATOR:
+            return prefix
+        size = _read_length(prefix, 0)
+        if not 4 < size <= MAX_DOCUMENT_BYTES:
+            raise _malformed_archive_error()
+        return prefix + await self.read(size - 4)
+
+
+def _merge_users(users: list[bytes], own_users: bytes) -> bytes:
+    merged = {fields[b"_id"]: fields for fields in map(_split_fields, users)}
+    start = 0
+    while start < len(own_users):
+        end = start + max(_read_length(own_users, start), 5)
+        own = _split_fields(own_users[start:end])
+        # A changed `userId` would end the session of mongorestore itself.
+        login = {name: own[name] for name in (b"credentials", b"userId") if name in own}
+        merged[own[b"_id"]] = merged.get(own[b"_id"], own) | login
+        start = end
+    return b"".join(map(_join_fields, merged.values()))
+
+
+def _encode_collection(last_header: _Fields, documents: bytes) -> bytes:
+    first = last_header | {b"EOF": b"\x08EOF\0\0", b"CRC": b"\x12CRC\0" + bytes(8)}
+    last = last_header | {b"CRC": b"\x12CRC\0" + _compute_crc64(documents).to_bytes(8, "little")}
+    return _join_fields(first) + documents + _TERMINATOR + _join_fields(last) + _TERMINATOR
+
+
+def _names_users_collection(fields: _Fields) -> bool:
+    return (fields.get(b"db"), fields.get(b"collection")) == (
+        b"\x02db\0\x06\0\0\0admin\0",
+        b"\x02collection\0\x0d\0\0\0system.users\0",
+    )
+
+
+def _split_fields(document: bytes) -> _Fields:
+    fields, start = {}, 4
+    while start < len(document) - 1:
+        kind, value_start = document[start], document.find(0, start + 1) + 1
+        if value_start and kind in _FIXED_VALUE_BYTES:
+            end = value_start + _FIXED_VALUE_BYTES[kind]
+        elif value_start and kind in _BYTES_BEYOND_LENGTH:
+            end = value_start + _read_length(document, value_start) + _BYTES_BEYOND_LENGTH[kind]
+        else:
+            raise _malformed_archive_error()
+        fields[document[start + 1 : value_start - 1]] = document[start:end]
+        start = end
+    return fields
+
+
+def _join_fields(fields: _Fields) -> bytes:
+    body = b"".join(fields.values())
+    return (len(body) + 5).to_bytes(4, "little") + body + b"\0"
+
+
+def _read_length(data: bytes, start: int) -> int:
+    return int.from_bytes(data[start : start + 4], "little")
+
+
+def _compute_crc64(data: bytes) -> int:
+    """Return the CRC-64 with the ECMA polynomial, as xz and Go compute it."""
+    crc = _CRC64_MASK
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (_CRC64_POLYNOMIAL if crc & 1 else 0)
+    return crc ^ _CRC64_MASK
+
+
+def _malformed_archive_error() -> Unprocessable:
+    return Unprocessable(
+        "cannot load the backup: it is not a complete MongoDB archive",
+        hint="choose an earlier backup with --at",
+    )
