@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from reconciler.alarms.alarm import Alarm, Severity, format_name_list
+from reconciler.fsm.deploy_ids import is_from_before_restore
 from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source
@@ -56,7 +57,7 @@ def list_rollback_announcements(
     first_ms = max([now_ms - ANNOUNCEMENT_LIFETIME_MS, *created_ms])
     for name in sorted(state.sources.keys() - state.previewed.keys()):
         for deploy in list_deploys_of_source(state, name):
-            if (deploy.ended_ms or now_ms) < first_ms:
+            if (deploy.ended_ms or now_ms) < first_ms or is_from_before_restore(deploy):
                 continue
             with contain("deploy", deploy.id):
                 if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):

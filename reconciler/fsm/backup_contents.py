@@ -17,7 +17,17 @@ from reconciler.errors import Unprocessable
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.cluster_file import AppliedClusterFile
 from reconciler.fsm.declared_secrets import is_generated_for_preview
+from reconciler.fsm.deploy_ids import make_restored_index
 from reconciler.fsm.deploy_receipts import merge_restored_receipts
+from reconciler.fsm.deploys_in_backups import (
+    RELEASE_HISTORY_FORMAT,
+    extract_deploys,
+    find_restored_id,
+    reencrypt_deploys,
+    select_deploys_to_carry,
+    with_restored_deploy_ids,
+    with_restored_release_id,
+)
 from reconciler.fsm.images import PushedImage
 from reconciler.fsm.secret_encryption import EncryptedValue
 from reconciler.fsm.state import State
@@ -29,6 +39,7 @@ from reconciler.fsm.state_records import (
     AlarmReceiver,
     BackupStore,
     CertificateRecord,
+    Deploy,
     EncryptedText,
     HostedRepository,
     HostFolder,
@@ -57,6 +68,10 @@ from reconciler.versioned_structs import (
 
 RESTORED_REASON = "restored from a backup"
 """The reason shown for a source that is suspended after a restore."""
+NO_HISTORY_REASON = (
+    "restored from a backup of an earlier version, which lacks its rollbacks and watches; check "
+    "that the head of the branch may run before you resume it"
+)
 MAX_BACKED_UP_IMAGES = 2_000
 """The maximum number of images in a backup; the list of their snapshots must fit into one log
 entry.
@@ -111,6 +126,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True):
     cluster_file: AppliedClusterFile | None = added_in_format(10, None)
     stacks: tuple[StackRecord, ...] = added_in_format(10, ())
     registry_mirrors: dict[str, tuple[str, ...]] = added_in_format(12, {})
+    deploys: dict[str, Deploy] = added_in_format(12, {})
 
 
 class Carried(NamedTuple):
@@ -148,31 +164,39 @@ def _keep_carried_fields(record: _Record) -> _Record:
 
 
 def _extract_services(state: State) -> dict[str, Service]:
-    """Return the committed services. A deploy's id would name another deploy in a new cluster."""
+    """Return the committed services."""
+    carried = select_deploys_to_carry(state)
     return {
-        name: replace(service, revisions=tuple(replace(r, deploy="") for r in service.revisions))
+        name: with_restored_deploy_ids(service, carried)
         for name, service in _without_previews(state, state.services).items()
         if service.live
     }
 
 
 def _extract_specs(state: State) -> dict[str, ServiceSpec]:
-    services = _without_previews(state, state.services).values()
+    services = [
+        *_without_previews(state, state.services).values(),
+        *(item for deploy in select_deploys_to_carry(state).values() for item in deploy.removed),
+    ]
     hashes = {r.spec_hash for service in services if service.live for r in service.revisions}
-    return {key: state.specs[key] for key in sorted(hashes)}
+    return {key: state.specs[key] for key in sorted(hashes) if key in state.specs}
 
 
 def _extract_tasks(state: State) -> dict[str, Task]:
     """Return the tasks, with schedules that resume at the time of the restore."""
+    carried = select_deploys_to_carry(state)
     return {
-        name: replace(task, deploy="", last_due_ms=0, next_due_ms=0)
+        name: replace(
+            task, deploy=find_restored_id(task.deploy, carried), last_due_ms=0, next_due_ms=0
+        )
         for name, task in _without_previews(state, state.tasks).items()
     }
 
 
 def _extract_task_specs(state: State) -> dict[str, TaskSpec]:
     hashes = {task.spec_hash for task in _without_previews(state, state.tasks).values()}
-    return {key: state.task_specs[key] for key in sorted(hashes)}
+    hashes.update(kept.spec_hash for source in state.sources.values() for kept in source.kept_tasks)
+    return {key: state.task_specs[key] for key in sorted(hashes) if key in state.task_specs}
 
 
 def _extract_secrets(state: State) -> dict[str, Secret]:
@@ -186,7 +210,14 @@ def _extract_secrets(state: State) -> dict[str, Secret]:
 def _extract_sources(state: State) -> dict[str, Source]:
     """Return the sources suspended, so that a copy of the cluster deploys nothing."""
     return {
-        name: replace(source, status="suspended", reason=RESTORED_REASON, since_ms=0)
+        name: replace(
+            source,
+            status="suspended",
+            reason=RESTORED_REASON,
+            since_ms=0,
+            hold=with_restored_release_id(source.hold),
+            redeploy_index=make_restored_index(source.redeploy_index),
+        )
         for name, source in sorted(state.sources.items())
         if name not in state.previewed
     }
@@ -251,11 +282,25 @@ def images_to_back_up(state: State) -> tuple[str, ...]:
         if record.owner not in state.previewed
     ]
     before = [r.digest for record in services for r in reversed(record.revisions)]
+    before += [kept.digest for source in state.sources.values() for kept in source.kept_tasks]
     digests = dict.fromkeys(digest for digest in (*live, *tasks, *before) if digest in state.images)
     return tuple(digests)[:MAX_BACKED_UP_IMAGES]
 
 
 # -- restoring -------------------------------------------------------------------------------------
+
+
+def suspend_sources_without_history(backup: BackupContents) -> BackupContents:
+    """Return a backup in which the sources whose deploys it lacks stay suspended, and say why."""
+    if backup.format >= RELEASE_HISTORY_FORMAT:
+        return backup
+    lacking = {
+        name: replace(source, reason=NO_HISTORY_REASON)
+        for name, source in backup.sources.items()
+        if source.applied or source.quarantined
+    }
+    running = tuple(name for name in backup.running_sources if name not in lacking)
+    return replace(backup, sources=backup.sources | lacking, running_sources=running)
 
 
 def _merge_sources(state: State, backup: BackupContents) -> dict[str, Source]:
@@ -346,7 +391,6 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "allocations": _CONTAINERS,
     "runs": _CONTAINERS,
     "http_errors": _CONTAINERS,
-    "deploys": _HISTORY,
     "active_deploy": _HISTORY,
     "beside": _HISTORY,
     "watched": _HISTORY,
@@ -366,6 +410,9 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "task_specs": Carried(_extract_task_specs, lambda _, backup: backup.task_specs),
     "secrets": Carried(_extract_secrets, lambda _, backup: backup.secrets, _reencrypt_secrets),
     "sources": Carried(_extract_sources, _merge_sources),
+    "deploys": Carried(
+        extract_deploys, lambda state, backup: backup.deploys | state.deploys, reencrypt_deploys
+    ),
     "previews": Carried(lambda state: state.previews, lambda _, backup: backup.previews),
     "repositories": Carried(
         _extract_repositories, lambda state, backup: backup.repositories | state.repositories

@@ -37,6 +37,11 @@ def make_restored_id(deploy_id: str) -> str:
     return deploy_id and f"d-0{deploy_id[2:]}"
 
 
+def make_restored_index(index: int) -> int:
+    """Return a log index as it compares with deploy numbers after a restore, or 0 for 0."""
+    return index and index - _LOG_SPAN
+
+
 def is_from_before_restore(deploy: Deploy) -> bool:
     """Return True if a deploy ran in the cluster that this one was restored from."""
     return deploy_number(deploy.id) < 0

@@ -85,9 +85,16 @@ def generate_state(random: Random) -> State:
         service.revisions[0], number=service.live, spec_hash=min(state.specs), digest=digest
     )
     held = replace(volume.recovery, status="held")
+    (deploy,) = state.deploys.values()
+    change = replace(map_encrypted(deploy.secrets[0], seal(secret_name)), name=secret_name)
+    origin = replace(deploy.origin, source=source.name)
+    deploy = replace(
+        deploy, id="d-7", outcome="deployed", origin=origin, secrets=(change,), watch_until_ms=0
+    )
     assert state.store is not None
     return replace(
         state,
+        deploys={deploy.id: deploy},
         services={name: replace(service, vip="10.97.0.9", revisions=(revision,))},
         tasks={task_name: replace(task, spec_hash=min(state.task_specs))},
         images={digest: replace(image, digest=digest)},
@@ -136,7 +143,21 @@ COMPARED_PARTS: dict[str, Callable[[Any], Any]] = {
         for name, s in services.items()
     },
     "tasks": each(deploy="", last_due_ms=0, next_due_ms=0),
-    "sources": each(status="suspended", reason=RESTORED_REASON, since_ms=0),
+    "sources": lambda sources: {
+        name: replace(
+            s,
+            status="suspended",
+            reason=RESTORED_REASON,
+            since_ms=0,
+            hold=replace(s.hold, release=""),
+            redeploy_index=bool(s.redeploy_index),
+        )
+        for name, s in sources.items()
+    },
+    "deploys": lambda deploys: [
+        replace(d, id="", key="", reverts="", reverted_by="", hold=None, removed=len(d.removed))
+        for d in deploys.values()
+    ],
     "tokens": each(used_ms=0),
     "images": each(nodes=()),
     "repositories": each(nodes=()),

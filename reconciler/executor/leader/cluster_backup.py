@@ -32,6 +32,7 @@ from reconciler.fsm.backup_contents import (
     extract_backup_contents,
     list_settings_missing_from,
     reencrypt_backup_contents,
+    suspend_sources_without_history,
 )
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.commands import RestoreState
@@ -297,6 +298,7 @@ async def restore_backup(
         services=_renumber_services(backup.contents.services, ClusterAddressPlan(state.prefix)),
         tokens={} if origin.tokens_omitted else _rename_tokens(backup.contents.tokens, state),
     )
+    contents = suspend_sources_without_history(contents)
     if store is not None:
         contents = replace(contents, store=store)
     if state.drill:

@@ -139,3 +139,15 @@ async def test_empty_or_half_rebuilt_cluster_is_not_backed_up() -> None:
     assert not ClusterBackupSchedule().is_due(ledger.state, ledger.state.time_ms)
     await ledger.propose_command(c.FinishRestore())
     assert ClusterBackupSchedule().is_due(ledger.state, ledger.state.time_ms)
+
+
+async def test_source_from_a_backup_without_its_deploys_stays_suspended_and_says_why() -> None:
+    machine = make_original()
+    machine.submit(c.PutSource(Source(name="shop", url="file:///shop", applied="a" * 40)))
+    ledger, _ = memory_ledger()
+    await ledger.propose_command(register(1))
+    older = replace(extract_backup_contents(machine.state), format=11)
+    await restore_backup(ledger, DecryptedBackup(KEY, older), KEY, os.urandom, FROM_FILE)
+    await ledger.propose_command(c.FinishRestore())
+    assert list_suspended(ledger.state) == ["frozen", "shop"]  # prod has never deployed
+    assert "lacks its rollbacks and watches" in ledger.state.sources["shop"].reason
