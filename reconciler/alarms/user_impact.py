@@ -12,6 +12,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.alarm_kinds import ALARM_PRIORITIES, AlarmKind, AlarmPriority
 from reconciler.language.spec import Workload
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 
 MAX_HEADLINE_CHARS = 90
 _PRIORITY_BY_SEVERITY: dict[str, AlarmPriority] = {
@@ -117,13 +118,7 @@ def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
     source = state.sources.get(alarm.subject) if alarm.kind == AlarmKind.SOURCE else None
     if source is None or source.status != "failing" or source.hold is not None:
         return None
-    attempts = [
-        deploy
-        for deploy in state.deploys.values()
-        if (deploy.origin.source, deploy.origin.commit) == (source.name, source.head)
-        and deploy.origin.kind == "git"
-    ]
-    newest = max(attempts, key=lambda deploy: deploy.started_ms, default=None)
+    newest = find_last_git_deploy(state, source.name, source.head)
     return newest if newest and (newest.outcome == "rolled_back" or newest.reverted_by) else None
 
 

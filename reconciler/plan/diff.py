@@ -11,7 +11,6 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
-from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
@@ -42,6 +41,7 @@ from reconciler.language.spec import (
     without_cpu_origin,
 )
 from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.releases.commit_deploys import list_released_changes
 from reconciler.plan.same_version import without_build_inputs
 
 MANUAL_OWNER = "manual"
@@ -490,9 +490,7 @@ def find_digest_keeping_hotfix(
     records: list[Revision | ServiceChange | TaskChange] = []
     if isinstance(workload, Service):
         records += workload.revisions
-    for deploy in sorted(state.deploys.values(), key=deploy_order):
-        if deploy.origin.kind == "git" and deploy.committed and not deploy.reverted_by:
-            records += (*deploy.changes, *deploy.tasks)
+    records += list_released_changes(state)
     digest = next((item.digest for item in reversed(records) if item.spec_hash == key), "")
     running, running_digest = _deployed_spec_and_digest(spec, state)
     return "" if digest == running_digest and has_settings_of(running) else digest

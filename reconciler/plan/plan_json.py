@@ -115,6 +115,8 @@ class PlanView(msgspec.Struct, frozen=True):
     rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""
+    ends_hold: bool | UnsetType = UNSET
+    """True if the commit describes what its held source runs, and so needs no resume."""
     takeovers: tuple[str, ...] | UnsetType = UNSET
     log_exports: tuple[LogExportPlan, ...] | UnsetType = UNSET
 

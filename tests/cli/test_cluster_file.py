@@ -18,7 +18,7 @@ from reconciler.executor.leader.admission.deploy_admission import DeployAdmissio
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import Preview, Source
+from reconciler.fsm.state_records import DeployTrigger, Preview, Source, SourceDeployHold
 from reconciler.versioned_structs import FORMAT
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
@@ -467,3 +467,28 @@ async def test_example_validates_and_applies(connect) -> None:
         admin.cli.write("cluster.mill", "cluster { stor = 1 }")
         invalid = await admin.run("validate")
         assert (invalid.code, "cluster.mill:1:11" in invalid.err) == (2, True)
+
+
+@pytest.mark.parametrize("pause", ["held", "suspended"])
+async def test_renaming_a_paused_source_needs_overwrite(connect, pause: str) -> None:
+    text = 'cluster {}\nsource "prod" { url = "https://github.com/team/shop.git" }\n'
+    renamed = text.replace('"prod"', '"production"')
+    async with connect() as admin:
+        assert (await admin.apply(text)).code == 0
+        propose = admin.cluster.nodes[0].ledger.propose_command
+        await propose(c.RecordSourcePoll(name="prod", status="synced", applied="a" * 40))
+        if pause == "suspended":
+            await propose(c.SuspendSource("prod", "ada"))
+        else:
+            hold, origin = SourceDeployHold(source="prod", by="ada"), DeployTrigger(kind="rollback")
+            index = await propose(c.StartDeploy(changes=(), origin=origin, budget_ms=1, hold=hold))
+            for command in (c.CommitDeploy, c.FinishDeploy):
+                await propose(command(f"d-{index}"))
+        refused = await admin.apply(renamed, "--prune")
+        assert (refused.code, list(admin.state.sources)) == (6, ["prod"])
+        assert f"source prod, which is {pause}" in refused.err
+        assert "--overwrite" in refused.err
+        accepted = await admin.apply(renamed, "--prune", "--overwrite")
+        assert (accepted.code, list(admin.state.sources)) == (0, ["production"])
+        assert "by ada; that ends with it" in accepted.out
+        assert "source production has the same repository" in accepted.out

@@ -159,10 +159,8 @@ async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_ho
     leader: LeaderHarness,
     repository: GitWorkTree,
     forge: FakeForge,
-    monkeypatch: pytest.MonkeyPatch,
     has_started: bool,
 ) -> None:
-    monkeypatch.setattr("reconciler.git.sources.release_gate_evaluator.CI_START_DELAY_S", 0.0)
     running = await start_gated(leader, repository, forge)
     forge.report_check(bad := repository.commit({"web.mill": "bad"}), "test", "success")
     await leader.wait_for_status("synced", bad)
@@ -172,10 +170,12 @@ async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_ho
     )
     for command in (c.CommitDeploy, c.FinishDeploy):
         await leader.ledger.propose_command(command(f"d-{index}"))
+    between = repository.commit({"web.mill": "bad, with a feature"})
+    forge.report_check(between, "test", "success")
+    await leader.wait_for_status("held", between)
     fix = repository.commit({"web.mill": "fix"})
     if has_started:
         forge.report_check(fix, "test", "pending")
-        await leader.wait_for_status("held", fix)
     leader.executor.requested_commits.clear()
     await leader.sources.requests.resume("app")
     await leader.wait_until(lambda _: leader.app_source.status in ("gated", "synced"))

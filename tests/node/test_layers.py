@@ -153,3 +153,39 @@ def test_only_the_poller_and_apply_decide_with_the_stored_applied_commit() -> No
         or (isinstance(node, ast.Compare) and ast.unparse(node).endswith("= 'suspended'"))
     ]
     assert not readers
+
+
+DEPLOY_SCANS = {
+    "alarms/deploy_rules.py": "the last failed deploy of each service",
+    "alarms/rollback_announcements.py": "the rollbacks to announce",
+    "api/server/handlers/deploys/history.py": "the list of deploys",
+    "api/server/handlers/deploys/plans.py": "the removal of a commit's preview",
+    "api/server/handlers/metrics.py": "the number of deploys by outcome",
+    "api/server/scope.py": "the services that a token's rollback could restore",
+    "executor/leader/admission/deploy_operations.py": "idempotency keys",
+    "executor/leader/deploy/forward_auth_probe.py": "the warnings of probes",
+    "executor/leader/rehearsal/simulation_runner.py": "a copy of the state",
+    "plan/rollback.py": "the migrations that a rollback goes back past",
+}
+"""The modules that go through the deploy records for something other than releases."""
+
+
+def test_only_the_releases_package_derives_releases_from_deploys() -> None:
+    """A new reader asks `plan.releases`, which knows about rollbacks, restores and trimming.
+
+    `apply` has its own replay for the gate `--after`, whose result must never change. The web UI
+    and the CLI have lists of API responses, which this pattern does not match.
+    """
+    scan = (
+        r"\.deploys\.(values|items)\(\)|list_deploys_of_source\(|"
+        r"find_(successfully_deployed|unmasked)_commits"
+    )
+    readers = list_files_matching(scan, ".")
+    assert {name for name in readers if not name.startswith(("fsm/", "plan/releases/"))} == set(
+        DEPLOY_SCANS
+    )
+
+
+def test_only_one_module_orders_deploys_by_their_ids() -> None:
+    pattern = r'removeprefix\("d-"\)|(deploy|\bid|_id)\[2:\]|len\((deploy|d)\.id\)'
+    assert list_files_matching(pattern, ".") == {"fsm/deploy_ids.py"}

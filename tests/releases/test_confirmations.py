@@ -58,5 +58,5 @@ def test_only_a_confirmed_plan_changes_the_release(tmp_path: Path) -> None:
         check_declined("mill git resume prod", f"the head {bad} is what was rolled back")
         assert world.reader.get_json("/v1/sources/prod")["status"] == "held"
         steps.push(world, "web")  # no poll has seen it yet
-        resumed = answer(world, "mill git resume prod", "")
-        assert (resumed.code, "rolled back" in resumed.text) == (0, False)
+        resumed = answer(world, "mill git resume prod", "y\n")
+        assert (resumed.code, "is what was rolled back" in resumed.text) == (0, False)

@@ -128,9 +128,13 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         """Stop polling a source."""
         await self._require_controller().requests.suspend(name, by, reason)
 
-    async def resume(self, name: str, by: str = "") -> None:
-        """Resume polling a suspended source."""
-        await self._require_controller().requests.resume(name, by)
+    async def resume(self, name: str, by: str = "") -> str:
+        """End a suspension or else a hold. Return the commit that the end of a hold releases."""
+        return await self._require_controller().requests.resume(name, by)
+
+    async def find_head(self, name: str) -> str:
+        """Return the present head of a source's branch, or "" if it cannot be read."""
+        return await self._require_controller().requests.find_head(name)
 
     async def remove(self, name: str, prune: bool) -> None:
         """Remove a source. With `prune`, first remove its services in one deploy.

@@ -33,6 +33,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""
+    ends_hold: bool | UnsetType = UNSET
+    """True if the commit describes what its held source runs, and so needs no resume."""
     review: ReleaseReview | UnsetType = UNSET
     """For a source's commit, the summary of the release for its approver."""
 
@@ -41,11 +43,13 @@ class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/sources/{name}/rollback`: the changes of a rollback from the
     live `release` to `target`.
 
-    To do exactly that, send `target.id` as `to`, and `release` as `expected_release`.
+    To do exactly that, send `target.id` as `to`, and `release` as `expected_release`. If the source
+    is already held, `earlier_rollback` is the warning that says who rolled it back, and when.
     """
 
     target: ReleaseRow
     live: ReleaseRow | UnsetType = UNSET
+    earlier_rollback: str | UnsetType = UNSET
 
 
 class ServiceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
@@ -62,11 +66,14 @@ class SourceResumePlanResponse(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/sources/{name}/resume`.
 
     `ends` is what a resume would end. `rolled_back_commit` is the head of the branch, if the resume
-    would deploy it although it was rolled back.
+    would deploy it although it was rolled back. If the resume ends a hold, `commit` is the commit
+    that it releases, and `summary` says what runs until then.
     """
 
     ends: Literal["suspension", "hold", "nothing"]
     rolled_back_commit: str | UnsetType = UNSET
+    commit: str | UnsetType = UNSET
+    summary: str | UnsetType = UNSET
 
 
 # Earlier names, which scripts may import.

@@ -104,7 +104,11 @@ def plan_cluster_file(settings: CliSettings, file: str, check: bool) -> int:
 @click.option(
     "--prune", is_flag=True, help="Remove settings that the file lacks, and turn off such gates"
 )
-@click.option("--overwrite", is_flag=True, help="Undo manual changes since the last apply")
+@click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Undo manual changes since the last apply, and remove held or suspended sources",
+)
 @pass_settings
 def apply_cluster_file(
     settings: CliSettings, file: str, yes: bool, prune: bool, overwrite: bool

@@ -121,7 +121,12 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
         f"{release.commit[:SHORT_COMMIT_CHARS]} {release.subject}" if release else "unknown"
         for release in (plan.live, plan.target)
     )
-    return [sanitize_line(f"  release: {old} → {new}"), *format_plan(plan)]
+    earlier = [f"  warning: {plan.earlier_rollback}"] if plan.earlier_rollback else []
+    others = tuple(text for text in plan.warnings if text != plan.earlier_rollback)
+    return [
+        *map(sanitize_line, (*earlier, f"  release: {old} → {new}")),
+        *format_plan(replace(plan, warnings=others)),
+    ]
 
 
 @click.command("wait", cls=MillCommand)

@@ -59,11 +59,6 @@ class CheckPoller:
         for commit, reading in self._readings.items():
             self._readings[commit] = reading._replace(last_at=float("-inf"))
 
-    def seconds_since_first_read(self, commit: str) -> float:
-        """Return for how long the checks of a commit have been polled."""
-        reading = self._readings.get(commit)
-        return asyncio.get_running_loop().time() - reading.first_at if reading else 0.0
-
     async def read(
         self, source: Source, commit: str, *, is_newest: bool = True, must_be_current: bool = False
     ) -> CheckResults | ChecksUnavailable:

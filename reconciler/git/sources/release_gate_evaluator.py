@@ -39,12 +39,10 @@ from reconciler.git.sources.release_gate_decisions import (
 )
 from reconciler.git.sources.sync_decisions import SyncOptions, format_error_with_hint
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.next_commit import list_next_commits
+from reconciler.plan.releases.next_commit import find_pending_resume, list_next_commits
 from reconciler.plan.releases.promotion import find_promotable_commits
 
 MAX_CACHED_ANCESTRIES = 64
-CI_START_DELAY_S = 15.0
-"""How long a forge may take to list the runs of a commit that was just pushed."""
 
 LocateRepository = Callable[[Source], tuple[GitLocation, GitCredentials | None]]
 """A callback that returns a source's repository and its credentials, or raises MillError."""
@@ -220,23 +218,24 @@ class ReleaseGateEvaluator:
                 return self._promotion.commit if self._promotion.commit in commits else ""
             if checks.have_passed:
                 return commit
-            # After a rollback, this may be the fix, so an earlier commit must not go out instead.
-            if (source.hold or source.resumed) and (
-                set(checks.outcomes.values()) != {"missing"}
-                or self._checks.seconds_since_first_read(commit) < CI_START_DELAY_S
-            ):
-                break
         return ""
 
     async def _find_history_problem(
         self, source: Source, commit: str, head: str
     ) -> str | RepositoryUnreachable:
-        """Return why a commit does not lie between the running one and `head`, or ""."""
+        """Return why a commit does not lie between the running or resumed one and `head`, or ""."""
         if commit == head:
             return ""
+        resume = find_pending_resume(self._ledger.state, source)
+        resumed = (resume.commit or head) if resume else ""
         for ancestor, descendant, problem in (
             (commit, head, f"is not in the history of {source.branch}"),
             (source.applied, commit, f"is not newer than {source.applied[:SHORT_COMMIT_CHARS]}"),
+            (
+                "" if resumed == commit else resumed,
+                commit,
+                f"is older than {resumed[:SHORT_COMMIT_CHARS]}, at which the source was resumed",
+            ),
         ):
             is_ancestor = not ancestor or await self._is_ancestor(source, ancestor, descendant)
             if isinstance(is_ancestor, RepositoryUnreachable):

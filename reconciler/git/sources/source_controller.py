@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 import structlog
 
+from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateApprovalsAndVerdict, Source, hosted_repository_name
@@ -30,7 +31,6 @@ from reconciler.git.sources.source_requests import SourceRequests
 from reconciler.git.sources.source_sync import DeployCommit, SourceSync, SyncDependencies
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.history import list_sources_of_deploy
 from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.util.containment import retry_contained
 
@@ -197,6 +197,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         rewritten_ms=0,
         hold=None,
         resumed=(),
+        resume=None,
         redeploy_index=0,
         history_changed=False,
         moves=(),

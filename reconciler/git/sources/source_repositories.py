@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Protocol, assert_never
 
@@ -32,6 +34,9 @@ from reconciler.git.sources.sync_decisions import format_error_with_hint
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
+
+FIND_HEAD_TIMEOUT_S = 5.0
+"""A user waits for the answer, and must be able to resume a source while its forge is down."""
 
 ListCommitsCallback = Callable[
     [GitLocation, str, str, str, GitCredentials | None],
@@ -119,6 +124,20 @@ class SourceRepositories:
                 variables=dict(source.variables),
             ),
         )
+
+    async def find_head(self, source: Source) -> str:
+        """Return the commit that a source's branch or tag is at now, or "" if it cannot be read."""
+        with contextlib.suppress(MillError, TimeoutError):
+            async with asyncio.timeout(FIND_HEAD_TIMEOUT_S):
+                if source.tags and self._tag_poller:  # a poll would record the tag
+                    tag = await self._tag_poller.find_next_tag(source, *self.locate(source))
+                    return tag.commit if tag else ""
+                match await self.poll(source, source.head):
+                    case CommitManifests(head) | BranchUnchanged(head):
+                        return head
+                    case BranchOrPathMissing(_, head) | CommitRejected(_, head):
+                        return head
+        return ""
 
     async def read_commit(
         self,

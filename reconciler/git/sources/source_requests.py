@@ -9,8 +9,10 @@ from reconciler.fsm.commands import (
     EndSourceSuspension,
     RecordSourcePoll,
     ReleaseSourceHold,
+    ResumeHeldSource,
     SuspendSource,
 )
+from reconciler.fsm.deploys_in_backups import RELEASE_HISTORY_FORMAT
 from reconciler.git.reader.reader_messages import (
     NO_RULES,
     CommitHistory,
@@ -78,13 +80,14 @@ class SourceRequests:
             if sync is not None:
                 sync.is_suspending = False
 
-    async def resume(self, name: str, by: str = "") -> None:
-        """Let a paused source deploy again, and poll it now.
+    async def resume(self, name: str, by: str = "") -> str:
+        """Let a paused source deploy again, and poll it now. Return the commit that this releases
+        after a rollback, or "".
 
         This ends a suspension if there is one, and otherwise the hold that follows a rollback. A
         restore suspends every source, and resuming after it must not undo a rollback.
         """
-        source, options = get_source(self._ledger.state, name), SyncOptions()
+        source, options, head = get_source(self._ledger.state, name), SyncOptions(), ""
         if source.is_suspended:
             await self._ledger.propose_command(
                 EndSourceSuspension(name, by)
@@ -92,10 +95,21 @@ class SourceRequests:
                 else RecordSourcePoll(name=name, status="waiting")
             )
         elif source.hold is not None:
-            await self._ledger.propose_command(ReleaseSourceHold(name))
+            head = await self.find_head(name)
+            await self._ledger.propose_command(
+                ResumeHeldSource(name, head, source.hold.at_ms, by)
+                if self._ledger.state.all_nodes_support_format(RELEASE_HISTORY_FORMAT)
+                else ReleaseSourceHold(name)
+            )
             options = SyncOptions(discards=source.hold.services)
         if sync := self._syncs.get(name):
             sync.request_fresh_poll(options)
+        return head
+
+    async def find_head(self, name: str) -> str:
+        """Return the head of a source's branch, which no poll may have seen yet, or ""."""
+        source = get_source(self._ledger.state, name)
+        return "" if self._ledger.state.drill else await self._repositories.find_head(source)
 
     async def list_commits_since_applied(
         self, name: str, commit: str, reader: ListCommitsCallback

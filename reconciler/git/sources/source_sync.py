@@ -64,7 +64,7 @@ from reconciler.git.sources.sync_memory import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
-from reconciler.plan.releases.next_commit import list_source_corrections
+from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
 
 log = structlog.get_logger()
 
@@ -253,7 +253,8 @@ class SourceSync:
             await self._wait_at_gates(source, commit, describe_closed_gates(verdict), options)
             return
         discards = list_rollbacks_replaced_by_next_commit(source)
-        result = await self._apply(source, commit, options | SyncOptions(discards=discards))
+        implied = SyncOptions(forced=is_retried_by_resume(source, commit.sha), discards=discards)
+        result = await self._apply(source, commit, options | implied)
         if isinstance(result, CommitCannotDeployYet):  # keep the options for the next attempt
             self._gatekeeper.store_user_confirmations(commit.sha, options)
         else:

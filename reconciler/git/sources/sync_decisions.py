@@ -14,7 +14,6 @@ import msgspec
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.commands import RecordSourcePoll
-from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.images import find_workloads_without_image
 from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
@@ -31,6 +30,7 @@ from reconciler.git.reader.reader_messages import (
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 
 MAX_REASON_CHARS = 2_000
 MAX_BACKOFF_S = 300.0
@@ -239,7 +239,7 @@ def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePo
 def _observe_quarantined(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
     if source.status == "failing" and source.head == sha:
         return None
-    deploy = next((d for d in _list_source_deploys(state, source) if d.origin.commit == sha), None)
+    deploy = find_last_git_deploy(state, source.name, sha)
     reason = deploy.failure.reason if deploy and deploy.failure else "it was rolled back before"
     return make_source_status_command(
         source,
@@ -257,7 +257,8 @@ def _decide_without_manifests(
     if options.allow_empty and any(workloads_owned_by_source(state, source.name)):
         return DeployCommitDecision(commit)
     if not services_owned_by_source(state, source.name):
-        # The applied commit is exempt from gates, which would matter once the path is corrected.
+        # Do not record it as applied: after the path is corrected, it would deploy without passing
+        # the gates.
         applied = "" if source.gates else sha
         return NoDeployDecision(
             make_source_status_command(source, "synced", reason, head=sha, applied=applied), sha
@@ -330,7 +331,7 @@ def find_unrecorded_deploy_of_previous_leader(
 
     That is a running deploy to wait for, or the command that records a finished deploy's result.
     """
-    deploy = next(iter(_list_source_deploys(state, source)), None)
+    deploy = find_last_git_deploy(state, source.name)
     if deploy is None:
         return None
     if not deploy.is_finished:
@@ -363,16 +364,6 @@ def find_running_deploy(state: State, source: str) -> Deploy | None:
         ),
         None,
     )
-
-
-def _list_source_deploys(state: State, source: Source) -> list[Deploy]:
-    """Return the source's deploys, newest first."""
-    deploys = [
-        d
-        for d in state.deploys.values()
-        if d.origin.kind == "git" and d.origin.source == source.name
-    ]
-    return sorted(deploys, key=deploy_order, reverse=True)
 
 
 def services_owned_by_source(state: State, source: str) -> list[str]:

@@ -11,6 +11,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.plan.plan_json import PlanView, RolledBackPlan
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rolled_back import RolledBackPart
 
@@ -34,16 +35,21 @@ def is_commit_on_source_branch(state: State, source: Source, commit: str) -> boo
 
 
 def add_release_to_plan(
-    view: PlanView, state: State, source: Source, parts: Sequence[RolledBackPart]
+    view: PlanView, state: State, source: Source, parts: Sequence[RolledBackPart], commit: str
 ) -> PlanView:
     """Name the release that the plan starts from, a hold, and the parts rolled back before."""
     live = find_release_history(state, source.name).live
+    if is_retried_by_resume(source, commit) or (source.hold and not view.ends_hold):
+        parts = [replace(part, needs_retry=False) for part in parts]  # a resume is the retry
     warnings = [describe_rolled_back_part(part, source.name) for part in parts]
     if source.hold is not None:
-        warnings.append(
-            f"source {source.name} is {describe_hold(source)}; a commit that changes what was "
-            "rolled back is deployed only after the source is resumed"
+        outcome = (
+            "this commit describes what runs, so its deploy ends the hold"
+            if view.ends_hold
+            else "a commit that changes what was rolled back is deployed only after the source is "
+            "resumed"
         )
+        warnings.append(f"source {source.name} is {describe_hold(source)}; {outcome}")
     return replace(
         view,
         release=live.id if live else UNSET,

@@ -9,18 +9,20 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.fsm.deploy_ids import deploy_number, deploy_order
+from reconciler.fsm.deploy_ids import BEFORE_ALL_DEPLOYS, deploy_number, deploy_order
+from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     PinnedSecretVersion,
     Revision,
     ServiceChange,
+    SourceDeployHold,
     Task,
     TaskChange,
 )
 from reconciler.language.spec import TaskSpec, Workload
-from reconciler.plan.same_version import hash_built_spec, is_same_version_and_scale
+from reconciler.plan.same_version import hash_built_spec, is_same_version, is_same_version_and_scale
 
 RELEASES_FORMAT = 8
 """The first data format that stores a release's inputs, and keeps good releases."""
@@ -70,6 +72,14 @@ class WorkloadVersion(msgspec.Struct, frozen=True):
             self.spec is not None
             and other.spec is not None
             and is_same_version_and_scale(self.spec, self.digest, other.spec, other.digest)
+        )
+
+    def is_same_at_any_scale(self, other: WorkloadVersion) -> bool:
+        """Return True if the two differ at most in their number of replicas."""
+        return self.has_same_settings(other) or (
+            self.spec is not None
+            and other.spec is not None
+            and is_same_version(self.spec, self.digest, other.spec, other.digest)
         )
 
 
@@ -153,7 +163,9 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
 
     `services` holds the version that the source last deployed for each service. It differs from the
     live release if a later release was only partly reverted. `undone_rollback` is a user's rollback
-    that its watch has undone, until a commit or another rollback follows.
+    that its watch has undone, until a commit or another rollback follows. `failed_rollbacks`
+    are all that were undone. `marked_versions` are the versions that rollbacks of single services
+    went back past, or failed to return to, unless a commit has deployed them again.
     """
 
     releases: dict[str, Release] = {}
@@ -161,6 +173,12 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     services: Mapping[str, WorkloadVersion] = {}
     rollbacks: tuple[ManualRollback, ...] = ()
     undone_rollback: Deploy | None = None
+    failed_rollbacks: tuple[ManualRollback, ...] = ()
+    marked_versions: tuple[tuple[str, WorkloadVersion], ...] = ()
+
+    def is_version_marked(self, service: str, version: WorkloadVersion) -> bool:
+        """Return True if a service's version is one of `marked_versions`."""
+        return any(name == service and v.is_same_as(version) for name, v in self.marked_versions)
 
     @property
     def rollbacks_since_last_release(self) -> list[ManualRollback]:
@@ -168,7 +186,8 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
         if not self.rollbacks:
             return []
         last = max(
-            (deploy_number(r.id) for r in self.releases.values() if not r.is_reverted), default=0
+            (deploy_number(r.id) for r in self.releases.values() if not r.is_reverted),
+            default=BEFORE_ALL_DEPLOYS,
         )
         return [item for item in self.rollbacks if deploy_number(item.deploy.id) > last]
 
@@ -196,14 +215,6 @@ def is_commit_deploy(deploy: Deploy, source: str) -> bool:
 def has_taken_effect(deploy: Deploy) -> bool:
     """Return True if a deploy has switched traffic, or has finished with nothing to switch."""
     return deploy.committed or deploy.outcome == "deployed"
-
-
-def list_sources_of_deploy(deploy: Deploy) -> set[str]:
-    """Return the sources whose history includes a deploy."""
-    owners = {deploy.origin.source, deploy.hold.source if deploy.hold else ""}
-    owners.update(change.owner for change in deploy.changes)
-    owners.update(change.owner for change in deploy.tasks)
-    return owners - {"", "manual"}
 
 
 class _DeploysKey:
@@ -254,6 +265,8 @@ class _Replay:
         self._tasks: Mapping[str, WorkloadVersion] = {}
         self._rollbacks: list[ManualRollback] = []
         self._undone_rollback: Deploy | None = None
+        self._failed_rollbacks: list[ManualRollback] = []
+        self._marked_versions: list[tuple[str, WorkloadVersion]] = []
         self._reverted: list[Deploy] = []
 
     def run(self, deploys: Iterable[Deploy]) -> ReleaseHistory:
@@ -266,7 +279,7 @@ class _Replay:
                 undone = self._undone_rollback
                 if undone is None or deploy_number(undone.reverted_by) < deploy_number(deploy.id):
                     self._undone_rollback = deploy if deploy.reverted_by else None
-                if not deploy.reverted_by and self._live:
+                if self._live:
                     self._add_rollback(deploy)
             elif deploy.reverts:
                 self._add_revert(deploy)
@@ -278,6 +291,8 @@ class _Replay:
             self._services,
             tuple(self._rollbacks),
             self._undone_rollback,
+            tuple(self._failed_rollbacks),
+            tuple(self._marked_versions),
         )
 
     def _add_release(self, deploy: Deploy) -> None:
@@ -293,6 +308,7 @@ class _Replay:
         if failed is None:
             self._live, self._undone_rollback = deploy.id, None
             self._services, self._tasks = release.services, release.tasks
+            self._unmark_versions(deploy)
         else:
             release = replace(
                 release,
@@ -385,24 +401,61 @@ class _Replay:
         return versions
 
     def _add_rollback(self, deploy: Deploy) -> None:
-        live, hold = self._releases[self._live], deploy.hold
+        live, hold, target = self._releases[self._live], deploy.hold, None
+        if hold is not None and hold.commit:
+            target = self._releases.get(hold.release) or next(
+                (r for r in reversed(self._releases.values()) if r.commit == hold.commit), None
+            )
+        rollbacks = self._failed_rollbacks if deploy.reverted_by else self._rollbacks
+        rollbacks.append(ManualRollback(deploy, live, target))
         if hold is None or not hold.commit:
-            self._rollbacks.append(ManualRollback(deploy, live, None))
-            return
-        target = self._releases.get(hold.release) or next(
-            (r for r in reversed(self._releases.values()) if r.commit == hold.commit), None
-        )
-        self._rollbacks.append(ManualRollback(deploy, live, target))
-        if target is not None and target.is_reverted:
-            return  # its own watch went on, and has since rolled the target back too
-        first = deploy_number(target.id) if target else 0
+            self._mark_versions(deploy, live)
+        # A target that is reverted was rolled back by its own watch, which went on.
+        elif not deploy.reverted_by and not (target and target.is_reverted):
+            self._return_to_release(deploy, hold, target)
+
+    def _mark_versions(self, rollback: Deploy, live: Release) -> None:
+        """Mark the versions between each rolled-back service's target and the live release."""
+        releases = [
+            release
+            for release in reversed(self._releases.values())
+            if not release.is_reverted and deploy_number(release.id) <= deploy_number(live.id)
+        ]
+        revert = self._state.deploys.get(rollback.reverted_by)
+        for change in rollback.changes:
+            name, target = change.service, get_version(self._state, change)
+            versions = [release.services[name] for release in releases if name in release.services]
+            # If the target is no release, such as a hotfix, only the live version is known as bad.
+            count = next((n for n, v in enumerate(versions) if v.is_same_at_any_scale(target)), 1)
+            marked = versions[:count]
+            if rollback.reverted_by:
+                back = revert.find_service_change(name) if revert else None
+                # If the same version runs again, the rollback changed only a secret.
+                is_running = back is not None and target.is_same_as(get_version(self._state, back))
+                marked = [] if is_running else [target]
+            self._marked_versions += [(name, version) for version in marked]
+
+    def _unmark_versions(self, deploy: Deploy) -> None:
+        for change in deploy.changes if self._marked_versions else ():
+            version = get_version(self._state, change)
+            self._marked_versions = [
+                (name, other)
+                for name, other in self._marked_versions
+                if change.diverged or name != change.service or not other.is_same_as(version)
+            ]
+
+    def _return_to_release(
+        self, deploy: Deploy, hold: SourceDeployHold, target: Release | None
+    ) -> None:
+        """Make `target` live, and mark every later release: each has inherited the same bug."""
+        target_id = target.id if target else hold.release
+        first = deploy_number(target_id) + 1 if target_id else deploy_number(self._live)
         for release in list(self._releases.values()):
-            # Commits that changed nothing run the same versions as the live release.
-            is_same = not live.differs_from_earlier(release)
-            if deploy_number(release.id) > first and is_same and not release.is_reverted:
+            if deploy_number(release.id) >= first and release.state != "rolled_back":
                 self._releases[release.id] = replace(
                     release, state="rolled_back", reason=hold.reason, rolled_back_by=deploy.id
                 )
+        self._unmark_versions(deploy)
         self._live = target.id if target else ""
         self._services = target.services if target else {}
         # Before format 10, a rollback left the tasks as they were.

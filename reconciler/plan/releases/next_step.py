@@ -17,6 +17,7 @@ from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.running import find_service_difference
 
 MAX_SUGGESTED_COMMAND_CHARS = 300
+_AGE_UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"))
 
 
 class NextStep(msgspec.Struct, frozen=True):
@@ -73,7 +74,7 @@ def is_head_rolled_back(state: State, source: Source) -> bool:
     # Of the other settings, a release records nothing; a pending change of them is a new attempt.
     last = max(deploy_number(release.id) for release in at_head)
     variables = dict(source.variables)
-    return source.redeploy_index < last or any(
+    return not (source.redeploy_index and source.redeploy_index > last) or any(
         release.variables == variables != (history.live.variables if history.live else None)
         for release in at_head
     )
@@ -86,6 +87,46 @@ def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
         and not source.is_suspended
         and find_undone_hold(state, source) is None
         and is_head_rolled_back(state, source)
+    )
+
+
+def find_branch_head(source: Source) -> str:
+    """Return the last known head of the branch. A gate may have put an earlier commit in `head`."""
+    verdict = source.gate_progress.verdict
+    is_current = verdict is not None and verdict.commit == source.head
+    return (verdict.branch_head if verdict and is_current else "") or source.head
+
+
+def describe_resume(state: State, source: Source, head: str) -> str:
+    """Say what ending a source's hold does. `head` is "" if the branch cannot be read."""
+    live = find_release_history(state, source.name).live
+    commit = head[:7] or "the head of the branch"
+    text = f"resuming releases {commit}, and no earlier commit"
+    if source.gates is None or head == source.applied:
+        return text
+    later = "it or a later commit" if head else "it"
+    running = (
+        f"{live.commit[:7]} keeps running"
+        if live and source.hold and source.hold.commit
+        else "the rollback stays"
+    )
+    return f"{text}; {running} until {later} has passed the gates"
+
+
+def describe_earlier_rollback(state: State, source: Source, now_ms: int) -> str:
+    """Return the warning that a further rollback of a held source starts with, or ""."""
+    hold = source.hold
+    if hold is None:
+        return ""
+    age_s = max(now_ms - hold.at_ms, 0) // 1000
+    unit_s, unit = next(u for u in _AGE_UNITS if age_s >= 2 * u[0] or u[0] == 1)
+    return (
+        f"{source.name} was already rolled back"
+        + (f" to {hold.commit[:7]}" if hold.commit else "")
+        + (f" by {hold.by}" if hold.by else "")
+        + f" {age_s // unit_s}{unit} ago"
+        + (f" ({hold.reason})" if hold.reason else "")
+        + ("; that rollback was undone" if find_undone_hold(state, source) else ", and is held")
     )
 
 
@@ -123,6 +164,7 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             _format_command_to_restore_variables(source, live.variables),
         )
     situation = f"source {name} is {_describe_hold_and_outcome(state, source)}"
+    source = replace(source, head=find_branch_head(source))  # the commit that a resume releases
     is_new = source.head not in (source.applied, source.hold.replaced)
     if (undone := find_undone_hold(state, source)) and not is_new:
         cause = "a migration may be the cause; " if _has_migration(state, name) else ""
@@ -132,12 +174,8 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             f"mill deploy-show {undone.reverted_by}",
         )
     if source.head and not is_head_rolled_back(state, source):
-        change = f"{source.head[:7]} fixes" if is_new else "the new settings fix"
-        return NextStep(
-            situation,
-            f"review the plan, and resume the source if {change} the cause",
-            f"mill plan --source {name}",
-        )
+        advice = _advise_on_head(source, is_new=is_new)
+        return NextStep(situation, advice, f"mill plan --source {name}")
     if history.live is not None and history.live.commit == source.head and source.hold.commit:
         return NextStep(
             situation,
@@ -149,6 +187,19 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
         "revert the commit, or push a fix and resume the source",
         f"mill git show {name}",
     )
+
+
+def _advise_on_head(source: Source, *, is_new: bool) -> str:
+    """Say what to do about a held source whose head is not what was rolled back."""
+    head, verdict = source.head[:7], source.gate_progress.verdict
+    if not is_new and not source.redeploy_index:
+        return f"the branch is back at {head}: review the plan, and resume the source to deploy it"
+    change = f"{head} fixes" if is_new else "the new settings fix"
+    advice = f"review the plan, and resume the source if {change} the cause"
+    # Behind closed gates, no deploy has tested whether the commit describes what runs.
+    if is_new and verdict is not None and not (verdict.is_open and verdict.commit == source.head):
+        advice += "; a revert or a committed hotfix needs only the gates"
+    return advice
 
 
 def _has_migration(state: State, source: str) -> bool:

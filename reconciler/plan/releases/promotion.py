@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Source
 from reconciler.fsm.successfully_deployed_commits import (
     SuccessfullyDeployedCommits,
+    find_successfully_deployed_commits,
     find_unmasked_commits,
+    list_workloads_with_hotfix,
 )
 from reconciler.plan.releases.history import (
     has_taken_effect,
@@ -19,6 +22,15 @@ def find_promotable_commits(state: State, name: str, now_ms: int) -> Successfull
     deployed = find_unmasked_commits(state, name, now_ms)
     unwatched = find_commits_with_interrupted_watch(state, name) if deployed.commits else {}
     return deployed._replace(commits=tuple(c for c in deployed.commits if c not in unwatched))
+
+
+def find_masking_hotfixes(state: State, source: Source, now_ms: int) -> list[str]:
+    """Return the workloads whose hotfix keeps a source's running commit from being promoted."""
+    is_masked = (
+        source.applied in find_successfully_deployed_commits(state, source.name, now_ms).commits
+        and source.applied not in find_unmasked_commits(state, source.name, now_ms).commits
+    )
+    return list_workloads_with_hotfix(state, source.name) if is_masked else []
 
 
 def find_commits_with_interrupted_watch(state: State, source: str) -> dict[str, list[str]]:

@@ -16,101 +16,63 @@ from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
     ReleaseHistory,
-    WorkloadVersion,
     find_release_history,
+    get_version,
 )
+from reconciler.plan.releases.running import is_revision_of_release
 from reconciler.plan.same_version import is_same_version
 
 MAX_LISTED_COMMITS = 5
-
-ServiceVersion = tuple[str, WorkloadVersion]
-"""The name of a service, with a version of it."""
 
 
 def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
     """Yield the releases that repeated rollbacks of a source would go to, in that order.
 
-    Releases that were rolled back are skipped, also if only one of their services was, or a later
-    commit with the same version. So are those that differ in nothing.
+    They are the releases that ran before the live one, differ from it, and have not failed.
     """
     current = history.live
-    rolled_back = _find_versions_rolled_back_singly(history)
-    for release in reversed(history.releases.values()) if current else ():
+    for release in reversed(history.releases.values()):
         if (
             current is not None
-            and release.state == "replaced"
             and deploy_number(release.id) < deploy_number(current.id)
             and current.differs_from_earlier(release)
-            and not _list_services_with_versions(release, rolled_back)
-            and not _was_rolled_back_under_later_commit(history, release)
+            and not _has_failed(history, release)
+            and not list_rolled_back_services(history, release)
         ):
             yield release
             current = release
 
 
-def _was_rolled_back_under_later_commit(history: ReleaseHistory, release: Release) -> bool:
-    """Return True if a later commit, such as a revert, deployed the version of `release` again and
-    was rolled back, and no user has returned to that version since.
+def _has_failed(history: ReleaseHistory, release: Release) -> bool:
+    """Return True if a release was rolled back, or if its version has failed since: as the target
+    of a rollback, or in a later commit such as a revert. A rollback to that version overrules both.
     """
-    returns = [
-        deploy_number(item.deploy.id)
-        for item in history.rollbacks
-        if item.target is not None and not item.target.differs_from_earlier(release)
-    ]
-    return any(
-        later.state == "rolled_back"
-        and deploy_number(later.id) > deploy_number(release.id)
-        and deploy_number(later.rolled_back_by) > max(returns, default=0)
-        # A commit that was only undone with another deploy's watch has not failed itself.
-        and (later.deploy.reverted_by or not later.is_reverted)
-        and not later.differs_from_earlier(release)
+    if release.state == "rolled_back":
+        return True
+    returns = (r.deploy for r in history.rollbacks if r.target and _is_same(r.target, release))
+    since = max(map(deploy_order, (release.deploy, *returns)))
+    failures = [(item.deploy.id, item.target) for item in history.failed_rollbacks if item.target]
+    failures += [
+        (later.rolled_back_by, later)
         for later in history.releases.values()
-    )
+        if later.state == "rolled_back" and deploy_number(later.id) > deploy_number(release.id)
+        # A commit that was only undone with another deploy's watch has not failed itself.
+        if later.deploy.reverted_by or not later.is_reverted
+    ]
+    return any(deploy_number(by) > since and _is_same(failed, release) for by, failed in failures)
+
+
+def _is_same(release: Release, earlier: Release) -> bool:
+    return not release.differs_from_earlier(earlier)
 
 
 def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list[str]:
     """Return the services whose version in `release` a user has rolled back by name."""
-    return _list_services_with_versions(release, _find_versions_rolled_back_singly(history))
-
-
-def _list_services_with_versions(release: Release, versions: list[ServiceVersion]) -> list[str]:
     return sorted(
-        {
-            name
-            for name, version in versions
-            if name in release.services and release.services[name].is_same_as(version)
-        }
+        name
+        for name in {name for name, _ in history.marked_versions} & release.services.keys()
+        if history.is_version_marked(name, release.services[name])
     )
-
-
-def _find_versions_rolled_back_singly(history: ReleaseHistory) -> list[ServiceVersion]:
-    """Return the versions that rollbacks of single services replaced, unless they ran again."""
-    rollbacks = {item.deploy.id: item for item in history.rollbacks}
-    if all(item.target is not None for item in history.rollbacks):
-        return []
-    deploys = [item.deploy for item in history.rollbacks]
-    deploys += [release.deploy for release in history.releases.values() if not release.is_reverted]
-    versions: list[ServiceVersion] = []
-    restored: dict[str, WorkloadVersion] = {}
-    for deploy in sorted(deploys, key=deploy_order):
-        rollback = rollbacks.get(deploy.id)
-        for change in deploy.changes:
-            name, earlier = change.service, restored.pop(change.service, None)
-            deployed = WorkloadVersion(
-                change.spec_hash, change.digest, built_spec_hash=change.built_spec_hash
-            )
-            if rollback is not None and rollback.target is None:
-                # A second rollback replaces what the first one restored.
-                replaced = (rollback.release.services.get(name), earlier)
-                versions += [(name, version) for version in replaced if version is not None]
-                restored[name] = deployed
-            if not change.diverged:
-                versions = [
-                    (other, version)
-                    for other, version in versions
-                    if other != name or not version.is_same_as(deployed)
-                ]
-    return versions
 
 
 def find_source_rollback_target(state: State, source: str, to: str = "") -> Release:
@@ -129,6 +91,8 @@ def find_source_rollback_target(state: State, source: str, to: str = "") -> Rele
     if not to:
         if target := next(list_earlier_good_releases(history), None):
             return target
+        if history.failed_rollbacks or any(r.state == "rolled_back" for r in releases):
+            hint = f"a release that has failed or was rolled back needs --to; {hint}"
         raise Conflict(f"source {source} has no earlier commit to roll back to", hint=hint)
     matches = [release for release in releases if release.id == to or release.commit.startswith(to)]
     if len({release.commit for release in matches}) > 1:
@@ -249,11 +213,27 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
             reverted_from = deploy_number(deploy.reverts)
         if not any(is_same_service_version(state, revision, other) for other in seen):
             seen.append(revision)
-            if not is_rolled_back:
+            if not is_rolled_back and not _is_revision_marked(state, service, revision):
                 yield revision
         is_rolled_back = (
             deploy is not None and deploy.origin.kind == "rollback" and service.owner != "manual"
         )
+
+
+def _is_revision_marked(state: State, service: Service, revision: Revision) -> bool:
+    """Return True if a user's rollback went back past a revision, or failed to return to it."""
+    history = find_release_history(state, service.owner)
+    if revision.number == service.live or not (history.rollbacks or history.failed_rollbacks):
+        return False
+    releases = [
+        release
+        for release in reversed(history.releases.values())
+        if not release.is_reverted
+        and is_revision_of_release(state, service.name, revision, release)
+    ]
+    return history.is_version_marked(service.name, get_version(state, revision)) or (
+        bool(releases) and all(_has_failed(history, release) for release in releases)
+    )
 
 
 def is_same_service_version(state: State, revision: Revision, other: Revision) -> bool:

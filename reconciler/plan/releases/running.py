@@ -11,7 +11,6 @@ from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
 from reconciler.plan.releases.history import Release, find_release_history, get_version
-from reconciler.plan.same_version import is_same_version
 
 DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]
 
@@ -94,12 +93,7 @@ def is_revision_of_release(state: State, name: str, revision: Revision, release:
         return False
     if _has_other_secrets(revision, release):
         return False
-    running = get_version(state, revision)
-    return version.has_same_settings(running) or (
-        version.spec is not None
-        and running.spec is not None
-        and is_same_version(version.spec, version.digest, running.spec, running.digest)
-    )
+    return version.is_same_at_any_scale(get_version(state, revision))
 
 
 def _has_other_secrets(revision: Revision, release: Release) -> bool:

@@ -164,9 +164,7 @@ async def test_commit_during_a_watch_is_rolled_back_with_it(shop: Shop):
 
 
 @pytest.mark.parametrize(("user", "value"), [(2, FIRST), (1, SECOND)])
-async def test_resume_deploys_a_rollback_again_only_at_its_own_commit(
-    shop: Shop, user: int, value: str
-):
+async def test_resume_deploys_a_rollback_again_at_its_own_commit(shop: Shop, user: int, value: str):
     good, bad = await shop.release(1), await shop.release(user, value)
     await shop.roll_back()
     source = shop.state.sources["shop"]
@@ -179,8 +177,9 @@ async def test_resume_deploys_a_rollback_again_only_at_its_own_commit(
     assert find_next_step_for_source(shop.state, newer).command == "mill plan --source shop"
     assert find_commit_status(shop.state, newer).status == "held"
     shop.harness.cluster.submit(c.ReleaseSourceHold("shop"))
-    with pytest.raises(VersionAlreadyRolledBackError):
-        await shop.release(user, value, worker=2, discards=("web",))
+    if value == SECOND:  # only the resumed commit itself retries a secret's value
+        with pytest.raises(VersionAlreadyRolledBackError):
+            await shop.release(user, value, worker=2, discards=("web",))
     again = shop.same_commit(bad, app(user), value, discards=("web",))
     shop.harness.execute(await shop.harness.admission.admit(shop.state, again))
     assert shop.label() == bad

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -31,6 +31,10 @@ from reconciler.plan.cluster_file.changes import SettingChange, diff_settings, i
 from reconciler.plan.cluster_file.read import ClusterFileReadResult
 from reconciler.plan.cluster_file.settings import BlockPath, sort_blocks
 from reconciler.plan.preview_names import state_without_previews
+from reconciler.plan.releases.source_removal import (
+    find_pause_ended_by_removal,
+    list_losses_of_removal,
+)
 
 
 class ClusterPlan(NamedTuple):
@@ -65,8 +69,16 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
     desired = export_settings(draft.ledger.state)
     changes = list(diff_settings(current, desired))
     manual = {change.setting for change in find_drift(state)}
-    rows = tuple(_build_row(change, file, manual) for change in changes)
-    refusal = _find_refusal(state, body, rows, changes)
+    pauses = {
+        BlockPath("source", name).name_setting(): f"source {name}, which is {pause}"
+        for name, source in state.sources.items()
+        if name not in draft.ledger.state.sources and name not in state.previewed
+        if (pause := find_pause_ended_by_removal(state, source))
+    }
+    rows = tuple(_build_row(change, file, {*manual, *pauses}) for change in changes)
+    refusal = _refuse_to_end_pauses(body, pauses.values()) or _find_refusal(
+        state, body, rows, changes
+    )
     sha256 = hashlib.sha256(data).hexdigest()
     warnings = (
         *_warn_about_file(state, file, sha256, ctx.caller_name, has_changes=bool(changes)),
@@ -147,6 +159,15 @@ def _build_row(
     )
 
 
+def _refuse_to_end_pauses(body: ClusterFileRequest, pauses: Collection[str]) -> Conflict | None:
+    if not pauses or body.overwrite:
+        return None
+    return Conflict(
+        f"the file would remove or rename {'; '.join(pauses)}",
+        hint="keep its block until the source has deployed again, or pass --overwrite --prune",
+    )
+
+
 def _find_refusal(
     state: State,
     body: ClusterFileRequest,
@@ -222,6 +243,7 @@ def _describe_effects(before: State, after: State) -> Iterator[str]:
             )
         elif new is None:
             yield f"source {name} stops deploying; its services and volumes stay"
+            yield from list_losses_of_removal(before, old, after)
         else:
             if new.redeploy_index != old.redeploy_index:
                 yield f"source {name} deploys its current commit again" + (

@@ -91,6 +91,7 @@ from reconciler.git.tag_selection import (
     is_highest_matching_tag_ref,
     is_matching_tag_ref,
 )
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
 from reconciler.plan.releases.status import find_live_commit
 
@@ -838,11 +839,5 @@ class GitPushSession(msgspec.Struct, frozen=True):
 
 def _newest_deploy(state: State, source: str, commit: str, index: int) -> Deploy | None:
     """Return the newest deploy of this commit that started after log index `index`."""
-    deploys = [
-        deploy
-        for deploy in state.deploys.values()
-        if (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
-        == ("git", source, commit)
-        and deploy_order(deploy) > index
-    ]
-    return max(deploys, key=deploy_order, default=None)
+    deploy = find_last_git_deploy(state, source, commit)
+    return deploy if deploy and deploy_order(deploy) > index else None

@@ -52,6 +52,7 @@ from reconciler.language.spec import TaskSpec
 from reconciler.plan.capacity import check_preview_limits
 from reconciler.plan.deploy_plan import find_dangling_references
 from reconciler.plan.diff import services_to_prune
+from reconciler.plan.releases.next_step import describe_earlier_rollback
 from reconciler.versioned_structs import DataFormatRequirement
 
 TASKS_FORMAT, ALARMS_FORMAT, LOG_EXPORTS_FORMAT = 3, 5, 9
@@ -65,7 +66,7 @@ def authorize(
     caller, and is supported by all nodes.
     """
     state = state_with_secret_changes(state, intent.secrets.changes, now_ms)
-    warnings = intent.warnings
+    warnings = (*_describe_earlier_rollbacks(intent, state, now_ms), *intent.warnings)
     if intent.manifest is not None:
         warnings += _authorize_manifest(intent.manifest, state)
     elif missing := find_dangling_references(intent.specs, state):
@@ -92,6 +93,16 @@ def authorize_changes(planned: PlannedDeploy, before: State, *, is_dry_run: bool
     if not is_dry_run:
         check_source_protection(before, planned)
     return record_bypass(before, planned)
+
+
+def _describe_earlier_rollbacks(intent: DeployIntent, state: State, now_ms: int) -> list[str]:
+    """Tell a user who rolls back a held source that someone else may have done so just now."""
+    if intent.origin.kind != "rollback":
+        return []
+    services = (state.services.get(desired.spec.name) for desired in intent.services)
+    names = {intent.hold.source} if intent.hold else {item.owner for item in services if item}
+    sources = (state.sources[name] for name in sorted(names & state.sources.keys()))
+    return [describe_earlier_rollback(state, source, now_ms) for source in sources if source.hold]
 
 
 def _authorize_manifest(manifest: SubmittedManifest, state: State) -> tuple[str, ...]:

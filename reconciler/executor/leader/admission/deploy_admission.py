@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Literal
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.authorize_stage import authorize, authorize_changes
@@ -20,6 +21,7 @@ from reconciler.executor.leader.admission.deploy_commands import (
     build_admitted_deploy,
 )
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
+    can_commit_end_hold,
     list_rolled_back_parts_of_request,
 )
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
@@ -104,7 +106,9 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         if source is None:
             return view
         parts = list_rolled_back_parts_of_request(deploy_plan, state, request)
-        return add_release_to_plan(view, state, source, parts)
+        ends_hold = can_commit_end_hold(deploy_plan, state, source)
+        view = replace(view, ends_hold=ends_hold or UNSET)
+        return add_release_to_plan(view, state, source, parts, request.origin.commit)
 
 
 def _list_preconditions(state: State, request: AnyDeployRequest) -> tuple[object, ...]:

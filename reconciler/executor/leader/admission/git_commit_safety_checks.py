@@ -14,7 +14,7 @@ from reconciler.fsm.service_handover_between_sources import (
 )
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, ServiceChange
+from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
@@ -124,15 +124,28 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     source = state.sources.get(request.origin.source)
     if source is None or source.hold is None or not request.origin.commit:
         return
-    held = {*source.hold.services}
     # Only a build shows whether a revert has the running image, and `review_built_deploy` then
     # decides. Other commits are not built for that, because each would leave a failed deploy.
     awaits_build = request.origin.subject.startswith("Revert") and state.all_nodes_support_format(
         SOURCE_STATE_FORMAT
     )
+    if not can_commit_end_hold(plan, state, source, awaits_build=awaits_build):
+        raise Unprocessable(
+            f"cannot deploy the commit: source {source.name} is held after a rollback",
+            hint=hint_for_held_source(state, source),
+        )
+
+
+def can_commit_end_hold(
+    plan: DeployPlan, state: State, source: Source, *, awaits_build: bool = False
+) -> bool:
+    """Return True if a source is held, and a commit describes the rolled-back workloads as they
+    run. With `awaits_build`, an image that is yet to be built counts as the running one.
+    """
+    held = {*source.hold.services} if source.hold else set()
     diffs: list[ServiceDiff | TaskDiff] = [diff for diff in plan.diffs if diff.service in held]
     diffs += [diff for diff in plan.task_diffs if diff.task in held]
-    if (
+    return source.hold is not None and not (
         find_undone_hold(state, source)  # what runs is the bad version again
         or any(change.action == "update" for change in plan.secrets)
         or list_moving_workloads(state, source.name) & held
@@ -141,11 +154,7 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
             for diff in diffs
             if not (awaits_build and diff.spec and diff.spec.build and not diff.digest)
         )
-    ):
-        raise Unprocessable(
-            f"cannot deploy the commit: source {source.name} is held after a rollback",
-            hint=hint_for_held_source(state, source),
-        )
+    )
 
 
 def _changes_workload(state: State, diff: ServiceDiff | TaskDiff) -> bool:

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from reconciler.executor.leader.admission.image_resolver import UnsealSecret
 from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.language.host_replacement import is_at_or_below
@@ -19,7 +18,7 @@ from reconciler.language.production_hosts import (
     describe_unscanned,
 )
 from reconciler.language.spec import Manifest, ServiceSpec, Workload, container_secret_names
-from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.history import find_release_history
 
 
 def production_host_warnings(
@@ -60,19 +59,9 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
     else:
         return ()
     specs = [item.spec for item in iter_running_workloads(state) if item.owner == source.name]
-    last_deploy = max(
-        (
-            deploy
-            for deploy in state.deploys.values()
-            if (deploy.origin.source, deploy.origin.commit)
-            == (source.name, find_live_commit(state, source))
-            and deploy.outcome == "deployed"
-        ),
-        key=deploy_order,
-        default=None,
-    )
+    live = find_release_history(state, source.name).live
     warnings = (
-        *(last_deploy.warnings if last_deploy else ()),
+        *(live.deploy.warnings if live else ()),
         *_build_detector(state, own_domain, ()).describe_remaining_hosts(specs),
     )
     by_value = {

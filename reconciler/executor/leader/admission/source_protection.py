@@ -27,6 +27,7 @@ from reconciler.fsm.state_records import (
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff, latest_secret_versions
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.commit_deploys import list_removed_services
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rollback_targets import list_good_revisions
@@ -162,7 +163,7 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
 
 def _iter_used_pins(state: State, name: str) -> Iterator[PinnedSecretVersion]:
     """Yield the secret versions that a service runs with, then those of its good revisions."""
-    removed = (item for deploy in state.deploys.values() for item in deploy.removed)
+    removed = list_removed_services(state)
     for service in (state.services[name],) if state.live_revision(name) else removed:
         if service.name == name:
             for revision in (

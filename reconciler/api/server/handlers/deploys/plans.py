@@ -215,6 +215,7 @@ async def plan_source_rollback(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         target=build_release_row(target),
+        earlier_rollback=view.warnings[0] if state.sources[name].hold else msgspec.UNSET,
         live=build_release_row(live) if live else msgspec.UNSET,
         **msgspec.structs.asdict(replace(view, release=live.id if live else msgspec.UNSET)),
     )
