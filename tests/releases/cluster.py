@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import hashlib
 import random
+import shutil
 from collections.abc import AsyncIterator, Iterator, Mapping
 from functools import cache, partial
 from pathlib import Path
@@ -327,6 +328,26 @@ class StoryCluster:
         self._start_process(process.peer)
         self.log.elect(follower)
 
+    async def reboot(self, *, loses_disks: bool = False) -> None:
+        """Cut the power of all machines, and start them again, or new ones with empty disks."""
+        for process in self.processes.values():
+            self.loop.cancel_tasks_of(process)
+            del self.network.servers[process.peer.api_port]
+        self.log.replicas.clear()
+        self.log.leader = None
+        await asyncio.sleep(0.01)
+        for runtime in self.runtimes.values():
+            runtime.by_alloc.clear()
+        if loses_disks:
+            self.log.entries.clear()
+            for peer in PEERS:
+                shutil.rmtree(self.directory / peer.name)
+        for peer in PEERS:
+            self._start_process(peer)
+        await asyncio.sleep(ELECTION_S)
+        self.log.elect(PEERS[0].name)
+        await asyncio.sleep(0.5)
+
     def list_versions(self, service: str) -> list[Version]:
         """Return the version of each running container of a service, without those on standby."""
         routed = self._list_routed_allocs().get(service)
@@ -371,7 +392,8 @@ class StoryCluster:
                 continue
             edge = self.processes[min(self.processes)]
             versions = {a: v for item in self.runtimes.values() for a, v in item.versions.items()}
-            for service, allocs in self._list_routed_allocs().items():
+            for service, routed in self._list_routed_allocs().items():
+                allocs = [alloc for alloc in routed if alloc in versions]
                 fails = any(versions[alloc].fails_requests for alloc in allocs)
                 self.failing_for_s[service] = self.failing_for_s.get(service, 0) + 1 if fails else 0
                 for number in range(REQUESTS_PER_SECOND if allocs else 0):
@@ -407,6 +429,7 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "reconciler.executor.leader.admission.manifest_parser_pool.ParserProcess.parse": (
             _parse_in_process
         ),
+        "reconciler.executor.leader.cluster_backup.SCRYPT_N": 16,
         "reconciler.executor.rpc.peer_client.PeerClient._local_dispatcher": cluster.find_dispatcher,
         "reconciler.executor.storage.image_push.ImageCatalog.declared_volumes": _return_nothing,
         "hcl2.parses_to_tree": _parse_hcl_once,

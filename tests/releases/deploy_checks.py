@@ -2,7 +2,7 @@
 
 2. A deploy changes what its plan said, and nothing else.
 3. Nothing that was rolled back runs again, unless a user retried it, approved a plan that said so,
-   or resumed its source at that commit or at one that changes a part of it.
+   or resumed its source at that commit or an earlier one.
 4. No commit deploys past a closed gate, a hold or a suspension without a recorded bypass. A
    rollback ends an approval, and staging must have run a version for its whole watch.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 from datetime import datetime
 from itertools import groupby
 
+from reconciler.fsm.deploy_ids import deploy_number, make_restored_id
 from tests.releases.cluster import ContainerStart
 from tests.releases.forge import WATCH_S, StoryCommit
 from tests.releases.runtime import find_built_tag
@@ -23,6 +24,7 @@ class DeployChecker:
 
     def __init__(self, world: StoryWorld) -> None:
         self._world = world
+        self._restores = 0
         self._checked: set[str] = set()
         self._blamed: set[str] = set()
         self._commits_before: dict[str, set[str]] = {}
@@ -30,6 +32,10 @@ class DeployChecker:
         self._running_commits: dict[str, set[str]] = {name: set() for name in world.sources}
 
     def check_new_deploys(self, deploys: list[Deploy]) -> None:
+        if self._restores != self._world.restores:
+            self._restores = self._world.restores
+            self._checked = set(map(make_restored_id, self._checked))
+            self._blamed = set(map(make_restored_id, self._blamed))
         for number, deploy in enumerate(deploys):
             if deploy["id"] not in self._checked:
                 self._checked.add(deploy["id"])
@@ -72,7 +78,7 @@ class DeployChecker:
                 self._running_commits[name] = {commit}
             return
         source = world.sources[origin["source"]]
-        if source.suspended_since and int(deploy["id"][2:]) > source.suspended_since:
+        if source.suspended_since and deploy_number(deploy["id"]) > source.suspended_since:
             world.report("4-suspension", f"{source.name} is suspended, but ran {deploy['id']}")
         source.may_retry = source.may_retry and not deploy["services"]
         self._check_hold(deploy, source, changes)
@@ -85,24 +91,24 @@ class DeployChecker:
             source.resumed = set()
 
     def _is_requested_by_resume(self, deploy: Deploy, earlier: list[Deploy]) -> bool:
-        """Return True for the head of a resumed source if it has run before, and for a commit that
-        changes any of the rolled-back services.
+        """Return True for the commit at which a source was resumed, or a later one. A commit that
+        has run before must still be the head.
         """
         world, origin = self._world, deploy["origin"]
         if origin["kind"] != "git" or not (source := world.sources[origin["source"]]).resumed:
             return False
-        commit = world.forge.find(origin["commit"])
-        if any(
+        commit, commits = world.forge.find(origin["commit"]), world.forge.commits
+        if commits.index(commit) < commits.index(source.released):
+            if commit.sha not in self._running_commits[source.name]:
+                world.report("3-before-resume", f"{commit} is older than {source.released}")
+            return False
+        has_run = any(
             (item["origin"]["kind"], item["origin"]["source"], item["origin"]["commit"])
             == ("git", source.name, commit.sha)
             and item["outcome"] == "deployed"
             for item in earlier
-        ):
-            return commit is world.forge.head
-        return any(
-            (name, world.version_in(commit.files, name)) not in source.undone_versions
-            for name in source.resumed
         )
+        return commit is world.forge.head or not has_run
 
     def _find_plan(self, deploy: Deploy, earlier: list[Deploy]) -> ApprovedPlan | None:
         """Return the plan that was approved for this deploy, if nothing has changed since."""
@@ -152,6 +158,7 @@ class DeployChecker:
         announced = {part["name"] for part in plan.plan.get("rolled_back", ())} if plan else set()
         effect = f"{deploy['id']} gave {start.service} what was rolled back: {version}"
         if is_resumed:
+            is_retry |= deploy["origin"]["commit"] == source.released.sha
             source.undone_versions.discard(item)
             source.undone_keys -= keys
         is_older = deploy["origin"]["kind"] == "rollback" and self._has_older_equal_secret(start)
@@ -194,7 +201,7 @@ class DeployChecker:
     def _check_hold(
         self, deploy: Deploy, source: SourceFacts, changes: list[ContainerStart]
     ) -> None:
-        if source.held is None or int(deploy["id"][2:]) < source.held_since:
+        if source.held is None or deploy_number(deploy["id"]) < source.held_since:
             return
         for start in changes:
             if start.service in source.held:

@@ -10,29 +10,46 @@ import asyncio
 import gc
 import sys
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 import pytest
 import structlog
 
-from tests.releases.model import Exploration, create_world, explore
+from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, run_events
+from tests.releases.model import Exploration, World, create_world, explore
 from tests.releases.mutants import MUTANTS
 
 MAX_DEPTH, MAX_COMMITS = 30, 5
 
 
-def _drop_event(*_: object) -> None:
+def drop_event(*_: object) -> None:
     raise structlog.DropEvent
 
 
-async def _explore_for(
-    duration_s: float, depth: int, commits: int, *, is_gated: bool
-) -> Exploration:
-    start, started_s = await create_world(is_gated=is_gated), time.process_time()
+STARTS: dict[str, Callable[[], Awaitable[World]]] = {
+    "without gates": partial(create_world, is_gated=False),
+    "with gates": partial(create_world, is_gated=True),
+    "bugs without gates": partial(create_world, is_gated=False, kind=BugWorld),
+    "bugs with gates": partial(run_events, HELD_BEHIND_GATES),
+}
+
+
+def _choose_start(mutant: str) -> str:
+    if mutant.startswith(("release", "restore_without_watches")):
+        return "bugs with gates"
+    if mutant.startswith(("mark", "restore", "end_hold")):
+        return "bugs without gates"
+    return "with gates" if mutant.startswith(("offer", "keep", "promote")) else "without gates"
+
+
+async def _explore_for(duration_s: float, depth: int, commits: int, name: str) -> Exploration:
+    start, started_s = await STARTS[name](), time.process_time()
     result = await explore(
         start, depth, commits, lambda: time.process_time() > started_s + duration_s
     )
     print(
-        f"  {'with' if is_gated else 'without'} gates: {result.worlds} states, complete to depth "
+        f"  {name}: {result.worlds} states, complete to depth "
         f"{result.depth}, {time.process_time() - started_s:.0f} s; {result.failure or 'passed'}",
         flush=True,
     )
@@ -46,20 +63,19 @@ async def main() -> int:
     parser.add_argument("--commits", type=int, default=MAX_COMMITS)
     parser.add_argument("--mutants", action="store_true")
     options = parser.parse_args()
-    structlog.configure(processors=[_drop_event])
+    structlog.configure(processors=[drop_event])
     gc.freeze()
     gc.set_threshold(100_000)
-    limits = options.minutes * 30, options.depth, options.commits
+    limits = options.minutes * 60 / len(STARTS), options.depth, options.commits
     if not options.mutants:
-        results = [await _explore_for(*limits, is_gated=is_gated) for is_gated in (False, True)]
+        results = [await _explore_for(*limits, name) for name in STARTS]
         return any(result.failure for result in results)
     survivors = 0
     for name, mutate in MUTANTS.items():
         print(name, flush=True)
         with pytest.MonkeyPatch.context() as patch:
             mutate(patch)
-            is_gated = name.startswith(("offer", "keep", "promote"))
-            survivors += not (await _explore_for(*limits, is_gated=is_gated)).failure
+            survivors += not (await _explore_for(*limits, _choose_start(name))).failure
     return survivors
 
 

@@ -7,6 +7,7 @@ as after a change of leader, so a world is one immutable value.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -82,9 +83,10 @@ class Commit(NamedTuple):
 class Facts:
     """What has been done to a source, recorded independently of mill.
 
-    `undone` are the versions that were rolled back, and `asked` is the commit for which a user has
-    since resumed the source. `watched` is the version whose watch is running, with the version and
-    the commit before it. `passed` are the versions that have completed a watch.
+    `undone` are the versions that were rolled back, and `asked` is the head at which a user has
+    since resumed the source. `failed_targets` are the versions to which a rollback was undone.
+    `watched` is the version whose watch is running, with the version and the commit before it.
+    `passed` are the versions that have completed a watch.
     """
 
     commit: int = 0
@@ -92,6 +94,7 @@ class Facts:
     is_held: bool = False
     undone: frozenset[int] = frozenset()
     undone_commits: frozenset[int] = frozenset()
+    failed_targets: frozenset[int] = frozenset()
     asked: int | None = None
     approved: frozenset[int] = frozenset()
     watched: tuple[int, int, int] | None = None
@@ -132,7 +135,9 @@ class World:
         self.clock = self.ledger = self.deploys = self
 
     def copy(self) -> World:
-        return World(self.state, self.commits, self.facts)
+        other = copy.copy(self)
+        World.__init__(other, self.state, self.commits, self.facts)
+        return other
 
     def update(self, source: str, **changes: Any) -> None:
         self.facts[source] = replace(self.facts[source], **changes)
@@ -207,10 +212,10 @@ class World:
         for change in deploy.changes:
             for number, slot in enumerate(change.slots):
                 if not slot.keep:
-                    self._start_container(deploy_id, change.service, slot.node, number)
+                    self.start_container(deploy_id, change.service, slot.node, number)
         self.submit(c.CommitDeploy(deploy_id))
         self._finish(deploy_id)
-        self._check_deploy(source, deploy, before)
+        self.check_deploy(source, deploy, before)
         return deploy_id
 
     def _build_images(self, deploy: Deploy) -> None:
@@ -228,7 +233,7 @@ class World:
         ):
             self.submit(revision)
 
-    def _start_container(self, deploy: str, service: str, node: str, slot: int) -> None:
+    def start_container(self, deploy: str, service: str, node: str, slot: int) -> None:
         alloc = f"{service}-{self.state.index:06}"
         self.submit(
             c.ScheduleAlloc(alloc=alloc, service=service, node=node, slot=slot, deploy=deploy)
@@ -258,7 +263,7 @@ class World:
     async def poll_sources(self, *names: str) -> None:
         """Run one iteration of each source's loop, the earlier stage first."""
         controller = self.make_controller()
-        for name in (name for name in ("staging", "prod") if name in self.facts and name in names):
+        for name in sorted(self.state.sources.keys() & names, reverse=True):
             await SourceSync(name, controller._dependencies).poll()
 
     # -- the oracle --------------------------------------------------------------------------------
@@ -272,25 +277,34 @@ class World:
         deploys = self.state.deploys_in_post_deploy_watch()
         return next((d for d in deploys if d.find_service_change(f"web{_suffix(source)}")), None)
 
-    def _check_deploy(self, source: str, deploy: Deploy, before: int | None) -> None:
+    def check_deploy(self, source: str, deploy: Deploy, before: int | None) -> None:
         facts, version = self.facts[source], self.find_running(source)
         if before not in (None, version):
             self.update(
-                source, watched=(version, before, facts.commit), undone=facts.undone - {version}
+                source,
+                watched=(version, before, facts.commit),
+                undone=facts.undone - {version},
+                failed_targets=facts.failed_targets - {version},
             )
         is_back = version != before and version in facts.undone
         if deploy.origin.kind != "git":
-            _require(not is_back, 1, "a rollback has brought back what was rolled back")
+            require(not is_back, 1, "a rollback has brought back what was rolled back")
             return
         commit = self.find_commit(deploy.origin.commit)
-        is_asked_for = facts.asked == commit.number == self.commits[-1].number or commit.is_revert
-        _require(not is_back or is_asked_for, 1, "a commit has brought back what was rolled back")
-        _require(not facts.is_suspended, 2, "a suspended source has deployed")
-        _require(not facts.is_held or version == before, 2, "a held source has deployed")
+        is_asked_for = commit.is_revert or (
+            facts.asked is not None
+            and self.commits[facts.asked].version == commit.version
+            and (commit == self.commits[-1] or commit.number not in facts.undone_commits)
+        )
+        require(not is_back or is_asked_for, 1, "a commit has brought back what was rolled back")
+        is_older = commit.number != facts.commit and commit.number < (facts.asked or 0)
+        require(not is_older, 8, "a commit from before the resumed head is deployed")
+        require(not facts.is_suspended, 2, "a suspended source has deployed")
+        require(not facts.is_held or version == before, 2, "a held source has deployed")
         if source == "prod" and "staging" in self.facts and commit.number != facts.commit:
-            _require(commit.number in facts.approved, 1, "a commit had no valid approval")
+            require(commit.number in facts.approved, 1, "a commit had no valid approval")
             has_passed = commit.version in self.facts["staging"].passed
-            _require(has_passed, 5, "a commit has not run on staging for its whole watch")
+            require(has_passed, 5, "a commit has not run on staging for its whole watch")
             self.update(source, approved=facts.approved - {facts.commit})
         self.update(source, commit=commit.number, is_held=False, asked=None)
 
@@ -298,16 +312,16 @@ class World:
         for name, facts in self.facts.items():
             source, version = self.state.sources[name], self.find_running(name)
             shown = {item.status for item in status.list_source_conditions(self.state, source)}
-            _require(("suspended" in shown) == facts.is_suspended, 2, "the suspension is wrong")
-            _require(("held" in shown) == facts.is_held, 2, "the hold is wrong")
+            require(("suspended" in shown) == facts.is_suspended, 2, "the suspension is wrong")
+            require(("held" in shown) == facts.is_held, 2, "the hold is wrong")
             approved = {self.find_commit(a.commit).number for a in source.gate_progress.approvals}
-            _require(facts.approved - {facts.commit} <= approved, 2, "an approval is lost")
+            require(facts.approved - {facts.commit} <= approved, 2, "an approval is lost")
             live = self.find_commit(status.find_live_commit(self.state, source))
             is_marked = find_service_difference(
                 self.state, self.state.services[f"web{_suffix(name)}"]
             )
-            _require(live.number == facts.commit, 3, f"{name} names the wrong commit")
-            _require(is_marked or live.version == version, 3, f"{name} runs another version")
+            require(live.number == facts.commit, 3, f"{name} names the wrong commit")
+            require(is_marked or live.version == version, 3, f"{name} runs another version")
 
     def describe(self) -> object:
         """Return a value that is equal for worlds which differ only in ids and times."""
@@ -401,7 +415,7 @@ class World:
     async def fail_watch(self, source: str) -> None:
         """Let the watched version fail, so that mill rolls it back."""
         facts, watch = self.facts[source], self.find_watch(source)
-        _require(watch is not None, 5, "a watch has ended although its containers still run")
+        require(watch is not None, 5, "a watch has ended although its containers still run")
         (failed, before, commit), failure = (
             facts.watched,
             DeployFailure(reason="500s", service=f"web{_suffix(source)}"),
@@ -412,9 +426,7 @@ class World:
         ):
             index = self.submit(command)
         self._finish(f"d-{index}")
-        _require(
-            self.find_running(source) == before, 4, "an automatic rollback has changed nothing"
-        )
+        require(self.find_running(source) == before, 4, "an automatic rollback has changed nothing")
         self.update(source, watched=None, undone=facts.undone - {before})
         # A commit that took over a watched hotfix or rollback is undone with it.
         if watch.origin.kind == "git" or (watch.hold and watch.hold.commit) or was_taken_over:
@@ -422,8 +434,9 @@ class World:
                 source, commit=commit, approved=facts.approved - ({facts.commit} - {commit})
             )
         if watch.origin.kind == "rollback":
+            self.update(source, failed_targets=facts.failed_targets | {failed})
             text = self._find_announcement(f"d-{index}")
-            _require("is running again" in text, 4, "an undone rollback is not reported")
+            require("is running again" in text, 4, "an undone rollback is not reported")
         elif watch.origin.kind == "git":
             earlier = [d for d in self.state.deploys.values() if d.origin.source == source]
             lost = {
@@ -437,7 +450,7 @@ class World:
                 undone=self.facts[source].undone | ({failed} - {self.commits[commit].version}),
                 approved=self.facts[source].approved - lost,
             )
-            _require(
+            require(
                 watch.origin.commit[:7] in self._find_announcement(f"d-{index}"),
                 6,
                 "no commit is named",
@@ -446,7 +459,7 @@ class World:
     def _find_announcement(self, deploy: str) -> str:
         items = list_rollback_announcements(self.state, "team", self.state.time_ms)
         texts = [item.alarm.what for item in items if item.deploy == deploy]
-        _require(len(texts) == 1, 6, f"a rollback is announced {len(texts)} times")
+        require(len(texts) == 1, 6, f"a rollback is announced {len(texts)} times")
         return texts[0]
 
     async def approve(self, source: str) -> None:
@@ -469,13 +482,15 @@ class World:
         if facts.is_suspended:
             self.update(source, is_suspended=False)
         else:
-            self.update(source, is_held=False, asked=head if head in facts.undone_commits else None)
+            self.update(source, is_held=False, asked=head)
 
-    async def rollback(self, source: str) -> None:
-        before = self.find_running(source)
-        deploy = await self._roll_back(source, SourceRollbackRequest(source, "", ADA))
+    async def rollback(self, source: str, to: str = "") -> None:
+        before, was_held = self.find_running(source), self.facts[source].is_held
+        deploy = await self._roll_back(source, SourceRollbackRequest(source, to, ADA), bool(to))
+        is_told = "already" in deploy.warnings[0] and "ada" in deploy.warnings[0]
+        require(is_told == was_held, 7, "a second rollback does not mention the first")
         task = self.state.tasks["report"]
-        _require(
+        require(
             task.digest == make_digest(self.find_running(source)), 4, "a task is not rolled back"
         )
         facts, commit = self.facts[source], self.find_commit(deploy.hold.commit).number
@@ -487,13 +502,15 @@ class World:
     async def rollback_service(self, source: str) -> None:
         await self._roll_back(source, RollbackRequest("web", None, ADA, hold=True))
 
-    async def _roll_back(self, source: str, request: Any) -> Deploy:
+    async def _roll_back(self, source: str, request: Any, is_named: bool = False) -> Deploy:
         before, task = self.find_running(source), self.state.tasks["report"].digest
+        failed_targets = set() if is_named else self.facts[source].failed_targets - {before}
         deploy_id = await self.start(request)
         version, facts = self.find_running(source), self.facts[source]
+        require(version not in failed_targets, 1, "a rollback that was undone is repeated")
         has_changed = (version, self.state.tasks["report"].digest) != (before, task)
-        _require(has_changed, 4, "a rollback has changed nothing")
-        _require(source in self._find_announcement(deploy_id), 6, "no source is named")
+        require(has_changed, 4, "a rollback has changed nothing")
+        require(source in self._find_announcement(deploy_id), 6, "no source is named")
         self.update(
             source,
             is_held=True,
@@ -511,17 +528,17 @@ class World:
         await self.start(DeployRequest(files={"app.mill": text.encode()}))
 
 
-def _require(condition: object, promise: int, message: str) -> None:
+def require(condition: object, promise: int, message: str) -> None:
     if not condition:
         raise BrokenPromiseError(f"promise {promise}: {message}")
 
 
-async def create_world(*, is_gated: bool) -> World:
+async def create_world(*, is_gated: bool, kind: type[World] = World) -> World:
     """Return a world that runs its first commit. With gates, `prod` needs staging and approval."""
     cluster = PlanningCluster()
     cluster.add_node("node-1", 1)
     names = ("staging", "prod") if is_gated else ("prod",)
-    world = World(cluster.state, (Commit(0, 0),), dict.fromkeys(names, Facts()))
+    world = kind(cluster.state, (Commit(0, 0),), dict.fromkeys(names, Facts()))
     for name in names:
         world.submit(c.PutSource(Source(name=name, url="https://git.test/app.git", path=name)))
     await world.poll_sources(*names)

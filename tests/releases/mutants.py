@@ -1,4 +1,4 @@
-"""Changes that restore faults of mill 0.9.0, to show that the tests of the promises find them."""
+"""Changes that restore faults of earlier versions, to show that the tests find them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from reconciler.fsm import apply_deploys
+from reconciler.fsm import apply_deploys, deploys_in_backups
 from reconciler.fsm.successfully_deployed_commits import find_unmasked_commits
+from reconciler.plan.releases import history, rollback_targets, source_removal
 
 _GATES = "reconciler.git.sources.release_gate_"
 
@@ -21,6 +22,7 @@ def offer_rolled_back_commits(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(f"{_GATES}decisions.list_next_commits", list_commits)
     keep_approval_after_rollback(patch)
+    release_earlier_commits(patch)
 
 
 def keep_approval_after_rollback(patch: pytest.MonkeyPatch) -> None:
@@ -67,6 +69,60 @@ def leave_tasks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("reconciler.plan.rollback._plan_task_rollback", lambda *_: ([], [], []))
 
 
+def release_earlier_commits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(f"{_GATES}evaluator.find_pending_resume", lambda *_: None)
+
+
+def mark_only_the_live_release(patch: pytest.MonkeyPatch) -> None:
+    return_to_release = history._Replay._return_to_release
+
+    def keep_skipped_releases(replay: Any, *arguments: Any) -> None:
+        others = {key: item for key, item in replay._releases.items() if key != replay._live}
+        return_to_release(replay, *arguments)
+        replay._releases.update({k: r for k, r in others.items() if r.state != "rolled_back"})
+
+    patch.setattr(history._Replay, "_return_to_release", keep_skipped_releases)
+
+
+def repeat_undone_rollback(patch: pytest.MonkeyPatch) -> None:
+    has_failed = rollback_targets._has_failed
+    patch.setattr(
+        rollback_targets,
+        "_has_failed",
+        lambda releases, release: has_failed(replace(releases, failed_rollbacks=()), release),
+    )
+
+
+def hide_earlier_rollback(patch: pytest.MonkeyPatch) -> None:
+    stage = "reconciler.executor.leader.admission.authorize_stage"
+    patch.setattr(f"{stage}._describe_earlier_rollbacks", lambda *_: [])
+
+
+def _drop_from_backups(patch: pytest.MonkeyPatch, is_dropped: Callable[[Any], object]) -> None:
+    select = deploys_in_backups.select_deploys_to_carry
+    patch.setattr(
+        deploys_in_backups,
+        "select_deploys_to_carry",
+        lambda state: {key: item for key, item in select(state).items() if not is_dropped(item)},
+    )
+
+
+def restore_without_failures(patch: pytest.MonkeyPatch) -> None:
+    _drop_from_backups(patch, lambda deploy: deploy.failure)
+
+
+def restore_without_watches(patch: pytest.MonkeyPatch) -> None:
+    _drop_from_backups(patch, lambda deploy: deploy.origin.source == "staging")
+
+
+def restore_without_releases(patch: pytest.MonkeyPatch) -> None:
+    _drop_from_backups(patch, lambda deploy: deploy.origin.source == "prod" and not deploy.failure)
+
+
+def end_hold_by_rename(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(source_removal, "find_pause_ended_by_removal", lambda *_: "")
+
+
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -78,5 +134,13 @@ MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         promote_after_interrupted_watch,
         compare_spec_hashes,
         leave_tasks,
+        release_earlier_commits,
+        mark_only_the_live_release,
+        repeat_undone_rollback,
+        hide_earlier_rollback,
+        restore_without_failures,
+        restore_without_watches,
+        restore_without_releases,
+        end_hold_by_rename,
     )
 }

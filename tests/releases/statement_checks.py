@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from reconciler.fsm.deploy_ids import deploy_number
 from tests.releases.html import Element
 from tests.releases.steps import ERROR_ALARM_WAIT_S, is_read_only
 from tests.releases.world import COMMIT_RE, Deploy, StoryWorld, find_commands, find_form, label_of
@@ -118,16 +119,19 @@ class StatementChecker:
         rollbacks = [
             d for d in deploys if d["origin"]["kind"] == "rollback" and d["outcome"] == "deployed"
         ]
+        # A lost cluster may or may not have sent its last messages.
+        restored = [d for d in deploys if deploy_number(d["id"]) < 0]
+        uncertain = sum(d in restored for d in rollbacks)
         announced = [
             line
             for line in lines
             if re.match(r"(prod|staging): .* rolled back (to \w+ )?by ada", line)
         ]
-        if len(announced) != len(rollbacks):
+        if not len(rollbacks) - uncertain <= len(announced) <= len(rollbacks):
             world.report("7-announcement", f"{len(rollbacks)} rollbacks, but the messages: {lines}")
         for deploy in deploys:
             origin = deploy["origin"]
-            if origin["kind"] == "git" and deploy["reverted_by"]:
+            if origin["kind"] == "git" and deploy["reverted_by"] and deploy not in restored:
                 pattern = (
                     rf"{origin['source']}: {origin['commit'][:7]} .* by {deploy['reverted_by']}:"
                 )

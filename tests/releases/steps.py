@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from reconciler.fsm.deploy_ids import deploy_number, make_restored_id, make_restored_index
 from tests.releases.forge import Files, StoryCommit
 from tests.releases.html import Element, parse_html
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY, Version
@@ -142,7 +143,7 @@ def retry(world: StoryWorld, source: str) -> None:
 def suspend(world: StoryWorld, name: str) -> None:
     source = world.sources[name]
     if world.run(world.admin, f"mill git suspend {name}").code == 0 and not source.suspended_since:
-        source.suspended_since = int(world.list_deploys()[-1]["id"][2:])
+        source.suspended_since = deploy_number(world.list_deploys()[-1]["id"])
 
 
 def resume(world: StoryWorld, name: str) -> None:
@@ -156,7 +157,7 @@ def _record_resume(world: StoryWorld, name: str) -> None:
     if source.suspended_since:
         source.suspended_since = None
     elif source.held is not None:
-        source.resumed, source.held = source.held, None
+        source.resumed, source.held, source.released = source.held, None, world.forge.head
 
 
 def set_mode(world: StoryWorld, name: str, mode: str) -> None:
@@ -228,14 +229,19 @@ def rollback(world: StoryWorld, source: str, role: str, *options: str) -> None:
 
 
 def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
+    """Roll a source back, with `ui` on its page, or with `to` past the previous release too."""
+    was_held = world.is_held(source)
     before, known = world.snapshot_versions(source), len(world.list_deploys())
     page = world.ada.open_page("/sources") if "ui" in options else None
     if page and (form := find_form(page, f"/sources/{source}/rollback")):
         preview = label_of(form)
         world.click(world.ada, "/sources", form)
     else:
-        output = world.run(world.ada, f"mill git rollback {source}").text
-        preview = "".join(re.findall(r"back to \w+", output)[:1])
+        to = _choose_older_release(world, source) if "to" in options else ""
+        result = world.run(world.ada, f"mill git rollback {source}{to and f' --to {to}'}")
+        preview = "".join(re.findall(r"rolling \w+ back to \w+", result.text)[:1])
+        if was_held and preview and "already rolled back" not in result.text:
+            world.report("5-second-rollback", f"{source} is held, but: {result.text}")
     if target := _finish_rollback(
         world, source, before, known, preview, list(before), has_hold=True
     ):
@@ -250,6 +256,20 @@ def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
             world.report(
                 "2-rollback-task", f"after a rollback to {target}, {name} is {task['image']}"
             )
+
+
+def _choose_older_release(world: StoryWorld, name: str) -> str:
+    """Return the commit two releases back, or "". Naming it asks for all of its versions."""
+    releases = world.reader.get_json(f"/v1/sources/{name}/releases")["releases"]
+    good = [row for row in releases if row["state"] != "rolled_back"]
+    if len(good) < 3:
+        return ""
+    source, commit = world.sources[name], world.forge.find(good[2]["commit"])
+    source.undone_versions = {
+        item for item in source.undone_versions if not world.is_version_of(commit, *item)
+    }
+    source.undone_keys.discard(getattr(commit.files, f"{name}_key"))
+    return good[2]["id"]
 
 
 def _finish_rollback(
@@ -274,7 +294,7 @@ def _finish_rollback(
     source.actions |= {(service, "rollback", "ada") for service in services}
     if has_hold:
         source.held = (source.held or set()) | changed
-        source.held_since = int(deploys[0]["id"][2:])
+        source.held_since = deploy_number(deploys[0]["id"])
     started = {start.service: start for start in world.list_starts_of(deploys[0])}
     named = re.search(COMMIT_RE, preview)
     target = world.forge.find(named[0]) if named else None
@@ -328,6 +348,48 @@ def restore(world: StoryWorld) -> None:
         world.run(world.admin, f"mill volume restore {staging} --from {prod} --yes")
 
 
+def restore_cluster(world: StoryWorld) -> None:
+    """Restore a backup file on new machines. Such a file has no images and no data of volumes."""
+    files = world.forge.head.files
+    if files.is_built or files.has_database:
+        return
+    Path("passphrase").write_text("a long enough passphrase")
+    path, option = f"{len(world.transcript)}.backup", "--passphrase-file passphrase"
+    if world.run(world.admin, f"mill backup {path} {option}").code:
+        return
+    world.wait_until_idle()
+    world.cluster.loop.run(world.cluster.reboot(loses_disks=True))
+    for command in (f"mill restore {path} {option}", "mill restore --finish"):
+        result = world.run(world.admin, command)
+        assert result.code == 0, result.text
+        world.cluster.wait(2)
+    world.create_users()
+    world.restores += 1
+    world.approved_plan = None
+    world.rollback_targets = {make_restored_id(k): v for k, v in world.rollback_targets.items()}
+    for source in world.sources.values():
+        source.held_since = make_restored_index(source.held_since)
+        if source.suspended_since:
+            source.suspended_since = make_restored_index(source.suspended_since)
+
+
+def reboot(world: StoryWorld) -> None:
+    world.transcript.append("# all machines reboot")
+    world.cluster.loop.run(world.cluster.reboot())
+    world.cluster.wait(2)
+
+
+def rename(world: StoryWorld) -> None:
+    """Try to rename production in the cluster file while it is held or suspended."""
+    if not (world.is_held("prod") or world.sources["prod"].suspended_since):
+        return
+    text = world.reader.read("mill cluster export")
+    Path("cluster.mill").write_text(text.replace('source "prod"', 'source "production"'))
+    result = world.run(world.admin, "mill cluster apply --yes --prune")
+    assert result.code != 0, "a paused source was renamed"
+    world.suggestions.clear()
+
+
 def kill_leader(world: StoryWorld, delay_s: str) -> None:
     """Kill the leader this long after the next step's action has begun."""
     world.leader_kill_delay_s = float(delay_s)
@@ -358,7 +420,7 @@ MODIFIERS = ("kill-leader", "hurry")
 STEPS: dict[str, Callable[..., None]] = {
     function.__name__.replace("_", "-"): function
     for function in (
-        *(stage, suspend),
+        *(stage, suspend, restore_cluster, reboot, rename),
         *(push, check, approve, bypass, retry, resume, set_mode, hotfix, scale, restart),
         *(rollback, rollback_source, follow_advice, restore, kill_leader, traffic, hurry, wait),
     )

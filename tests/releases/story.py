@@ -56,6 +56,10 @@ STEP_WEIGHTS = {
     "restart {source} {role}": 2,
     "rollback {source} {role}{hold}{ui}": 7,
     "rollback-source {source}{ui}": 6,
+    "rollback-source {source} to": 3,
+    "restore-cluster": 3,
+    "reboot": 1.5,
+    "rename": 1,
     "follow-advice {number}": 6,
     "restore": 0.5,
     "kill-leader {delay}": 4,
@@ -63,6 +67,8 @@ STEP_WEIGHTS = {
     "hurry": 4,
     "wait": 2.5,
 }
+DURING_WATCH = ("restart staging web", "reboot", "restore-cluster")
+AFTER_ROLLBACK = ("rollback-source prod", "rename")
 
 
 class StoryResult(NamedTuple):
@@ -103,9 +109,9 @@ def draw_story(seed: int) -> list[str]:
             steps += rng.choices(([], ["hurry"], ["kill-leader 0.3"]), (10, 1, 1))[0]
             template = "approve{ui}"
         elif template.startswith("stage") and rng.random() < 0.6:
-            template = rng.choice(("stage readme", "resume prod", "suspend staging"))
-        elif template.startswith("rollback") and rng.random() < 0.3:
-            template = rng.choice(("stage {change}", "resume {source}"))
+            template = rng.choice(("stage readme", "resume prod", "suspend staging", *DURING_WATCH))
+        elif template.startswith("rollback") and rng.random() < 0.45:
+            template = rng.choice(("stage {change}", "resume {source}", *AFTER_ROLLBACK))
         elif template.startswith("hotfix") and rng.random() < 0.4:
             template = "push hotfix"
         else:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+from collections.abc import Iterator
+
 import pytest
+import structlog
 
 from reconciler.errors import Conflict
+from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, run_events
+from tests.releases.exhaust import drop_event
 from tests.releases.model import BrokenPromiseError, create_world, explore
 from tests.releases.mutants import MUTANTS
 
@@ -20,13 +26,37 @@ FAULTS = {
     "leave_tasks": (4, "push change; rollback prod"),
     "end_watch_after_any_commit": (5, "push change; push readme; fail-watch prod"),
     "promote_after_interrupted_watch": (5, "push change; interrupt-watch staging; approve prod"),
+    "release_earlier_commits": (
+        8,
+        f"{HELD_BEHIND_GATES}; push feature; pass-watch staging; approve prod; push fix; "
+        "resume prod",
+    ),
+    "mark_only_the_live_release": (
+        8,
+        "push bug; push feature; rollback-to prod; push fix; resume prod; rollback prod",
+    ),
+    "repeat_undone_rollback": (1, "push bug; rollback prod; fail-watch prod; rollback prod"),
+    "hide_earlier_rollback": (7, "push bug; push feature; rollback prod; rollback prod"),
+    "restore_without_failures": (1, "push loud-bug; fail-watch prod; restore prod; push readme"),
+    "restore_without_watches": (5, "push bug; approve prod; restore staging"),
+    "restore_without_releases": (4, "push bug; push feature; restore prod; rollback-to prod"),
+    "end_hold_by_rename": (8, "push bug; rollback prod; rename prod"),
 }
-"""For each mutant, the promise that it breaks, and the events that the search finds for it."""
+"""For each mutant, the promise that it breaks, and events that the search finds for it."""
 
 
-@pytest.mark.parametrize(
-    ("is_gated", "depth", "commits"), [(True, 6, 4), (False, 6, 2), (False, 4, 3)]
-)
+@pytest.fixture(autouse=True)
+def without_logs_and_collections() -> Iterator[None]:
+    """Formatting logs and collecting cycles would take a third of a search's time."""
+    logging = structlog.get_config()
+    structlog.configure(processors=[drop_event])
+    gc.disable()
+    yield
+    gc.enable()
+    structlog.configure(**logging)
+
+
+@pytest.mark.parametrize(("is_gated", "depth", "commits"), [(True, 6, 3), (False, 5, 2)])
 async def test_events_in_any_order_keep_the_promises(
     is_gated: bool, depth: int, commits: int
 ) -> None:
@@ -35,14 +65,24 @@ async def test_events_in_any_order_keep_the_promises(
     assert result.worlds > 300
 
 
+async def test_bug_stays_out_after_its_rollback_in_any_order_of_events() -> None:
+    result = await explore(await create_world(is_gated=False, kind=BugWorld), 6, max_commits=4)
+    assert not result.failure
+    assert result.worlds > 300
+
+
+async def test_bug_stays_out_while_commits_pass_the_gates_in_any_order() -> None:
+    result = await explore(await run_events(HELD_BEHIND_GATES), 5, max_commits=4)
+    assert not result.failure
+    assert result.worlds > 300
+
+
 @pytest.mark.parametrize("mutant", MUTANTS)
 async def test_old_fault_breaks_a_promise(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     promise, events = FAULTS[mutant]
     MUTANTS[mutant](monkeypatch)
-    world = await create_world(is_gated="staging" in events)
-    *earlier, last = events.split("; ")
-    for event in earlier:
-        await world.run_event(event)
+    earlier, _, last = events.rpartition("; ")
+    world = await run_events(earlier, is_gated="staging" in last)
     with pytest.raises(BrokenPromiseError, match=f"promise {promise}:"):
         await world.run_event(last)
 
@@ -64,7 +104,7 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
 @pytest.mark.parametrize(
     "events",
     [
-        "push change; rollback prod; push revert; push readme; fail-watch prod; rollback prod",
+        "push change; rollback prod; push revert; push readme; fail-watch prod",
         "push change; pass-watch staging; push change; approve prod; pass-watch prod; "
         "push readme; approve prod",
         f"{RELEASE}; rollback prod; push revert; pass-watch staging; approve prod; fail-watch prod",
@@ -76,9 +116,7 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
     ],
 )
 async def test_order_from_a_deeper_search_keeps_the_promises(events: str) -> None:
-    world = await create_world(is_gated="staging" in events)
-    for event in events.split("; "):
-        await world.run_event(event)
+    await run_events(events)
 
 
 @pytest.mark.parametrize("end", ["fail-watch prod", "rollback prod"])

@@ -38,6 +38,9 @@ REGRESSIONS = {
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),
+    "resume_deploys_no_commit_before_the_head": (
+        "push web; approve; rollback-source prod; push worker; approve; stage web; resume prod"
+    ),
     "project_is_rolled_back_with_its_secret": (
         "project; push new-prod-key; approve ui; rollback-source prod"
     ),

@@ -42,8 +42,8 @@ class SourceFacts:
     `actions`: (service, kind, user) of
     each manual change. `failed_versions` and `failed_keys` were rolled back by mill, and the
     `undone_…` ones by a user. `may_retry`: a user has requested a retry that is not used up yet.
-    `resumed`: the services of the last hold, if a user has ended it. `suspended_since` is the
-    number of the last deploy before a suspension, or None.
+    `resumed`: the services of the last hold, if a user has ended it at the commit `released`.
+    `suspended_since` is the number of the last deploy before a suspension, or None.
     """
 
     name: str
@@ -59,6 +59,7 @@ class SourceFacts:
     undone_keys: set[str] = field(default_factory=set)
     may_retry: bool = False
     resumed: set[str] = field(default_factory=set)
+    released: StoryCommit | None = None
     suspended_since: int | None = None
 
 
@@ -86,6 +87,7 @@ class StoryWorld:
         self.approved_plan: ApprovedPlan | None = None
         self.rollback_targets: dict[str, tuple[str, str]] = {}
         """The source and the commit of each rollback of a whole source, by deploy."""
+        self.restores = 0
         self.check_result = "success"
         self.is_hurried = self.is_staging = False
         self.leader_kill_delay_s: float | None = None
@@ -94,7 +96,7 @@ class StoryWorld:
 
     def set_up(self, files: Files) -> None:
         self.forge.push("Add the shop", files).check = "success"
-        self.ada, self.bob = self._create_user("ada"), self._create_user("bob")
+        self.create_users()
         Path("alarm.mill").write_text('alarm "team" { slack = "chat" }')
         repository = f"{FORGE_URL}/team/app.git --forge gitea --forge-token forge"
         shop = repository + " --path shop" * bool(files.blog)
@@ -118,6 +120,9 @@ class StoryWorld:
         self.sources["prod"].approved.add(self.forge.head.sha)
         self.settle()
         assert self.running_version(self.service_name("prod", "web")), "the first deploy has failed"
+
+    def create_users(self) -> None:
+        self.ada, self.bob = self._create_user("ada"), self._create_user("bob")
 
     def service_name(self, source: str, role: str) -> str:
         project = self.forge.commits[0].files.project
