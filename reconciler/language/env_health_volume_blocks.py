@@ -26,11 +26,23 @@ from reconciler.language.schema import (
     read_block_label,
     read_nested_block,
 )
-from reconciler.language.shared_limits_and_parsers import NAME_RE, RESERVED_ENV_VARS
+from reconciler.language.shared_limits_and_parsers import (
+    NAME_RE,
+    RESERVED_ENV_VARS,
+    parse_duration_ms,
+)
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
-from reconciler.language.spec import EnvVar, HealthCheckSpec, HealthKind, Volume, VolumeBackupSpec
+from reconciler.language.spec import (
+    VERIFY_MONTHLY_MS,
+    VERIFY_NEVER_MS,
+    EnvVar,
+    HealthCheckSpec,
+    HealthKind,
+    Volume,
+    VolumeBackupSpec,
+)
 from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadCursor
-from reconciler.language.syntax_tree import Attribute, Block, BlockLabel, SyntaxValue
+from reconciler.language.syntax_tree import Attribute, Block, BlockLabel, BoolLiteral, SyntaxValue
 from reconciler.language.value_parsers import (
     InvalidValueError,
     make_choice_parser,
@@ -204,6 +216,7 @@ def render_health_block(health: HealthCheckSpec) -> dict[str, str]:
 
 
 MAX_RETAINED_BACKUPS = 365
+MAX_VERIFY_INTERVAL_MS = 365 * 24 * 3600 * 1000
 _RESTORE_FILE_RE = re.compile(r"[^/\x00-\x1f\x7f][^\x00-\x1f\x7f]{0,254}")
 
 
@@ -225,6 +238,28 @@ def _read_restore_file(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
             "use a path relative to the root of the volume, without a leading slash",
         )
     return path
+
+
+def _read_verify_interval(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
+    if isinstance(value, BoolLiteral):
+        return VERIFY_MONTHLY_MS if value.value else VERIFY_NEVER_MS
+    text = read_string(cursor, value)
+    interval_ms = parse_duration_ms(text) or 0
+    if text in ("true", "false"):  # from a variable
+        return VERIFY_MONTHLY_MS if text == "true" else VERIFY_NEVER_MS
+    if not 1000 <= interval_ms <= MAX_VERIFY_INTERVAL_MS:
+        raise InvalidValueError(
+            value.start,
+            f"must be false or a duration from 1s to 365d, not {quote_for_message(text)}",
+            'for example: verify = "7d"',
+        )
+    return interval_ms
+
+
+def _format_verify_interval(interval_ms: int) -> str:
+    if interval_ms == VERIFY_NEVER_MS:
+        return "false"
+    return value_formatting.format_duration(interval_ms)
 
 
 BACKUP_SCHEMA = BlockSchema(
@@ -251,6 +286,9 @@ BACKUP_SCHEMA = BlockSchema(
             read_argv,
             '["psql", "-c", "select 1 from users"]',
             value_formatting.format_nonempty_list,
+        ),
+        "verify": AttributeSchema(
+            "verify_ms", _read_verify_interval, '"7d"', _format_verify_interval
         ),
         "to": AttributeSchema("to", _read_backup_location, '"s3:https://s3.example.com/backups"'),
         "secret": AttributeSchema("secret", read_secret_name, '"backup-key"'),

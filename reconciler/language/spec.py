@@ -204,6 +204,7 @@ class ListenPortSpec(
 
 
 DumpEngine = Literal["", "postgres", "mariadb", "mysql", "mongodb"]
+VERIFY_NEVER_MS, VERIFY_MONTHLY_MS = -1, 30 * 24 * 3600 * 1000
 
 
 class VolumeBackupSpec(
@@ -218,7 +219,8 @@ class VolumeBackupSpec(
     verifies a restored backup. `to` and `secret` give a location other than the cluster's store,
     and its credentials.
 
-    `dump` replaces `command` with mill's own for that engine.
+    `dump` replaces `command` with mill's own for that engine. `verify_ms` is the interval of
+    automatic verifications: 0 for the default, or VERIFY_NEVER_MS.
     """
 
     schedule: str = ""
@@ -231,6 +233,7 @@ class VolumeBackupSpec(
     to: str = ""
     secret: str = ""
     dump: DumpEngine = added_in_format(12, "")
+    verify_ms: int = added_in_format(12, 0)
 
 
 class Volume(

@@ -1,0 +1,135 @@
+"""Decide when mill verifies a volume's backup by itself, and report the results. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import NamedTuple
+
+import msgspec
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_volumes import deploy_using_volumes
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    IMAGES_BACKUP_KEY,
+    BackupSnapshot,
+    Revision,
+    VolumeBackups,
+    persistent_volumes,
+)
+from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
+from reconciler.plan.backups import find_backup_policy
+
+VERIFICATION_FORMAT = 12
+MAX_DEFAULT_VERIFY_BYTES = 10_000_000_000
+"""A larger volume is verified only if its manifest sets `verify`."""
+
+
+class VerificationProblem(NamedTuple):
+    """Why the last test of a volume's backups failed, and why a later one could not run."""
+
+    failure: str = ""
+    not_run: str = ""
+
+
+def find_verification_problem(state: State, volume: str) -> VerificationProblem:
+    """Return what is wrong with the tests of a volume's backups."""
+    backups, record = state.backups.get(volume, VolumeBackups()), state.volumes.get(volume)
+    last = backups.verification
+    has_failed = last is not None and last.error and last.at_ms >= (record.made_ms if record else 0)
+    return VerificationProblem(
+        f"backup {last.snapshot} failed its test: {last.error}" if last and has_failed else "",
+        backups.not_verified_reason
+        if backups.not_verified_reason and get_verify_interval_ms(state, volume) != VERIFY_NEVER_MS
+        else "",
+    )
+
+
+def get_verify_interval_ms(state: State, volume: str) -> int:
+    """Return a volume's `verify` setting: an interval, 0 for the default, or VERIFY_NEVER_MS."""
+    policy = find_backup_policy(state, volume)
+    return policy.backup.verify_ms if policy else 0
+
+
+def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnapshot | None:
+    """Return a volume's newest backup if a test is due.
+
+    That is the case for its first backup, the first after its image or backup settings changed, and
+    after each interval. A failed test is repeated with the next backup or the next settings.
+    """
+    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
+    newest, last = backups.newest_snapshot, backups.verification
+    if newest is None or record is None or not record.node or record.preview or record.is_held:
+        return None
+    interval_ms = get_verify_interval_ms(state, volume)
+    if interval_ms == VERIFY_NEVER_MS:
+        return None
+    if last is None or now_ms - last.at_ms >= (interval_ms or VERIFY_MONTHLY_MS):
+        return newest
+    settings, changed_ms = describe_backup_settings(state, volume)
+    if last.error:
+        is_due = (newest.id, settings) != (last.snapshot, last.settings)
+    else:
+        is_due = newest.at_ms >= changed_ms and (
+            settings != last.settings or (last.taken_ms < changed_ms and newest.id != last.snapshot)
+        )
+    return newest if is_due else None
+
+
+def describe_backup_settings(state: State, volume: str) -> tuple[str, int]:
+    """Return a hash of a volume's image and backup settings, and since when they apply to it."""
+    record, policy = state.volumes.get(volume), find_backup_policy(state, volume)
+    made_ms = record.made_ms if record else 0
+    live = state.live_revision(policy.service) if policy else None
+    if policy is None or live is None:
+        return "", made_ms
+    settings, since_ms = _hash_settings(state, live, volume), live.at_ms
+    revisions = state.services[policy.service].revisions
+    for revision in sorted(revisions, key=lambda revision: -revision.number):
+        if revision.number < live.number:
+            if _hash_settings(state, revision, volume) != settings:
+                break
+            since_ms = revision.at_ms
+    return settings, max(since_ms, made_ms)
+
+
+def _hash_settings(state: State, revision: Revision, volume: str) -> str:
+    volumes = persistent_volumes(state.specs.get(revision.spec_hash))
+    blocks = [item.backup for item in volumes if item.name == volume]
+    return hashlib.sha256(msgspec.json.encode([revision.digest, blocks])).hexdigest()[:16]
+
+
+def find_competing_work(state: State, volume: str, node: str) -> str:
+    """Return the operation that an automatic test of a volume on `node` must yield to, or ""."""
+    for name, backups in state.backups.items():
+        job = backups.job
+        if job is None or (
+            name in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY) and job.kind == "backup"
+        ):
+            continue  # these follow every change, and need neither the volume nor much room
+        if name == volume or job.node == node:
+            return f"a {job.kind}"
+    for record in state.volumes.values():
+        if record.move is not None and node in (record.node, record.move.to):
+            return "a move"
+    deploys = {deploy.id for deploy in state.running_deploys()}
+    if deploys and (
+        deploy_using_volumes(state, [volume])
+        or any(item.deploy in deploys for item in state.active_allocs_and_runs(node))
+    ):
+        return "a deploy"
+    return ""
+
+
+def build_verification_result(
+    state: State, volume: str, snapshot: str, error: str, *, is_inconclusive: bool
+) -> c.RecordBackupVerification:
+    """Return the command that records a test, which ran with the settings in `state`."""
+    return c.RecordBackupVerification(
+        volume=volume,
+        snapshot=snapshot,
+        settings=describe_backup_settings(state, volume)[0],
+        error=error,
+        is_inconclusive=is_inconclusive,
+    )
