@@ -41,6 +41,8 @@ service "box" {
 }
 """
 TIMEOUT_S = 60.0
+PROMPT = " # "
+"""The end of the prompt. Before it, versions of busybox show the directory as `/` or as `~`."""
 
 
 class RemoteCli:
@@ -254,7 +256,7 @@ async def test_sigterm_stops_the_run(mill: RemoteCli) -> None:
 async def test_shell_has_a_terminal_and_exits_when_client_disconnects(mill: RemoteCli) -> None:
     def use_terminals() -> None:
         with mill.run_in_terminal("exec", "box") as terminal:
-            terminal.expect("/ #")
+            terminal.expect(PROMPT)
             terminal.write_stdin("busybox stty size\n")
             terminal.expect("33 101")
             terminal.resize(70, 20)
@@ -263,12 +265,12 @@ async def test_shell_has_a_terminal_and_exits_when_client_disconnects(mill: Remo
             terminal.write_stdin("busybox sleep 4720\n")
             wait_until(lambda: is_sleep_running("4720"), "it begins")
             terminal.write_stdin("\x03")
-            terminal.expect("/ #")
+            terminal.expect(PROMPT)
             terminal.write_stdin("exit 5\n")
             assert terminal.process.wait(TIMEOUT_S) == 5
         with mill.run_in_terminal("run", "box", "--entrypoint", "busybox", "--", "sh") as terminal:
             terminal.expect("the entrypoint `busybox` receives the command")
-            terminal.expect("/ #")
+            terminal.expect(PROMPT)
             terminal.write_stdin("busybox stty size; echo $TERM $MILL_SERVICE\n")
             terminal.expect("33 101\r\nxterm box\r\n")
             terminal.write_stdin("exit 6\n")

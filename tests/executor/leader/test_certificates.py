@@ -57,6 +57,7 @@ class CertificateHarness:
         self.create_cluster, self.front, self.clock = cluster, front, clock
         self.operations = CertificateOperations(cluster.ledger, KEY, os.urandom)
         self.reader = ParserPool()
+        self.resolved_hosts: list[str] = []
         self._task: asyncio.Task[None] | None = None
 
     def start_leader(self, advice_s: float = RENEWAL_INFO_INTERVAL_S) -> None:
@@ -72,10 +73,15 @@ class CertificateHarness:
                 _fail_if_called,
             ),
         )
+
+        async def resolve_addresses(host: str):
+            self.resolved_hosts.append(host)
+            return await lookup.resolve_addresses(host)
+
         loop = CertificateRenewalLoop(
             self.create_cluster.ledger,
             self.create_cluster.links,
-            HostDnsChecker(lookup.resolve_addresses),
+            HostDnsChecker(resolve_addresses),
             DnsChallengeSolver(tasks, lookup.authoritative_txt_records),
             KEY,
             os.urandom,
@@ -222,9 +228,9 @@ async def test_restored_copy_orders_no_certificate_until_its_restore_is_finished
     machine = cluster.replica.machine
     machine.state = replace(machine.state, restore=ClusterRestore())
     await cert_harness.register_account()
-    # An order begins at the loop's next pass. A whole deploy takes many of them.
+    # An order begins with a DNS lookup in the loop's next pass, long before a deploy has finished.
     await cluster.has_ended(await cluster.deploy(slow_start_service("other")))
-    assert (cert_harness.front.orders, cluster.ledger.state.certificates) == (0, {})
+    assert cert_harness.resolved_hosts == []
     await cluster.ledger.propose_command(c.FinishRestore())
     await cert_harness.until(lambda record: record.pair)
 
