@@ -9,10 +9,12 @@ import msgspec
 from reconciler.executor.rpc.messages import (
     ClosedRouteReport,
     FailureReport,
+    LinkReport,
     LogExportReport,
     MachineFault,
     MachineUsage,
 )
+from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 
 
@@ -27,6 +29,8 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     connection_error: str = ""
     """The leader's error when it connects to the agent, including the address."""
     runtime_error: str = ""
+    lag: NodeLag | None = None
+    links: LinkReport | None = None
     faults: tuple[str, ...] = ()
     failed_checks: tuple[MachineFault, ...] = ()
     advisories: tuple[MachineFault, ...] = ()
@@ -60,6 +64,7 @@ class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
     login_errors: tuple[str, ...] = ()
     delivery_errors: Mapping[str, str] = {}
     separate_machines: bool = False
+    leader: str = ""
 
 
 def collect_log_export_reports(

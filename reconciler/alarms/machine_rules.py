@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reconciler.alarms.alarm import Alarm, make_alarm
-from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
+from reconciler.alarms.link_rules import list_nodes_that_reach
 from reconciler.alarms.resource_rules import evaluate_resource_alarms
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
+from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.node_versions import node_mill_version
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Node
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.util.clock import format_rfc3339
@@ -157,18 +160,7 @@ def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
                 connection_error = (
                     observed.nodes[name].connection_error if name in observed.nodes else ""
                 )
-                status_line = f"{name} is down since {format_rfc3339(node.since_ms)}"
-                yield Alarm(
-                    kind=AlarmKind.NODE,
-                    subject=name,
-                    severity="failed",
-                    since_ms=node.since_ms,
-                    what=f"{name} is down{': ' * bool(connection_error)}{connection_error}",
-                    told=(f"{status_line}{': ' * bool(connection_error)}{connection_error}",),
-                    hint=f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "
-                    "if it is permanently lost, remove it",
-                    line=f"mill remove {name}",
-                )
+                yield _node_down_alarm(node, connection_error, observed)
             error = observed.nodes[name].edge_error if name in observed.nodes else ""
             if error:
                 ports = [
@@ -188,18 +180,59 @@ def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
         for name, node in state.nodes.items()
         if name in observed.nodes and observed.nodes[name].voter
     ]
-    lost = sorted(node.name for node in voters if node.status == "down")
+    causes = {node.name: _find_lost_vote_cause(node, observed.nodes[node.name]) for node in voters}
+    lost = sorted(name for name, cause in causes.items() if cause)
     if lost and len(voters) - len(lost) == len(voters) // 2 + 1:
+        is_down = state.nodes[lost[0]].status == "down"
         yield make_alarm(
             AlarmKind.MAJORITY,
             state.cluster,
             "soon",
-            f"only {len(voters) - len(lost)} of {len(voters)} voting nodes are up: if one "
-            "more fails, the cluster loses quorum and accepts no changes",
-            since_ms=state.nodes[lost[0]].since_ms,
-            cause=f"node:{lost[0]}",
+            f"only {len(voters) - len(lost)} of {len(voters)} voting nodes "
+            f"{'are up' if is_down else 'receive the log'}: if one more fails, the cluster "
+            "loses quorum and accepts no changes",
+            since_ms=state.nodes[lost[0]].since_ms if is_down else 0,
+            cause=causes[lost[0]],
             hint="restore the nodes that are down, or add a node",
         )
+
+
+def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluationInputs) -> Alarm:
+    """Create the alarm for a node that is down. It is never called lost while a node reaches it."""
+    name, detail = node.name, f": {connection_error}" if connection_error else ""
+    hint = (
+        f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "
+        "if it is permanently lost, remove it"
+    )
+    if witnesses := list_nodes_that_reach(observed, name):
+        leader, port = observed.leader or "the leader", node.agent.rpartition(":")[2]
+        detail = (
+            f": {leader} cannot reach its agent on TCP {port}, but its machine answers "
+            f"{format_name_list(witnesses)}"
+        ) + (f" ({connection_error})" if connection_error else "")
+        hint = (
+            f"check that its agent runs, and that {leader} can connect to {node.agent}; "
+            f"mill doctor on {name} checks its firewall"
+        )
+    return Alarm(
+        kind=AlarmKind.NODE,
+        subject=name,
+        severity="failed",
+        since_ms=node.since_ms,
+        what=f"{name} is down{detail}",
+        told=(f"{name} is down since {format_rfc3339(node.since_ms)}{detail}",),
+        hint=hint,
+        line="" if witnesses else f"mill remove {name}",
+    )
+
+
+def _find_lost_vote_cause(node: Node, health: ReportedNodeHealth) -> str:
+    """Return the id of the alarm that says why a voter does not help to reach a quorum, or ""."""
+    if node.status == "down":
+        return f"{AlarmKind.NODE}:{node.name}"
+    if health.lag is not None and health.lag.is_log:
+        return f"{AlarmKind.LOG if health.log_error else AlarmKind.LAG}:{node.name}"
+    return ""
 
 
 _UNREACHABLE_AGENT_HINT = (
@@ -208,5 +241,17 @@ _UNREACHABLE_AGENT_HINT = (
 
 
 def _fault_since_ms(state: State, node: str) -> int:
+    """Return when the node's current fault was recorded, or 0."""
     record = state.nodes.get(node)
-    return record.since_ms if record and record.fault else 0
+    if record is None or not record.fault:
+        return 0
+    events = (event for chunk in reversed(state.events) for event in reversed(chunk))
+    return next(
+        (
+            event.at_ms
+            for event in events
+            if isinstance(event.data, ClusterEventData)
+            and (event.data.kind, event.data.node) == ("node_faulty", node)
+        ),
+        0,
+    )

@@ -18,6 +18,7 @@ from reconciler.alarms.expiry_rules import evaluate_clock_alarms, evaluate_expir
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
+from reconciler.alarms.link_rules import evaluate_link_alarms
 from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.lower_causes import link_to_lower_causes
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
@@ -53,6 +54,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "machines": lambda c: evaluate_machine_alarms(c.state, c.observed),
     "addresses": lambda c: evaluate_address_alarms(c.state),
     "clock": lambda c: evaluate_clock_alarms(c.state, c.now_ms),
+    "links": lambda c: evaluate_link_alarms(c.state, c.observed),
     "nodes": lambda c: evaluate_node_alarms(c.state, c.observed),
     "rollbacks": lambda c: evaluate_rollback_alarms(c.state, c.now_ms),
     "services": lambda c: evaluate_service_alarms(c.state, c.now_ms),

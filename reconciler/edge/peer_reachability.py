@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
+import struct
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from time import monotonic
@@ -13,6 +15,7 @@ from typing import NamedTuple
 import structlog
 
 from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK
+from reconciler.edge.packet_size_probes import RETRY_INTERVAL_S, PacketSizeProbes
 from reconciler.net.netns import run_in_namespace
 from reconciler.util.aligned_timers import EARLY_WAKE_UP_S, time_to_next_tick_s
 from reconciler.util.asyncio_helpers import completes_within
@@ -46,6 +49,8 @@ this process is reading, because an unread reply is still a reply.
 """
 MAX_INITIAL_MISSED_PINGS = 60
 """The larger allowance for a peer that has never replied, whose tunnel may still be starting."""
+SILENT_AFTER_PINGS = 20
+"""A peer that has missed this many pings is reported to the leader. Packet loss stays below it."""
 REROUTE_TIMEOUT_S = 1.0
 """How long aborting requests waits for Envoy to drop the dead peers. A GET is retried only once,
 and would otherwise fail if that retry went to another dead peer.
@@ -56,6 +61,8 @@ KILL_REPEAT_DELAY_S = 1.0
 """A second pass after this delay closes connections that were being opened or still routed."""
 
 _ICMP_ECHO, _ICMP_ECHO_REPLY = 8, 0  # RFC 792
+_HEADER_BYTES = 28  # of IP and ICMP
+_GET_MTU, _MTU_REQUEST = 0x8921, struct.Struct("16si20x")  # SIOCGIFMTU in netdevice(7)
 
 
 class MonitoredPeer(NamedTuple):
@@ -73,7 +80,8 @@ class PeerReachabilityMonitor:
     the networks of the unresponsive peers. `pings_since_contact` is updated in place: for each peer
     that is up, the pings sent since its last reply or ping. `has_connections` returns True if the
     node may be waiting for a response from a peer. `wait_until_rerouted` returns once no new
-    request goes to the networks that `on_change` last received.
+    request goes to the networks that `on_change` last received. Peers also get pings with the MTU
+    of `full_size_device`, if that is set.
     """
 
     def __init__(
@@ -84,7 +92,11 @@ class PeerReachabilityMonitor:
         pings_since_contact: dict[str, int] | None = None,
         has_connections: Callable[[], bool] = lambda: True,
         wait_until_rerouted: Callable[[], Awaitable[object]] | None = None,
+        full_size_device: str = "",
     ) -> None:
+        self._full_size_device = full_size_device
+        self._size_probes = PacketSizeProbes()
+        self._next_size_check_at = 0.0
         self._wait_until_rerouted = wait_until_rerouted
         self._has_connections = has_connections
         self._next_round_at = 0.0  # when to ping the peers that have replied
@@ -97,6 +109,32 @@ class PeerReachabilityMonitor:
         self._unresponsive: frozenset[str] = frozenset()
         self._down: frozenset[str] = frozenset()
         self._reachable: set[str] = set()
+
+    @property
+    def responsive(self) -> list[str]:
+        """The addresses of the peers that reply to pings."""
+        return [
+            address
+            for address, missed in self._missed_pings.items()
+            if 0 <= missed <= MAX_MISSED_PINGS
+        ]
+
+    @property
+    def silent(self) -> list[str]:
+        """The addresses of the peers that have not replied for seconds."""
+        return [
+            address for address, missed in self._missed_pings.items() if missed > SILENT_AFTER_PINGS
+        ]
+
+    @property
+    def size_limits(self) -> dict[str, int]:
+        """The largest packet size that passes, by the address of each peer that has a limit."""
+        return self._size_probes.limits
+
+    @property
+    def size_suspects(self) -> list[str]:
+        """The addresses of the peers that have missed several full-size pings."""
+        return self._size_probes.suspects
 
     async def ping_peers_until_cancelled(
         self, peers: Callable[[], Iterable[MonitoredPeer]]
@@ -150,6 +188,7 @@ class PeerReachabilityMonitor:
             )
             for peer in peers
         }
+        self._send_size_probes(icmp_socket)
         up = {
             peer.address: self._pings_since_contact.get(peer.address, 0)
             for peer in peers
@@ -182,6 +221,20 @@ class PeerReachabilityMonitor:
             self._down = down
         return [(networks, mark) for networks, mark in kills if networks]
 
+    def _send_size_probes(self, icmp_socket: socket.socket) -> None:
+        now = monotonic()
+        if not self._full_size_device or now < self._next_size_check_at:
+            return
+        self._next_size_check_at = now + RETRY_INTERVAL_S
+        try:
+            request = _MTU_REQUEST.pack(self._full_size_device.encode(), 0)
+            _, mtu = _MTU_REQUEST.unpack(fcntl.ioctl(icmp_socket, _GET_MTU, request))
+        except OSError:
+            return  # the device is being recreated
+        answered = [address for address, missed in self._missed_pings.items() if not missed]
+        for address, size in self._size_probes.select_probes(self.responsive, answered, mtu, now):
+            _send_ping(icmp_socket, address, self._ping_id, size)
+
     def _read_replies(self, icmp_socket: socket.socket) -> None:
         while True:
             try:
@@ -195,6 +248,8 @@ class PeerReachabilityMonitor:
                 self._pings_since_contact.pop(address, None)
             if payload[:1] == bytes([_ICMP_ECHO_REPLY]) and payload[4:6] == self._ping_id:
                 self._missed_pings[address] = 0
+                if (size := int.from_bytes(packet[2:4])) > _HEADER_BYTES:
+                    self._size_probes.record_reply(address, size)
 
     async def _kill_connections(self, networks: frozenset[str], mark: int | None) -> None:
         """Close the connections to these networks that have socket mark `mark`, or all if it is
@@ -257,12 +312,16 @@ class TcpConnectionCounter:
         os.close(self._descriptor)
 
 
-def _send_ping(icmp_socket: socket.socket, address: str, identity: bytes) -> None:
-    """Send an ICMP echo request. A failure to send counts as a missed ping."""
+def _send_ping(
+    icmp_socket: socket.socket, address: str, identity: bytes, size: int = _HEADER_BYTES
+) -> None:
+    """Send an ICMP echo request of `size` bytes. A failure to send counts as a missed ping."""
     head = bytes([_ICMP_ECHO, 0])
     total = (head[0] << 8) + int.from_bytes(identity)
     checksum = ~(total + (total >> 16)) & 0xFFFF
     try:
-        icmp_socket.sendto(head + checksum.to_bytes(2) + identity + bytes(2), (address, 0))
+        icmp_socket.sendto(
+            head + checksum.to_bytes(2) + identity + bytes(2 + size - _HEADER_BYTES), (address, 0)
+        )
     except OSError:
         return

@@ -182,8 +182,7 @@ NOTES: dict[str, str] = {
     "node_joined": "a node joined the cluster",
     "node_ready": "a node is ready again",
     "node_down": "a node sent no heartbeat for 15 s",
-    "node_faulty": "a node's containerd cannot start containers; running containers are not "
-    "affected",
+    "node_faulty": "a node lags, or its containerd is down; running containers are not affected",
     "node_draining": "a node is being drained",
     "node_undrained": "a node accepts allocations again",
     "node_labeled": "a label was added to a node or removed; `message`: which",

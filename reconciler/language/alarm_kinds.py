@@ -79,6 +79,20 @@ class AlarmKind(StrEnum):
         in_node_list=True,
         in_doctor=True,
     )
+    LAG = "lag", AlarmTraits(
+        "a node is behind the replicated log, or its ingress is, so it gets no new containers",
+        _NODE,
+        is_node_failure=True,
+        in_node_list=True,
+        in_doctor=True,
+    )
+    LINK = "link", AlarmTraits(
+        "a port between nodes is closed, or the network between them drops large packets",
+        _NODE,
+        is_node_failure=True,
+        in_node_list=True,
+        in_doctor=True,
+    )
     MACHINE = "machine", AlarmTraits(
         "a node's machine has another problem", _NODE, in_node_list=True, in_doctor=True
     )

@@ -149,6 +149,8 @@ class ConnectionAcceptor:
                 handed_over = True
         except KeyError:
             self._on_rejected(pending.source_ip, "too many pending connections")
+        except _ClosedWithoutDataError:
+            pass  # nodes and load balancers test the port in this way
         except OSError as error:  # do not log each one during a flood
             self._on_rejected(
                 pending.source_ip,
@@ -179,6 +181,10 @@ class ConnectionAcceptor:
         victim.shutdown()
 
 
+class _ClosedWithoutDataError(ConnectionAbortedError):
+    """The client closed the connection before it sent anything."""
+
+
 async def _wait_for_first_bytes(sock: socket.socket, *, tls: bool) -> None:
     """Wait for the client's first byte or, with `tls`, its whole first TLS record (RFC 8446,
     section 5.1).
@@ -204,6 +210,8 @@ async def _peek(sock: socket.socket, size: int) -> bytes:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     await _wait_readable(sock)
     data = sock.recv(size, socket.MSG_PEEK)
+    if not data:
+        raise _ClosedWithoutDataError
     if len(data) < size:
         raise ConnectionAbortedError("connection closed by the client")
     return data

@@ -21,6 +21,7 @@ from reconciler.node.config import NodeConfig
 from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
 from reconciler.node.firewall_monitor import FirewallMonitor
 from reconciler.node.host_warnings import OptionalFeatureCache
+from reconciler.node.link_monitor import LinkMonitor
 from reconciler.node.log_export_launcher import LogExportLauncher
 from reconciler.node.network_sync import NetworkPolicyController, TunnelController
 from reconciler.node.resources.monitor import ResourceMonitor
@@ -53,6 +54,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
     optional_features: OptionalFeatureCache
     overlap_monitor: NetworkOverlapMonitor
     tunnels: TunnelController
+    links: LinkMonitor | None
     uplink: SlirpUplink
     network_policy: NetworkPolicyController
     port_monitor: PortUsageMonitor
@@ -109,6 +111,8 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
                     key=lambda correction: correction.at_ms,
                 )
             ),
+            log_index=self.ledger.state.index,
+            links=self.links.report() if self.links else None,
             held=self.port_monitor.ports_in_use,
             space=self.volumes.report_disk_space(),
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,

@@ -36,7 +36,9 @@ from reconciler.net.host_uplink_and_routes import find_route_device
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_PORT, WireGuardKeys, remove_vxlan
+from reconciler.node.link_monitor import LinkMonitor
 from reconciler.pki.tunnel_keys import TunnelKeyStore
+from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.processes import wait_for_exit
 
@@ -53,6 +55,7 @@ OLD_TUNNEL_GRACE_PERIOD_S = 60.0
 """How long old tunnels stay, for packets from nodes that learn of the change late."""
 STALLED_PEER_POLL_INTERVAL_S = 5.0
 """The check interval while no packets arrive from a peer."""
+SILENT_PEER_CHECK_INTERVAL_S = 6.0
 SESSION_EXPIRY_S = 200.0
 """WireGuard renews an active session after 120 s and ends it after 180 s; keepalives keep it
 active.
@@ -150,10 +153,15 @@ def _have_hosts_changed(hosts: dict[int, str], state: State) -> bool:
 
 
 async def watch_peer_reachability(
-    ledger: Ledger, layout: NodeNetworkLayout, edge: EdgeController, missed_pings: dict[str, int]
+    ledger: Ledger,
+    layout: NodeNetworkLayout,
+    edge: EdgeController,
+    missed_pings: dict[str, int],
+    links: LinkMonitor | None,
 ) -> None:
     """Route traffic away from unresponsive nodes and close connections to nodes that are down,
-    until cancelled. `missed_pings` receives the count for each peer address.
+    until cancelled. `missed_pings` receives the count for each peer address, and `links` reports
+    the results.
     """
     path = layout.node_netns_path
     create_socket = partial(
@@ -185,14 +193,18 @@ async def watch_peer_reachability(
     while True:
         try:
             with closing(await asyncio.to_thread(TcpConnectionCounter, path)) as counter:
-                await PeerReachabilityMonitor(
+                monitor = PeerReachabilityMonitor(
                     path,
                     create_socket,
                     edge.exclude_unreachable_networks,
                     missed_pings,
                     lambda: counter.count_established() > 0,
                     edge.wait_until_exclusions_published,
-                ).ping_peers_until_cancelled(peers)
+                    full_size_device="uplink" if links else "",
+                )
+                if links is not None:
+                    links.pings = monitor
+                await monitor.ping_peers_until_cancelled(peers)
         except (MillError, OSError) as error:
             log.warning("peers_not_watched", reason=str(error))
         await asyncio.sleep(RETRY_DELAY_S)
@@ -456,8 +468,16 @@ class TunnelController:
             changed(),
             self._resync_requested.wait(),
             *(wait_for_exit(pid) for pid in pids if pid is not None),
+            *(() if self._stalled_peers else (self._wait_for_silent_peer(),)),
             timeout_s=timeout_s,
         )
+
+    async def _wait_for_silent_peer(self) -> None:
+        await sleep_until_next_tick(SILENT_PEER_CHECK_INTERVAL_S)
+        while (
+            max(self._missed_pings.values(), default=0) * PING_INTERVAL_S < ACTIVE_TUNNEL_TIMEOUT_S
+        ):
+            await sleep_until_next_tick(SILENT_PEER_CHECK_INTERVAL_S)
 
 
 def _find_expired_sessions(

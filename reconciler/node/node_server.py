@@ -127,6 +127,7 @@ from reconciler.node.heartbeat import HeartbeatBuilder, list_failure_reports
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
+from reconciler.node.link_monitor import LinkMonitor
 from reconciler.node.local_restarts import LocalRestartController, LocalStateView
 from reconciler.node.log_clock_correction import correct_log_timestamps
 from reconciler.node.log_export_launcher import LogExportLauncher
@@ -277,6 +278,7 @@ class NodeServer:
     def _create_network_controllers(self, config: NodeConfig) -> None:
         self.overlap_monitor = NetworkOverlapMonitor(self.layout, self._send_heartbeat_now)
         self._missed_pings: dict[str, int] = {}
+        self.links = LinkMonitor(self.ledger, self.layout) if config.overlay == "vxlan" else None
         self.tunnels = TunnelController(
             self.ledger,
             self.layout,
@@ -434,7 +436,7 @@ class NodeServer:
             ledger, self.replica, runtime, self.images, self.repositories, self.log_exports
         )
         watch_peers = partial(
-            watch_peer_reachability, ledger, self.layout, edge, self._missed_pings
+            watch_peer_reachability, ledger, self.layout, edge, self._missed_pings, self.links
         )
         return [
             SupervisedLoop("disk cleanup", self.cleanup.run, in_drill=True),
@@ -476,8 +478,9 @@ class NodeServer:
         ]
 
     def _list_network_loops(self) -> list[SupervisedLoop]:
-        if self.config.overlay == "vxlan":
+        if self.links is not None:  # on a real machine
             return [
+                SupervisedLoop("port probes", self.links.run, in_drill=True),
                 SupervisedLoop("network overlaps", self.overlap_monitor.run, in_drill=True),
                 SupervisedLoop("tunnels", self.tunnels.run, in_drill=True),
                 SupervisedLoop("host checks", self.host_monitor.run, in_drill=True),
@@ -711,6 +714,7 @@ class NodeServer:
             optional_features=self.optional_features,
             overlap_monitor=self.overlap_monitor,
             tunnels=self.tunnels,
+            links=self.links,
             uplink=self.uplink,
             network_policy=self.network_policy,
             port_monitor=self.port_monitor,

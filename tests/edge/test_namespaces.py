@@ -552,3 +552,39 @@ async def test_connections_to_a_peer_that_has_recovered_stay_open(
         finally:
             watching.cancel()
             await asyncio.wait({watching})
+
+
+async def test_monitor_finds_the_size_above_which_packets_are_dropped(
+    net: NamespacePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("peer_reachability.PING", "peer_reachability.RETRY", "packet_size_probes.RETRY"):
+        monkeypatch.setattr(f"reconciler.edge.{name}_INTERVAL_S", 0.01)
+    run_ip("-n", net.node, "link", "set", "lo", "mtu", "1420")
+    rules = (
+        "add table ip narrow; add chain ip narrow in { type filter hook input priority 0; }; "
+        "add rule ip narrow in ip daddr 127.0.0.2 ip length > 1377 drop"
+    )
+    run_ip("netns", "exec", net.node, "nft", rules)
+    monitor = PeerReachabilityMonitor(
+        net.node_path,
+        lambda: create_socket_in_namespace(
+            net.node_path, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP
+        ),
+        lambda _: None,
+        full_size_device="lo",
+    )
+    peers = [MonitoredPeer(ip, f"{ip}/32") for ip in ("127.0.0.2", "127.0.0.3")]
+    watching = asyncio.create_task(monitor.ping_peers_until_cancelled(lambda: peers))
+    try:
+        async with asyncio.timeout(60):
+            while not monitor.size_limits:
+                await asyncio.sleep(0.01)
+            assert monitor.size_limits == {"127.0.0.2": 1377}
+            run_ip("-n", net.node, "link", "set", "lo", "mtu", "1377")
+            while monitor.size_limits:
+                await asyncio.sleep(0.01)
+    finally:
+        watching.cancel()
+        await asyncio.wait({watching})
+        run_ip("netns", "exec", net.node, "nft", "delete table ip narrow")
+        run_ip("-n", net.node, "link", "set", "lo", "mtu", "65536")

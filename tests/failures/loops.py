@@ -38,13 +38,14 @@ WITHOUT_ITEMS = {
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
     *("leadership", "node certificate", "peer pings", "node addresses", "ports", "log process"),
-    *("clock", "resources", "disk reserve", "log timestamps"),
+    *("lag", "port probes", "clock", "resources", "disk reserve", "log timestamps"),
     *("network overlaps", "tunnels", "host checks", "firewall", "peer routes", "uplink"),
 }
 """Loops whose pass is one operation, or reads nothing that a user has stored."""
 
 ONLY_ON_MACHINES = {
     *("keys", "spares", "undrain", "network overlaps", "tunnels", "host checks", "firewall"),
+    "port probes",
 }
 """The loops that `mill dev` does not run."""
 

@@ -65,6 +65,8 @@ class NodeHealthView(msgspec.Struct, frozen=True):
             log_error=self.raft_log_error(node),
             failures=local_failures if node == self.local_node else agent.heartbeat.failures,
             runtime_error=agent.heartbeat.runtime_error,
+            lag=agent.lag,
+            links=agent.heartbeat.links,
             faults=agent.heartbeat.warnings,
             usage=agent.heartbeat.use,
             certificate_expires_ms=agent.heartbeat.certificate_expires_ms,

@@ -262,8 +262,13 @@ def _diagnose_cluster(settings: CliSettings) -> list[DiagnosedNodeProblem]:
                 description = message.removeprefix(f"{row.subject}: ").removeprefix(
                     f"{row.subject} "
                 )
-                # Removing a node only helps if it is gone for good, so keep the hint's condition.
-                line = f"{row.hint}: {row.line}" if row.kind == "node" else row.line or row.hint
+                # Removing a node only helps if it is gone for good, and an MTU must be set on
+                # several machines, so keep those hints.
+                line = (
+                    f"{row.hint}: {row.line}"
+                    if row.line and row.kind in ("node", "link")
+                    else row.line or row.hint
+                )
                 findings.append(DiagnosedNodeProblem(row.subject, description, line))
     return sorted(findings)
 

@@ -35,6 +35,7 @@ from reconciler.executor.rpc.messages import (
     decode_report,
     encode,
 )
+from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
@@ -105,6 +106,7 @@ class AgentConnection(msgspec.Struct):
     format: int = 1
     version: str = ""
     connection_error: str = ""
+    lag: NodeLag | None = None
     requests: asyncio.Queue[AgentRequest] = msgspec.field(
         default_factory=lambda: asyncio.Queue(MAX_QUEUED_REQUESTS)
     )

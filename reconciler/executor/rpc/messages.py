@@ -407,6 +407,28 @@ class LogExportReport(VersionedStruct, frozen=True, kw_only=True):
     loss: LogExportLoss | None = None
 
 
+class PacketSizeLimit(VersionedStruct, frozen=True):
+    """The largest packet that reaches `node` and returns, through this machine's `device`."""
+
+    node: str
+    bytes: int
+    device: str = ""
+
+
+class LinkReport(VersionedStruct, frozen=True, kw_only=True):
+    """What a node reaches of the others.
+
+    `reached`: the nodes that answer its pings on the container network. `silent`: those that have
+    not for seconds. `closed_ports`: the TCP ports to which it cannot connect. `size_limits`: the
+    links that drop full-size packets.
+    """
+
+    reached: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+    closed_ports: tuple[tuple[str, int], ...] = ()
+    size_limits: tuple[PacketSizeLimit, ...] = ()
+
+
 class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     """An agent's periodic report that its node is alive.
 
@@ -427,6 +449,8 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `failures`: its loops, and items of loops, that are failing.
     `closed_routes`: the routes that its Envoy has rejected.
     `certificate_expires_ms`: the end of the node's own certificate.
+    `log_index`: the newest log entry that it has applied.
+    `links`: set on real machines, but not on nodes of `mill dev`.
     """
 
     at_ms: int
@@ -452,6 +476,8 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     certificate_expires_ms: int = added_in_format(1, 0)
     paused: tuple[str, ...] = added_in_format(1, ())
     """The allocations that a backup has paused."""
+    log_index: int | None = added_in_format(1, None)
+    links: LinkReport | None = added_in_format(1, None)
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

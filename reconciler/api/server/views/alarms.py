@@ -44,6 +44,7 @@ def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple
             if backend.certificates
             else (),
             login_errors=tuple(backend.logins.warnings(state)) if backend.logins else (),
+            leader=backend.ledger.leader or "",
             separate_machines=nodes_run_on_separate_machines(state),
             delivery_errors=notifier.delivery_errors if notifier else {},
         ),

@@ -223,18 +223,30 @@ class AllocHealingController(msgspec.Struct):
                         c.SetNodeStatus(node.name, "ready", "heartbeats resumed")
                     )
                 elif node.status != "down" and agent.connected:
-                    await self._record_runtime_fault(node, agent.heartbeat.runtime_error, now)
+                    error = agent.heartbeat.runtime_error or self._describe_lag(agent)
+                    await self._record_runtime_fault(node, error, now)
+
+    def _describe_lag(self, agent: AgentConnection) -> str:
+        """Return why a node lags too much for new containers, or "".
+
+        If all nodes lag, the cause is not theirs, and it may take a deploy to remove it.
+        """
+        if agent.lag is None or all(
+            other.lag for other in self.agents.all_connections() if other.connected
+        ):
+            return ""
+        return agent.lag.description
 
     async def _record_runtime_fault(self, node: Node, error: str, now: float) -> None:
-        """Record a lasting containerd outage, which blocks placement on the node, or
-        its recovery.
+        """Record a lasting containerd outage or lag, which blocks placement on the node, or its
+        end.
         """
         if bool(error) == bool(node.fault):
             self._fault_since.pop(node.name, None)
         elif (
             not error or now - self._fault_since.setdefault(node.name, now) > RUNTIME_FAULT_GRACE_S
         ):
-            reason = error[:MAX_FAULT_CHARS] or "containerd has recovered"
+            reason = error[:MAX_FAULT_CHARS] or "it can start containers again"
             with contextlib.suppress(MillError):  # older nodes do not support this entry
                 await self.ledger.propose_command(
                     c.SetNodeStatus(node.name, "ready", reason, error[:MAX_FAULT_CHARS])

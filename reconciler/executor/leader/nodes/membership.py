@@ -128,6 +128,9 @@ class _MembershipView(msgspec.Struct, frozen=True):
             and self.now_ms - node.since_ms > VOTER_REPLACE_DELAY_MS
         ):
             return 1
+        peer = self.progress.get(name)
+        if peer is not None and peer.last_response_age_s * 1000 > VOTER_REPLACE_DELAY_MS:
+            return 1  # its agent may be reachable, but its log is not
         return 2 if node.draining else 3
 
     def voter_rank(self, name: str) -> tuple[int, bool, bool, bool]:

@@ -1,0 +1,124 @@
+"""Alarms about the links between nodes, and about nodes that lag behind the Raft log. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.util.containment import contain
+
+Link = tuple[str, str]
+"""The node that has tested a link, and the node at its other end."""
+
+
+def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    """Yield alarms for closed ports, dropped large packets and lagging nodes."""
+    closed = list(_closed_port_alarms(state, observed))
+    yield from closed
+    yield from _packet_size_alarms(observed)
+    for name, health in sorted(observed.nodes.items()):
+        with contain("node", name):
+            if health.lag is None or name not in state.nodes or health.log_error:
+                continue
+            port = state.nodes[name].log.rpartition(":")[2]
+            causes = (alarm.id for alarm in closed if alarm.subject == name and port in alarm.what)
+            yield make_alarm(
+                AlarmKind.LAG,
+                name,
+                "failed",
+                f"{name}: {health.lag.description}, so it may route requests to containers that "
+                "have stopped",
+                since_ms=health.lag.since_ms,
+                cause=next(causes, "") if health.lag.is_log else "",
+                hint=f"check that TCP {port} is open between {name} and the other nodes, and that "
+                "its disk responds"
+                if health.lag.is_log
+                else f"check whether Envoy or the DNS process hangs on {name}",
+            )
+
+
+def list_nodes_that_reach(observed: AlarmEvaluationInputs, node: str) -> list[str]:
+    """Return the nodes whose pings the machine of `node` answers."""
+    return [
+        name
+        for name, health in sorted(observed.nodes.items())
+        if health.links is not None and node in health.links.reached
+    ]
+
+
+def _closed_port_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    ports: dict[Link, set[int]] = {}
+    for name, health in observed.nodes.items():
+        for peer, port in health.links.closed_ports if health.links else ():
+            node, peer_health = state.nodes.get(peer), observed.nodes.get(peer)
+            if node is None or node.status == "down":
+                continue
+            if not (peer_health and peer_health.log_error and node.log.endswith(f":{port}")):
+                ports.setdefault((name, peer), set()).add(port)
+    for name, peers, links in _group_by_common_node(ports):
+        numbers = [str(port) for port in sorted(set().union(*(ports[link] for link in links)))]
+        summary = f"{name}: no connection with {format_name_list(peers)} on TCP "
+        yield _link_alarm(
+            name,
+            "ports",
+            summary + format_name_list(numbers),
+            "open the cluster's ports in the firewalls of these machines, and in the network "
+            "between them",
+        )
+
+
+def _packet_size_alarms(observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    limits = {
+        (name, limit.node): limit
+        for name, health in observed.nodes.items()
+        for limit in (health.links.size_limits if health.links else ())
+    }
+    if not limits:
+        return
+    # One narrow network usually affects every link, and one MTU fixes them all.
+    name, _, _ = next(_group_by_common_node(limits))
+    others = sorted({node for link in limits for node in link} - {name})
+    size = min(limit.bytes for limit in limits.values())
+    devices = sorted((link[0] != name, limit.device) for link, limit in limits.items())
+    line = f"ip link set dev {devices[0][1] or 'DEVICE'} mtu {size}"
+    yield _link_alarm(
+        name,
+        "mtu",
+        f"{name}: the network to {format_name_list(others)} drops packets larger than about "
+        f"{size} bytes, so large responses hang",
+        "lower the MTU on each of these machines, also in its network configuration; mill adopts "
+        "it within 30 s",
+        line,
+    )
+
+
+def _link_alarm(name: str, part: str, summary: str, hint: str, line: str = "") -> Alarm:
+    return Alarm(
+        kind=AlarmKind.LINK,
+        subject=name,
+        part=part,
+        severity="failed",
+        what=summary,
+        told=(f"{summary}; lower the MTU of these machines: {line}" if line else summary,),
+        hint=hint,
+        line=line,
+    )
+
+
+def _group_by_common_node(links: Collection[Link]) -> Iterator[tuple[str, list[str], list[Link]]]:
+    """Attribute faulty links to as few nodes as possible. Yield each with its peers and links.
+
+    A machine that is cut off cannot reach the others either, and they are not at fault.
+    """
+    remaining = sorted(links)
+    while remaining:
+        degrees = Counter(node for pair in set(map(frozenset, remaining)) for node in pair)
+        targets = Counter(target for _, target in remaining)
+        name = max(sorted(degrees), key=lambda node: (degrees[node], targets[node]))
+        own = [link for link in remaining if name in link]
+        yield name, sorted({node for link in own for node in link} - {name}), own
+        remaining = [link for link in remaining if name not in link]
