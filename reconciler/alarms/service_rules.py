@@ -177,7 +177,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 ),
                 "",
             )
-            yield _missing_replicas_alarm(
+            yield _unknown_health_alarm(state, name, allocs) or _missing_replicas_alarm(
                 name,
                 spec,
                 state,
@@ -213,6 +213,23 @@ def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
             + "; raise its health `timeout` if it is only slow"
         )
     return "; ".join(clauses)
+
+
+def _unknown_health_alarm(state: State, name: str, allocs: list[Allocation]) -> Alarm | None:
+    """Return the alarm for a service that may still serve, because a node reaches its machine."""
+    for alloc in allocs:
+        if alloc.is_unknown and (witnesses := state.nodes[alloc.node].reached_by):
+            return make_alarm(
+                AlarmKind.SERVICE,
+                name,
+                "failed",
+                f"the health of {name} is unknown, because {alloc.node} is down; nodes that reach "
+                f"it, such as {witnesses[0]}, still send it traffic",
+                since_ms=alloc.ended_ms,
+                cause=f"node:{alloc.node}",
+                hint=f"start the agent of {alloc.node}, or repair its connection to the leader",
+            )
+    return None
 
 
 def _count_planned_gaps(

@@ -200,7 +200,7 @@ class BypassConnectionTracker:
         """Return the addresses whose container has ended, or whose node has long been silent."""
         if not addresses or self._state is None:
             return set()
-        active = {holder.address for holder in self._state.active_allocs_and_runs()}
+        active = {holder.address for holder in self._state.containers_with_addresses()}
         silent = [
             IPv4Network(network)
             for network, since in self._unreachable_since.items()

@@ -66,11 +66,15 @@ _GET_MTU, _MTU_REQUEST = 0x8921, struct.Struct("16si20x")  # SIOCGIFMTU in netde
 
 
 class MonitoredPeer(NamedTuple):
-    """Another node: its address to ping, its container network, and whether it is marked down."""
+    """Another node: its address to ping, its container network, and whether it is marked down.
+
+    `has_unknown`: it is down, but has containers that stay in service while it answers pings.
+    """
 
     address: str
     network: str
     down: bool = False
+    has_unknown: bool = False
 
 
 class PeerReachabilityMonitor:
@@ -208,7 +212,11 @@ class PeerReachabilityMonitor:
             for peer in peers
             if self._missed_pings.get(peer.address, 0) > MAX_MISSED_PINGS
         )
-        down = frozenset(peer.network for peer in peers if peer.down)
+        down = frozenset(
+            peer.network
+            for peer in peers
+            if peer.down and (not peer.has_unknown or peer.network in unresponsive)
+        )
         self._reachable = {peer.network for peer in peers} - unresponsive - down
         kills: list[tuple[frozenset[str], int | None]] = []
         if unresponsive != self._unresponsive:

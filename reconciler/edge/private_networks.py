@@ -43,7 +43,7 @@ class IncrementalPrivateNetworks:
             )
             containers += state.active_allocs_of_service(name)
         for container in containers:
-            has_ended = container.status in ENDED_STATUSES
+            has_ended = container.status in ENDED_STATUSES and not container.is_unknown
             network = "" if has_ended else network_of_container(state, container)
             self._move(("container", container.id), network, container.address)
         gone: list[AllocOrRun] = [*removed, *removed_runs]

@@ -39,7 +39,8 @@ class UpstreamEndpoint(msgspec.Struct, frozen=True, gc=False, order=True):
     """The address of one allocation to which the edge proxy forwards a service's traffic.
 
     `draining`: it finishes active requests but gets no new ones. `alloc`: its ID, for the access
-    log. `unhealthy`: it was healthy before, but its probe now fails.
+    log. `unhealthy`: it was healthy before, but its probe now fails. `unknown`: its node is
+    down, so it is used only while that node answers pings.
     """
 
     ip: str
@@ -47,6 +48,7 @@ class UpstreamEndpoint(msgspec.Struct, frozen=True, gc=False, order=True):
     draining: bool = False
     alloc: str = ""
     unhealthy: bool = False
+    unknown: bool = False
 
 
 def routable_endpoints(endpoints: Iterable[UpstreamEndpoint]) -> tuple[UpstreamEndpoint, ...]:
@@ -407,7 +409,7 @@ def exclude_endpoints_in_networks(
 ) -> EdgeRoutingTable:
     """Return the table without endpoints in `networks` (such as `10.77.2.0/24`).
 
-    A service with no other endpoints keeps them, since they may recover.
+    A service with no other endpoints keeps them, since they may recover, unless their node is down.
     """
     if not networks:
         return table
@@ -419,8 +421,13 @@ def exclude_endpoints_in_networks(
             for endpoint in cluster.endpoints
             if not any(ipaddress.IPv4Address(endpoint.ip) in network for network in excluded)
         )
-        serves = any(not endpoint.draining for endpoint in endpoints)
-        return msgspec.structs.replace(cluster, endpoints=endpoints) if serves else cluster
+        if all(endpoint.draining for endpoint in endpoints):
+            endpoints = tuple(
+                endpoint
+                for endpoint in cluster.endpoints
+                if not endpoint.unknown or endpoint in endpoints
+            )
+        return cluster if endpoints == cluster.endpoints else replace(cluster, endpoints=endpoints)
 
     return msgspec.structs.replace(table, clusters=tuple(map(filter_cluster, table.clusters)))
 
@@ -445,6 +452,8 @@ def allocation_endpoint_on_port(
 ) -> UpstreamEndpoint | None:
     """Return an allocation's endpoint on any port, or None if it must not receive traffic."""
     if alloc.status in ENDED_STATUSES:
+        if alloc.is_unknown:
+            return UpstreamEndpoint(alloc.address, port, alloc=alloc.id, unknown=True)
         return None
     make_endpoint = partial(UpstreamEndpoint, alloc.address, port, alloc=alloc.id)
     if alloc.status == "stopping":
@@ -536,7 +545,7 @@ def private_network_members(state: State) -> PrivateNetworks:
         spec = service_spec_used_for_routing(state, service)
         if spec is not None and spec.network:
             addresses[spec.network].append(service.vip)
-    for holder in state.active_allocs_and_runs():
+    for holder in state.containers_with_addresses():
         name = network_of_container(state, holder)
         if name:
             addresses[name].append(holder.address)
@@ -550,7 +559,9 @@ def network_of_container(state: State, holder: AllocOrRun) -> str:
     """
     if isinstance(holder, Allocation):
         service_spec = (
-            state.live_spec(holder.service) if holder.live else find_spec_of_alloc(state, holder)
+            state.live_spec(holder.service)
+            if holder.live or holder.is_unknown
+            else find_spec_of_alloc(state, holder)
         )
         return service_spec.network if service_spec else ""
     task_spec = state.task_specs.get(holder.spec_hash)

@@ -62,6 +62,7 @@ class Node(ImmutableRecord, frozen=True, kw_only=True):
     - `keys`: the public keys with which peers encrypt traffic to it, by generation.
     - `cdi_devices`: the CDI names of the devices that it last reported, such as GPUs.
     - `labels`: the names that an admin gave it, for a workload's `nodes`; sorted.
+    - `reached_by`: while it is down, nodes whose pings its machine answers.
     """
 
     name: str
@@ -83,6 +84,7 @@ class Node(ImmutableRecord, frozen=True, kw_only=True):
     keys: tuple[tuple[int, str], ...] = added_in_format(3, ())
     labels: tuple[str, ...] = added_in_format(6, ())
     cdi_devices: tuple[str, ...] = added_in_format(6, ())
+    reached_by: tuple[str, ...] = added_in_format(12, ())
 
     @property
     def is_schedulable(self) -> bool:
@@ -258,6 +260,7 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     - `standby`: replaced, but still running without traffic during the watch period.
     - `oom_kills`, `refused_forks`: the limit hits of the current start that events have recorded.
     - `local_restarts`: further starts, which its node made without a leader.
+    - `unknown_with`: its volume directories, while it is lost but may still serve.
     - `failed_starts`: how many starts in a row had failed before the current one.
     """
 
@@ -291,6 +294,12 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     refused_forks: int = added_in_format(6, 0)
     local_restarts: int = added_in_format(9, 0)
     failed_starts: int = added_in_format(12, 0)
+    unknown_with: tuple[str, ...] = added_in_format(12, ())
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the allocation is `lost` only because its node is down, and is still routed."""
+        return bool(self.unknown_with)
 
     @property
     def is_restarting_after_planned_exit(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,7 +15,13 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import NodeVolumeManager
 from reconciler.executor.containerd.cdi_devices import list_device_names
 from reconciler.executor.containerd.daemon import ContainerdSupervisor
-from reconciler.executor.rpc.messages import ClosedRouteReport, FailureReport, Heartbeat
+from reconciler.executor.rpc.messages import (
+    ClosedRouteReport,
+    FailureReport,
+    Heartbeat,
+    MachineUsage,
+    VolumeSpaceReport,
+)
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node.config import NodeConfig
@@ -27,11 +34,21 @@ from reconciler.node.network_sync import NetworkPolicyController, TunnelControll
 from reconciler.node.resources.monitor import ResourceMonitor
 from reconciler.pki.certificates import NodeIdentity
 from reconciler.raft.async_replica import RaftReplica
+from reconciler.util.bounded_call import BoundedCall
 from reconciler.util.clock import RealClock
 from reconciler.util.containment import FailureTracker, contain
 
+HANGING_DISK_WARNING = "the file system of its data directory or its volumes does not respond"
 MAX_REPORTED_FAILURES = 100
 """Keeps heartbeats small, but exceeds the number of loops. More failures share one cause."""
+
+
+class _FileReadings(NamedTuple):
+    """The parts of a heartbeat that come from file systems, any of which may hang."""
+
+    space: VolumeSpaceReport | None
+    usage: MachineUsage | None
+    cdi_devices: tuple[str, ...]
 
 
 class HeartbeatBuilder(msgspec.Struct, kw_only=True):
@@ -61,6 +78,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
     firewall_monitor: FirewallMonitor
     host_monitor: HostMonitor
     get_drift: Callable[[], DriftCorrector | None]
+    _file_reads: BoundedCall[_FileReadings] | None = None
 
     def build(self) -> Heartbeat:
         """Build a heartbeat, or else a bare one: without any, the node would count as down."""
@@ -71,13 +89,25 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             edge_index=self.edge.served_log_index,
             log_error=self.replica.disk_failure_reason,
             runtime_error=self.containerd_supervisor.error,
-            cdi_devices=node.cdi_devices
-            if (node := self.ledger.state.nodes.get(self.config.name))
-            else (),
+            cdi_devices=self._list_recorded_devices(),
             failures=list_failure_reports(self.failures),
         )
 
+    def _list_recorded_devices(self) -> tuple[str, ...]:
+        node = self.ledger.state.nodes.get(self.config.name)
+        return node.cdi_devices if node else ()
+
+    def _read_files(self) -> _FileReadings:
+        return _FileReadings(
+            self.volumes.report_disk_space(), self.resources.report(), list_device_names()
+        )
+
     def _build_full(self) -> Heartbeat:
+        if self._file_reads is None:
+            self._file_reads = BoundedCall(self._read_files)
+        files = self._file_reads.call()
+        disk_warning = HANGING_DISK_WARNING if self._file_reads.is_hanging else ""
+        files = files or _FileReadings(None, None, self._list_recorded_devices())
         edge, drift = self.edge, self.get_drift()
         closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES]
         return Heartbeat(
@@ -95,6 +125,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
                 *filter(
                     None,
                     [
+                        disk_warning,
                         self.uplink.error,
                         self.network_policy.error,
                         drift.warning if drift else "",
@@ -114,13 +145,13 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             log_index=self.ledger.state.index,
             links=self.links.report() if self.links else None,
             held=self.port_monitor.ports_in_use,
-            space=self.volumes.report_disk_space(),
+            space=files.space,
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
-            use=self.resources.report(),
+            use=files.usage,
             certificate_expires_ms=self.identity_store.expires_ms,
             faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
             advisories=self.optional_features.list_missing(),
-            cdi_devices=list_device_names(),
+            cdi_devices=files.cdi_devices,
             log_exports=self.log_exports.list_reports(),
             ipv6_addresses=edge.list_ingress_ipv6_addresses(),
             failures=list_failure_reports(self.failures),

@@ -175,7 +175,8 @@ async def watch_peer_reachability(
     def peers() -> tuple[MonitoredPeer, ...]:
         nonlocal cached
         nodes = ledger.state.nodes
-        if cached[0] is not nodes:
+        if cached[0] is not nodes:  # containers become unknown only as their node goes down
+            unknown = {container.node for container in ledger.state.unknown_containers()}
             cached = (
                 nodes,
                 tuple(
@@ -183,6 +184,7 @@ async def watch_peer_reachability(
                         addresses.overlay_address(node.number),
                         addresses.node_subnet(node.number),
                         node.status == "down",
+                        node.name in unknown,
                     )
                     for node in nodes.values()
                     if node.number != layout.number

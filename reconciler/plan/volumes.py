@@ -19,6 +19,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
     InactiveVolumeCopy,
+    Node,
     VolumeRecord,
     persistent_volumes,
 )
@@ -107,8 +108,7 @@ def volume_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
             return (
                 f"volume {record.name} is on {name}, which is "
                 f"{'down' if node else 'no longer in the cluster'}",
-                "start that node; if it is permanently lost, run mill volume forget --lost "
-                f"{record.name} --restore (without --restore, the volume starts empty)",
+                advise_on_volume_of_down_node(record.name, node),
             )
         if node.status == "draining":
             return (
@@ -130,6 +130,22 @@ def volume_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
             f"move them to one node with: mill volume move {min(node_by_volume)} NODE",
         )
     return "", ""
+
+
+def advise_on_volume_of_down_node(volume: str, node: Node | None) -> str:
+    """Return what to do about a volume whose node is down or removed.
+
+    Giving up the data of a machine that still runs would leave two writers.
+    """
+    if node is not None and node.reached_by:
+        return (
+            f"its machine is running, as {node.reached_by[0]} reaches it: start its agent, or "
+            "repair its connection to the leader"
+        )
+    return (
+        f"start that node; if it is permanently lost, run mill volume forget --lost {volume} "
+        "--restore (without --restore, the volume starts empty)"
+    )
 
 
 def requested_volume_size(state: State, record: VolumeRecord) -> int:

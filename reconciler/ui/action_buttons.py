@@ -241,7 +241,7 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                 confirmation_text=name,
                 steps=(
                     f"Abandons the data on {volume.node}. Use this only if the node is "
-                    "permanently lost.",
+                    "permanently lost, and its machine is off.",
                     f"{join_names(services)} "
                     f"{choose_singular_or_plural(services, 'starts', 'start')} on "
                     "another node with an empty volume. To start with the newest backup instead, "

@@ -203,7 +203,8 @@ class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     """An instance of a service on a node. Other containers connect to it at `address`.
 
     `memory` is reserved, and is also the limit unless `memory_max` is present. With
-    `cpu_is_default`, `cpu` is only a weight and not guaranteed.
+    `cpu_is_default`, `cpu` is only a weight and not guaranteed. If `unknown`, it is `lost` because
+    its node is down, but nodes that reach it still use it, and it may become `healthy` again.
     """
 
     id: str
@@ -218,6 +219,7 @@ class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     reason: str = ""
     memory_max: int | UnsetType = UNSET
+    unknown: bool | UnsetType = UNSET
 
 
 class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -140,8 +140,9 @@ def _build_service_record(
 
 def _build_allocation_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
     if isinstance(alloc, TaskRun):
-        return None if alloc.has_ended else dns.DnsAllocationRecord(alloc.address)
-    if alloc.status not in _STARTED_STATUSES:
+        is_gone = alloc.has_ended and not alloc.is_unknown
+        return None if is_gone else dns.DnsAllocationRecord(alloc.address)
+    if alloc.status not in _STARTED_STATUSES and not alloc.is_unknown:
         return None
     return dns.DnsAllocationRecord(alloc.address, alloc.service)
 
@@ -150,15 +151,15 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
     """Return a container's record, from the moment that it has an address: it may send a query
     right at its start.
     """
+    if alloc.status in ENDED_STATUSES and not alloc.is_unknown:
+        return None
     if isinstance(alloc, TaskRun):
-        task = None if alloc.has_ended else state.task_specs.get(alloc.spec_hash)
+        task = state.task_specs.get(alloc.spec_hash)
         if task is None:
             return None
         return dns.DnsContainerRecord(
             alloc.address, task.dns_namespace, task.network, task.hostname.lower()
         )
-    if alloc.status in ENDED_STATUSES:
-        return None
     # `aliases` and `network` change without a new container.
     spec = (state.live_spec(alloc.service) if alloc.live else None) or find_spec_of_alloc(
         state, alloc
@@ -182,6 +183,8 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
 def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
     if alloc.status == "stopping":
         return "stopping"
+    if alloc.is_unknown:
+        return "serving"
     if alloc.status == "healthy" and (
         alloc.live or alloc.ahead or is_service_in_first_deploy(state, alloc)
     ):

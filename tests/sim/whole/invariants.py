@@ -158,19 +158,23 @@ class ClusterInvariants:
 
     def _check_routes(self, state: State) -> None:
         by_holder_address: dict[str, AllocOrRun] = {}
-        for holder in state.active_allocs_and_runs():
+        for holder in (*state.active_allocs_and_runs(), *state.unknown_containers()):
+            if holder.node not in state.nodes:
+                continue  # an unknown run of a removed node
             other = by_holder_address.setdefault(holder.address, holder)
             if other is not holder:
                 raise InvariantViolationError(f"{holder.id} and {other.id} share {holder.address}")
         by_address = {
             (alloc.address, alloc.port): alloc
             for alloc in state.allocations.values()
-            if alloc.status not in ENDED_STATUSES
+            if alloc.status not in ENDED_STATUSES or alloc.is_unknown
         }
         for service, ip, port in serving_endpoints(build_edge_routing_table(state)):
             alloc = by_address[ip, port]
             first = not state.services[service].live
-            if not (alloc.live or alloc.ahead or first) or alloc.service != service:
+            if alloc.is_unknown:
+                self._check_serves_current_data(state, alloc)
+            elif not (alloc.live or alloc.ahead or first) or alloc.service != service:
                 raise InvariantViolationError(
                     f"{service} is routed to {alloc.id}, which is not live"
                 )
@@ -178,6 +182,19 @@ class ClusterInvariants:
                 raise InvariantViolationError(
                     f"{service} is routed to {alloc.id}, which was never healthy"
                 )
+
+    def _check_serves_current_data(self, state: State, alloc: Allocation) -> None:
+        """Check that a routed container on a down node is its service's only one, and mounts the
+        directories that the log names.
+        """
+        container = self._world.all_nodes[alloc.node].containers.by_alloc.get(alloc.id)
+        mounts = container.request.mounts if container else ()
+        if (
+            any(state.active_allocs_of_service(alloc.service))
+            or (container is not None and container.request.leased)
+            or any(state.volumes[mount.name].folder != mount.folder for mount in mounts)
+        ):
+            raise InvariantViolationError(f"{alloc.id} is routed, though it was superseded")
 
     def _check_events(self, before: State, after: State) -> None:
         """Check that event indexes match their entry and increase, and that each deploy

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -10,7 +11,15 @@ from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.rules import evaluate_alarms
 from reconciler.api.server.node_health_view import NodeHealthView
+from reconciler.edge.routing_table import exclude_endpoints_in_networks
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import Allocation
+from reconciler.language.spec import Volume
 from tests.sim.whole import mutants, stories
+from tests.sim.whole.invariants import serving_endpoints
+from tests.sim.whole.process import SimProcess
+from tests.sim.whole.test_holds import send
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 
@@ -60,10 +69,108 @@ def test_node_without_the_log_raises_an_alarm_and_gets_no_containers() -> None:
     stories.run_story(log_port_is_blocked)
 
 
+def cut_leader_from_database(
+    recorder: stories.StoryRecorder, **changes: object
+) -> tuple[Allocation, SimClusterNode]:
+    """Deploy a database, and cut only the link between its node and the leader. Return its
+    allocation and the node that reaches both.
+    """
+    world, leader = recorder.world, recorder.wait_for_leader()
+    far, middle = list_followers(recorder)
+    volume = Volume(name="data", path="/data", size_bytes=10**9)
+    world.registry_failure_rate = 0.0
+    recorder.deploy("db is deployed", service("db", volumes=(volume,), **changes))
+    recorder.wait_for_deploys()
+    assert send(recorder, partial(move_volume, far.name)) is None
+    (alloc,) = world.cluster_invariants.newest.active_allocs_of_service("db")
+    for direction in ((leader.name, far.name), (far.name, leader.name)):
+        world.cut(*direction)
+        world.streams.cut.add(direction)
+    recorder.until(lambda: world.cluster_invariants.newest.nodes[far.name].status == "down")
+    wait(recorder, 1)
+    return alloc, middle
+
+
+async def move_volume(node: str, process: SimProcess) -> None:
+    """Move the database to a node, unless it is there, and wait until it is healthy."""
+    if process.ledger.state.volumes["data"].node != node:
+        await process.ledger.propose_command(c.MoveVolumes(("data",), node))
+    await process.ledger.wait_until(
+        lambda state: any(a.status == "healthy" for a in state.active_allocs_on_node(node))
+    )
+
+
+def list_routed(node: SimClusterNode, *unreachable: Allocation) -> list[str]:
+    networks = frozenset(f"{alloc.address}/32" for alloc in unreachable)
+    return [
+        ip for _, ip, _ in serving_endpoints(exclude_endpoints_in_networks(node.edge, networks))
+    ]
+
+
+def heal_and_find_database(recorder: stories.StoryRecorder, old: Allocation) -> Allocation:
+    invariants = recorder.world.cluster_invariants
+    recorder.world.heal()
+    recorder.until(lambda: invariants.newest.nodes[old.node].status == "ready")
+    wait(recorder, 6)
+    (alloc,) = invariants.newest.active_allocs_of_service("db")
+    assert alloc.status == "healthy"
+    running = [name for node in recorder.world.present for name in node.containers.by_alloc]
+    assert running == [alloc.id]
+    return alloc
+
+
+def one_link_is_cut(recorder: stories.StoryRecorder) -> None:
+    alloc, middle = cut_leader_from_database(recorder)
+    assert list_routed(middle) == [alloc.address], "a reachable database is out of service"
+    assert list_routed(recorder.wait_for_leader(), alloc) == []
+    alarms = list_alarms(recorder)
+    assert "the health of db is unknown" in alarms["service:db"].what
+    assert "forget" not in str(alarms)
+    assert heal_and_find_database(recorder, alloc).id == alloc.id
+    assert recorder.world.cluster_invariants.starts[alloc.id] == 1
+
+
+def test_database_serves_through_a_cut_link_and_is_adopted_without_a_restart() -> None:
+    stories.run_story(one_link_is_cut)
+
+
+def volume_is_forgotten(recorder: stories.StoryRecorder) -> None:
+    alloc, middle = cut_leader_from_database(recorder)
+    forget = c.MarkVolumeLost("data")
+    # A user who forgets the volume of a running machine accepts that its old copy is written to.
+    recorder.world.leaderless_invariants.is_stale_copy = lambda request: request.alloc == alloc.id
+    assert send(recorder, lambda process: process.ledger.propose_command(forget)) is None
+    wait(recorder, 1)
+    assert alloc.address not in list_routed(middle)
+    assert heal_and_find_database(recorder, alloc).node != alloc.node
+
+
+def test_database_whose_volume_was_forgotten_is_neither_routed_nor_adopted() -> None:
+    stories.run_story(volume_is_forgotten)
+
+
+@pytest.mark.parametrize("reason", ["singleton", "unhealthy"])
+def test_singleton_or_unhealthy_database_is_replaced_when_its_node_returns(reason: str) -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        alloc, middle = cut_leader_from_database(recorder, singleton=reason == "singleton")
+        if reason == "singleton":
+            assert list_routed(middle) == []
+        else:
+            containers = recorder.world.all_nodes[alloc.node].containers
+            containers.by_alloc[alloc.id].mark_exited(ContainerExit(1, oom=False))
+        assert heal_and_find_database(recorder, alloc).id != alloc.id
+
+    stories.run_story(tell)
+
+
 @pytest.mark.parametrize(
     ("mutant", "story", "noticed"),
-    [(mutants.ignore_lag, log_port_is_blocked, "no alarm names the node")],
-    ids=["ignore_lag"],
+    [
+        (mutants.ignore_lag, log_port_is_blocked, "no alarm names the node"),
+        (mutants.give_up_silent_databases, one_link_is_cut, "out of service"),
+        (mutants.route_to_forgotten_volumes, volume_is_forgotten, "it was superseded"),
+    ],
+    ids=["ignore_lag", "give_up_silent_databases", "route_to_forgotten_volumes"],
 )
 def test_story_detects_mutant(
     mutant: mutants.Mutant, story: Callable[[stories.StoryRecorder], None], noticed: str

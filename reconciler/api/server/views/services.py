@@ -94,6 +94,7 @@ def build_allocation_row(
         started_at=responses.format_optional_timestamp(alloc.started_ms),
         restarts=alloc.restarts + alloc.local_restarts,
         revision=alloc.revision,
+        unknown=alloc.is_unknown or UNSET,
         reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
     )
 

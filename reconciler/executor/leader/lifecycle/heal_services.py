@@ -31,6 +31,11 @@ from reconciler.executor.leader.lifecycle.container_fault_events import (
 )
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
+from reconciler.executor.leader.nodes.status_commands import (
+    build_down_command,
+    build_ready_command,
+    build_witness_update,
+)
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.allocation_index import find_allocs_of_services
@@ -47,7 +52,6 @@ from reconciler.fsm.state_records import (
     AllocStatus,
     Node,
 )
-from reconciler.fsm.unknown_runs import UNKNOWN_CONTAINERS_FORMAT
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_replica_or_none
@@ -213,16 +217,16 @@ class AllocHealingController(msgspec.Struct):
                 unresponsive_s = now - agent.seen_at
                 if node.status != "down" and unresponsive_s > timeout_s:
                     reason = f"no heartbeat for {unresponsive_s:.0f} s"
-                    unknown = self.ledger.state.all_nodes_support_format(UNKNOWN_CONTAINERS_FORMAT)
                     await self.ledger.propose_command(
-                        c.SetNodeStatus(node.name, "down", reason, leaves_unknown=unknown)
+                        build_down_command(self.ledger.state, self.agents, node.name, reason)
                     )
                     self.agents.wake_report_waiters()  # stop waiting for reports from this node
                 elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
-                    await self.ledger.propose_command(
-                        c.SetNodeStatus(node.name, "ready", "heartbeats resumed")
-                    )
-                elif node.status != "down" and agent.connected:
+                    await self.ledger.propose_command(build_ready_command(self.ledger.state, agent))
+                elif node.status == "down":
+                    if update := build_witness_update(self.ledger.state, self.agents, node):
+                        await self.ledger.propose_command(update)
+                elif agent.connected:
                     error = agent.heartbeat.runtime_error or self._describe_lag(agent)
                     await self._record_runtime_fault(node, error, now)
 

@@ -25,7 +25,7 @@ from reconciler.fsm.allocation_index import (
     select_by_status,
 )
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.dependency_order import MAX_STOP_WAIT_S, select_services_that_stop_later
 from reconciler.util.containment import contain
@@ -174,7 +174,7 @@ class OldAllocShutdownController(msgspec.Struct):
         expected = find_active_alloc_ids_on_node(state.allocations, agent.node)
         for alloc_id in filterfalse(expected.__contains__, agent.allocs):
             alloc = state.find_alloc_or_run(alloc_id)
-            if isinstance(alloc, TaskRun) and alloc.is_unknown and alloc.node == agent.node:
+            if alloc is not None and alloc.is_unknown and alloc.node == agent.node:
                 continue  # it is adopted or given up once its node is ready
             if alloc is None or alloc.status in ENDED_STATUSES or alloc.node != agent.node:
                 self._send_stop(alloc_id, agent)

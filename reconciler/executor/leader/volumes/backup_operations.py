@@ -63,7 +63,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.volumes import volume_not_found_error
+from reconciler.plan.volumes import advise_on_volume_of_down_node, volume_not_found_error
 
 # Set the backup location, and start a backup, restore or verification.
 #
@@ -358,8 +358,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         ):
             raise Conflict(
                 f"volume {volume} is on {node}, which is down",
-                hint="start the node; if it is permanently lost, run: mill volume "
-                f"forget --lost {volume} --restore",
+                hint=advise_on_volume_of_down_node(volume, node_record),
             )
         to, secret = find_backup_location(state, volume)
         return c.BeginBackupJob(
