@@ -150,7 +150,8 @@ class ConnectionAcceptor:
         except KeyError:
             self._on_rejected(pending.source_ip, "too many pending connections")
         except _ClosedWithoutDataError:
-            pass  # nodes and load balancers test the port in this way
+            if pending not in self._pending:  # otherwise a node has only tested the port
+                self._on_rejected(pending.source_ip, "too many pending connections")
         except OSError as error:  # do not log each one during a flood
             self._on_rejected(
                 pending.source_ip,
