@@ -9,10 +9,10 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal
 
 from reconciler.cli.api_requests import send_call
-from reconciler.cli.options import CliSettings, F
+from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_hint, print_notice
 from reconciler.errors import MillError, NotFound
 
@@ -24,13 +24,14 @@ NameKind = Literal["workload", "volume", "any"]
 nodes to both."""
 Effect = Literal["reads", "changes", "destroys"]
 """A command that changes something prints the full name. One that destroys only suggests it."""
+_Callback = Callable[..., object]
 MAX_SUGGESTIONS = 5
 _PROJECT_LINE_RE = re.compile(rb"\bproject\s*=")
 
 
 def accept_short_names(
     kind: NameKind, effect: Effect, *parameters: str, pattern: str = "(.+)", unless: str = ""
-) -> Callable[[F], F]:
+) -> Callable[[_Callback], _Callback]:
     """Return a decorator that resolves short names, and suggests full names after a failure.
 
     The group in `pattern` finds the name at the start of a value, such as `web=3`. If the option
@@ -38,7 +39,7 @@ def accept_short_names(
     """
     name_re = re.compile(pattern)
 
-    def decorate(command: F) -> F:
+    def decorate(command: _Callback) -> _Callback:
         @functools.wraps(command)
         def run(settings: CliSettings, **values: Any) -> object:
             def list_names() -> list[str]:
@@ -67,7 +68,7 @@ def accept_short_names(
                 print_hint(hint, settings)
             return code
 
-        return cast("F", run)
+        return run
 
     return decorate
 

@@ -125,13 +125,15 @@ def find_previews_in_the_way(
     return {
         owners.previews[claim]: claim
         for claim in reversed(wanted)
-        if claim in owners.previews and claim not in owners.others
+        if claim in owners.previews and (claim.kind == "host" or claim not in owners.others)
     }
 
 
 def _check_names_are_free(spec: Workload, preview: str, owners: NameOwners, state: State) -> None:
     for claim in _iter_claims(spec):
-        owner = owners.others.get(claim) or owners.previews.get(claim, preview)
+        # Later stages protect the hosts of others, and report the route's position.
+        other = None if claim.kind == "host" else owners.others.get(claim)
+        owner = other or owners.previews.get(claim, preview)
         if owner == preview:
             continue
         holder = "a manual deploy" if owner == MANUAL_OWNER else f"source {owner}"

@@ -364,6 +364,14 @@ async def test_account_url_survives_contact_change_and_lost_account_is_recreated
     await cert_harness.until(lambda record: record.pair != existing.pair)
 
 
+async def test_unknown_profile_is_refused_for_an_existing_account(
+    cert_harness: CertificateHarness,
+) -> None:
+    await cert_harness.register_account()
+    with pytest.raises(Unprocessable, match="has no profile 'nope'"):
+        await cert_harness.operations.configure(ConfigureAcmeRequest(profile="nope"))
+
+
 async def test_external_account_binding_is_sent_if_required(tmp_path: Path) -> None:
     pebble, key = (
         Pebble(tmp_path, free_base_port(1)),
