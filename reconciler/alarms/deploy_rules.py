@@ -1,16 +1,18 @@
-"""Alarms about deploys that were rolled back or reverted. Pure."""
+"""Alarms about deploys that were rolled back or reverted, or whose watch was interrupted. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
-from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import LOG_EXPORT_PREFIX
 from reconciler.plan.releases.next_step import describe_undone_rollback
+from reconciler.plan.releases.watch_results import describe_interruption, list_interrupted_watches
 from reconciler.plan.rollback import list_lasting_effects
 from reconciler.util.containment import contain
 
@@ -68,6 +70,49 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 )
             if deploy.is_finished and deploy.outcome != "cancelled":
                 superseded |= changed_names
+
+
+def evaluate_interrupted_watch_alarms(
+    state: State, now_ms: int, earlier: Collection[Alarm]
+) -> Iterator[Alarm]:
+    """Yield an alarm for each version that runs although its watch was interrupted.
+
+    It lasts for a day, or for as long as another source waits for that watch. The alarm of a later
+    failure, which is among `earlier`, takes its place.
+    """
+    ids = {alarm.id for alarm in earlier}
+    failed = [deploy for deploy in state.deploys.values() if f"deploy:{deploy.id}" in ids]
+    for _, deploy, services in list_interrupted_watches(state):
+        with contain("deploy", deploy.id):
+            owner = state.services[services[0]].owner if services[0] in state.services else ""
+            waiting = sorted(
+                name
+                for name, s in state.sources.items()
+                if s.gates and s.gates.after == owner != ""
+            )
+            if (
+                f"source:{owner}" in ids
+                or any(other.find_service_change(name) for other in failed for name in services)
+                or (now_ms - deploy.started_ms >= ROLLBACK_ALARM_DURATION_MS and not waiting)
+            ):
+                continue
+            subject = (
+                f"{describe_commit(deploy.origin)} on {owner}"
+                if deploy.origin.commit
+                else deploy.id
+            )
+            yield make_alarm(
+                AlarmKind.DEPLOY,
+                deploy.id,
+                "soon",
+                f"the watch of {subject} was {describe_interruption(deploy)}",
+                who=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
+                if waiting
+                else "a failure is no longer rolled back automatically",
+                hint="check that it works; a restart watches it again",
+                line=f"mill restart {' '.join(services)}",
+                headline=f"the watch of {format_name_list(list(services))} was interrupted",
+            )
 
 
 def _is_revert_open(state: State, revert: Deploy, now_ms: int) -> bool:

@@ -12,7 +12,10 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, find_root_cause
 from reconciler.alarms.certificate_rules import evaluate_certificate_alarms
-from reconciler.alarms.deploy_rules import evaluate_rollback_alarms
+from reconciler.alarms.deploy_rules import (
+    evaluate_interrupted_watch_alarms,
+    evaluate_rollback_alarms,
+)
 from reconciler.alarms.drift_rules import evaluate_drift_alarm
 from reconciler.alarms.expiry_rules import evaluate_clock_alarms, evaluate_expiry_alarms
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
@@ -62,6 +65,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "tasks": lambda c: evaluate_task_alarms(c.state),
     "secrets": lambda c: evaluate_secret_alarms(c.state),
     "sources": lambda c: evaluate_git_source_alarms(c.state, c.now_ms),
+    "watches": lambda c: evaluate_interrupted_watch_alarms(c.state, c.now_ms, c.earlier),
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),
     "restore": lambda c: evaluate_restore_alarms(c.state),
     "drift": lambda c: evaluate_drift_alarm(c.state),

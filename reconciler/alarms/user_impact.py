@@ -114,7 +114,7 @@ def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
     """Return the deploy whose failure or automatic rollback raised the alarm."""
     if alarm.kind == AlarmKind.DEPLOY:
         deploy = state.deploys.get(alarm.subject)
-        return deploy if deploy and deploy.is_finished else None
+        return deploy if deploy and deploy.is_finished and deploy.failure else None
     source = state.sources.get(alarm.subject) if alarm.kind == AlarmKind.SOURCE else None
     if source is None or source.status != "failing" or source.hold is not None:
         return None

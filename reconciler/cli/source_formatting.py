@@ -83,6 +83,9 @@ def format_release_lines(source: SourceRow) -> list[str]:
     if isinstance(variables, dict) and variables != source.variables:
         pairs = " ".join(f"{name}={value}" for name, value in sorted(variables.items()))
         output.insert(1, f"  runs with  {sanitize_line(pairs) or 'no variables'}")
+    if (watch := source.watch) and watch.result in ("running", "interrupted"):
+        detail = f"until {source.watch_until}" if watch.result == "running" else watch.reason
+        output.append(sanitize_line(f"  watch      {watch.result}: {detail}".removesuffix(": ")))
     if source.next_step and not source.next_step.command.startswith("mill git show "):
         output.append(f"  next step  {sanitize_line(source.next_step.command)}")
     return output

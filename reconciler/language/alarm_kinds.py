@@ -133,7 +133,8 @@ class AlarmKind(StrEnum):
     )
     ROOM = "room", AlarmTraits("no node has enough capacity for a replica", _SERVICE)
     DEPLOY = "deploy", AlarmTraits(
-        "a deploy was rolled back and no later one has fixed it, or a deploy is stuck",
+        "a deploy was rolled back and no later one has fixed it, its watch was interrupted, or it "
+        "is stuck",
         "/deploys/{}",
         names_change=True,
     )

@@ -75,10 +75,11 @@ from reconciler.plan.resource_reservations import (
     resource_usage_of,
 )
 from reconciler.plan.rollout_strategy import (
+    PlannedWatch,
     StrategyChoice,
     candidate_rollout_strategies,
     finalize_rollout_strategy,
-    plan_post_deploy_watch_periods,
+    plan_post_deploy_watches,
 )
 from reconciler.plan.same_version import hash_built_spec
 from reconciler.plan.tasks import (
@@ -266,7 +267,7 @@ def make_deploy_plan(
         )
         for change_diff in diffs
     }
-    watch_ms, watch_warnings = plan_post_deploy_watch_periods(diffs, choices)
+    watches, watch_warnings = plan_post_deploy_watches(state, diffs, choices)
     check_name_conflicts(
         [change_diff.service for change_diff in diffs if change_diff.spec],
         [change_diff.task for change_diff in task_diffs if change_diff.spec],
@@ -293,7 +294,7 @@ def make_deploy_plan(
             change_diff,
             choices[change_diff.service],
             slots.get(change_diff.service, ()),
-            watch_ms.get(change_diff.service, 0),
+            watches.get(change_diff.service, PlannedWatch()),
             _hash_built_spec(state, change_diff.spec),
         )
         for change_diff in diffs
@@ -563,7 +564,7 @@ def _to_service_change(
     change_diff: ServiceDiff,
     choice: StrategyChoice,
     slots: tuple[ReplicaSlot, ...],
-    watch_ms: int,
+    watch: PlannedWatch,
     built_spec_hash: str,
 ) -> ServiceChange:
     return ServiceChange(
@@ -581,7 +582,8 @@ def _to_service_change(
         diverged=change_diff.diverged,
         keeps_hotfix_if_digest=change_diff.keeps_hotfix_if_digest,
         batch=choice.batch,
-        watch_ms=watch_ms,
+        watch_ms=watch.period_ms,
+        watch_without_standby=watch.without_standby,
         built_spec_hash=built_spec_hash,
     )
 

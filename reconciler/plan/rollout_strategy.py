@@ -5,13 +5,21 @@ reverts.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
 from reconciler.fsm.apply_deploys import is_standby_of_deploy
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy, ReplicaSlot, Service, ServiceChange
+from reconciler.fsm.state_records import (
+    Allocation,
+    Deploy,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    Revision,
+    Service,
+    ServiceChange,
+)
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.same_version import is_same_version_and_scale
@@ -22,6 +30,8 @@ if TYPE_CHECKING:
 RolloutStrategy = Literal["surge", "rolling", "recreate"]
 WATCH_RESULT_FORMAT = 12
 """The first data format that extends a watch, records why it ended, and watches workers."""
+_OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
+"""How `describe_alloc_failure` begins if an agent has seen the program itself fail."""
 
 
 class StrategyChoice(msgspec.Struct, frozen=True):
@@ -139,49 +149,69 @@ def _is_exclusive(diff: ServiceDiff) -> bool:
 # The watch period after a switch: detect a failing version, and plan the revert.
 
 
-def plan_post_deploy_watch_periods(
-    diffs: Iterable[ServiceDiff], choices: Mapping[str, StrategyChoice]
-) -> tuple[dict[str, int], tuple[str, ...]]:
-    """Return each service's watch period in milliseconds: how long its old containers stay on
-    standby for a revert after traffic has switched.
+class PlannedWatch(NamedTuple):
+    """How long a service is watched after the switch, and whether its old containers stop."""
 
-    Also return a warning for each service whose `watch` setting has no effect. A deploy's services
-    are reverted together, so the longest `watch` applies to all that have routes.
+    period_ms: int = 0
+    without_standby: bool = False
+
+
+def plan_post_deploy_watches(
+    state: State, diffs: Iterable[ServiceDiff], choices: Mapping[str, StrategyChoice]
+) -> tuple[dict[str, PlannedWatch], tuple[str, ...]]:
+    """Return the watch of each service that gets one, and warnings about `watch` settings that have
+    no effect.
+
+    A deploy's services are reverted together, so the longest `watch` applies to all that have one
+    or have routes. Only those with routes keep their old containers on standby.
     """
-    diffs = list(diffs)
-    eligible = [diff for diff in diffs if _can_stand_by(diff, choices[diff.service])]
-    longest_ms = max((diff.spec.watch_ms for diff in eligible if diff.spec), default=0)
-    warnings = tuple(
-        f"`watch` has no effect for {diff.service}: its old containers stop before traffic is "
-        f"switched ({choices[diff.service].strategy})"
-        for diff in diffs
-        if diff.spec is not None
-        and diff.spec.watch_ms
-        and diff.spec.routes
-        and diff.action == "update"
-        and choices[diff.service].batch
-    )
-    return {diff.service: longest_ms for diff in eligible if longest_ms}, warnings
+    periods_ms: dict[str, int] = {}
+    unrouted: set[str] = set()
+    warnings = []
+    for diff in diffs:
+        if diff.old is None or diff.action == "unchanged" or _continues_watch(state, diff):
+            continue
+        name, choice = diff.service, choices[diff.service]
+        period_ms = diff.spec.watch_ms if diff.spec else 0
+        if diff.action == "update" and diff.keeps_containers:
+            continue
+        if choice.batch:
+            problem = f"its old containers stop before traffic is switched ({choice.strategy})"
+        elif not diff.old.routes and not state.all_nodes_support_format(WATCH_RESULT_FORMAT):
+            problem = "it has no route, and a node runs an older version of mill"
+        else:
+            problem = ""
+        if problem and period_ms:
+            warnings.append(f"`watch` has no effect for {name}: {problem}")
+        elif not problem and (period_ms or diff.old.routes):
+            periods_ms[name] = period_ms
+            unrouted |= set() if diff.old.routes else {name}
+    longest_ms = max(periods_ms.values(), default=0)
+    watches = {name: PlannedWatch(longest_ms, name in unrouted) for name in periods_ms}
+    return watches if longest_ms else {}, tuple(warnings)
 
 
-def _can_stand_by(diff: ServiceDiff, choice: StrategyChoice) -> bool:
-    """Return True if a service's old containers are replaced or removed, and could take traffic
-    again.
+def _continues_watch(state: State, diff: ServiceDiff) -> bool:
+    """Return True if a change restarts a service that is being watched. A watch of its own would
+    go back to the version in doubt.
     """
-    routed = diff.old is not None and bool(diff.old.routes)
+    live = state.live_revision(diff.service)
     return (
-        routed
-        and not choice.batch
-        and (diff.action == "remove" or (diff.action == "update" and not diff.keeps_containers))
+        live is not None
+        and diff.generation > live.generation
+        and any(
+            (change := deploy.find_service_change(diff.service)) and change.watch_ms
+            for deploy in state.deploys_in_post_deploy_watch()
+        )
     )
 
 
 def find_alloc_failed_after_deploy(state: State, deploy: Deploy) -> Allocation | None:
     """Return a failed allocation if, during the post-deploy watch period, more than half of a
-    service's replicas have turned unhealthy; otherwise None.
+    service's replicas have crashed or turned unhealthy; otherwise None.
 
     Only replicas that were healthy before count. Allocations lost with their node do not count
-    against the version, because they are no longer live.
+    against the version, because they are no longer live. Nor do those that a reboot has stopped.
     """
     unhealthy: dict[str, list[Allocation]] = {}
     for alloc in state.allocations.values():  # a single pass, because this runs for every new state
@@ -189,7 +219,7 @@ def find_alloc_failed_after_deploy(state: State, deploy: Deploy) -> Allocation |
             alloc.live
             and alloc.healthy_ms
             and alloc.status not in ("healthy", "stopping")
-            and not alloc.is_restarting_after_planned_exit
+            and (not alloc.reason or alloc.reason.startswith(_OWN_FAILURE_REASONS))
         ):
             unhealthy.setdefault(alloc.service, []).append(alloc)
     for change in deploy.changes if unhealthy else ():
@@ -268,10 +298,11 @@ def _plan_service_revert(
     revision = previous.find_revision(previous.live) if previous else None
     if previous is None or revision is None:
         return ServiceChange(service=change.service, action="remove", from_revision=live)
+    secrets = _keep_rotated_secrets(state, change, revision)
     usable = [
         a
         for a in old_allocs_kept_for_revert(state, deploy)
-        if a.service == change.service and a.id in healthy_ids
+        if a.service == change.service and a.id in healthy_ids and secrets == revision.secrets
     ]
     kept_slots = {alloc.slot: ReplicaSlot(alloc.node, alloc.id) for alloc in usable}
     replicas = state.desired_replicas(state.specs[revision.spec_hash])
@@ -282,9 +313,30 @@ def _plan_service_revert(
         to_revision=max(previous.last_revision, current.last_revision if current else 0) + 1,
         spec_hash=revision.spec_hash,
         digest=revision.digest,
-        secrets=revision.secrets,
+        secrets=secrets,
         generation=revision.generation,
         owner=previous.owner,
         diverged=previous.diverged,
         slots=tuple(kept_slots.get(number, ReplicaSlot("")) for number in range(replicas)),
     )
+
+
+def _keep_rotated_secrets(
+    state: State, failed: ServiceChange, previous: Revision
+) -> tuple[PinnedSecretVersion, ...]:
+    """Return the secrets of the revision that a revert restores, with the values that a user has
+    set and applied during the watch. The values that they replaced may be revoked.
+    """
+    live = state.live_revision(failed.service)
+    if live is None or is_same_version_and_scale(
+        state.spec_of_revision(previous), previous.digest, state.spec_of_revision(live), live.digest
+    ):
+        return previous.secrets  # only the secrets can have failed
+    rotated = {
+        pin.name: pin
+        for pin in live.secrets
+        if pin not in failed.secrets
+        and (secret := state.secrets.get(pin.name))
+        and not secret.source
+    }
+    return tuple(rotated.get(pin.name, pin) for pin in previous.secrets)

@@ -1,12 +1,12 @@
-"""Decide which watches a deploy ends, and how a watched deploy is rolled back. Pure.
+"""Decide when a watch can pass, which watches a deploy ends, and how one is rolled back. Pure.
 
-A watch continues until a deploy replaces the containers that it watches, or takes something that
-the old containers would need. With `build`, that is known only once the images are built.
+A watch continues until a deploy replaces the version that it watches, or takes something that the
+old version would need. With `build`, that is known only once the images are built.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
@@ -17,12 +17,14 @@ from reconciler.fsm.commands import (
     ReleaseSourceHold,
     RevertDeploy,
     RollBackDeploy,
+    SetAllocStatus,
     WarnDeploy,
 )
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
+    Allocation,
     Deploy,
     DeployFailure,
     Revision,
@@ -60,17 +62,68 @@ def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeplo
     )
 
 
-def list_watches_ended_by(state: State, deploy: Deploy) -> list[tuple[Deploy, str]]:
-    """Return each watched deploy whose watch a running deploy must end, with the reason."""
+def make_standby_stop(standby: Allocation) -> SetAllocStatus:
+    """Return the command that gives up an old container. A revert then starts its version again."""
+    return SetAllocStatus(alloc=standby.id, status="stopping", was=standby.status)
+
+
+def get_healthy_since_ms(alloc: Allocation) -> int | None:
+    """Return since when a replica has been healthy, or None. Planned exits are no interruption."""
+    if alloc.is_restarting_after_planned_exit:
+        return alloc.scheduled_ms
+    if alloc.status != "healthy":
+        return None
+    return alloc.scheduled_ms if alloc.restarts and alloc.exit_code == 0 else alloc.healthy_ms
+
+
+def find_watch_end_ms(
+    state: State,
+    watched: Deploy,
+    healthy_since_ms: Callable[[Allocation], int | None] = get_healthy_since_ms,
+) -> int | None:
+    """Return when a watch can pass: once each of its services has a replica that has been healthy
+    for the whole period. So the period starts again after a reboot or a restart.
+
+    Returns None while a service has no healthy replica, or is being restarted.
+    """
+    end_ms = watched.watch_until_ms
+    for change in watched.changes:
+        spec = state.live_spec(change.service) if change.watch_ms else None
+        if spec is None or not state.desired_replicas(spec):
+            continue
+        running = state.running_deploy_for_workload(change.service)
+        if running is not None and running.origin.kind == "restart" and not running.committed:
+            return None
+        replicas = (a for a in state.active_allocs_of_service(change.service) if a.live)
+        times_ms = [at_ms for at_ms in map(healthy_since_ms, replicas) if at_ms is not None]
+        if not times_ms:
+            return None
+        end_ms = max(end_ms, min(times_ms) + change.watch_ms)
+    return end_ms
+
+
+def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
+    """Return the commands that end the watches which are in a running deploy's way, and warn of it.
+
+    A restart ends none: it takes the capacity of the old containers if it needs to.
+    """
     watched = [other for other in state.deploys_in_post_deploy_watch() if other.id != deploy.id]
     full_nodes = _list_overcommitted_nodes(state, deploy) if watched else set()
-    ended = []
+    commands: list[AnyCommand] = []
     for other in watched:
+        standbys = [a for a in old_allocs_kept_for_revert(state, other) if a.node in full_nodes]
         if resource := find_conflict_with_watch(state, deploy, other):
-            ended.append((other, f"it changes {resource}"))
-        elif any(alloc.node in full_nodes for alloc in old_allocs_kept_for_revert(state, other)):
-            ended.append((other, "it needs the capacity of the old containers"))
-    return ended
+            reason = f"changes {resource}"
+        elif standbys and deploy.origin.kind != "restart":
+            reason = "needs the capacity of the old containers"
+        else:
+            commands += map(make_standby_stop, standbys)
+            continue
+        commands.append(make_early_watch_end(state, other, f"{deploy.id} {reason}"))
+        if deploy.origin.kind != "rollback":
+            warning = f"this deploy ends the watch of {other.id} early, because it {reason}"
+            commands.append(WarnDeploy(deploy.id, warning, keep=True))
+    return commands
 
 
 def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> str:
@@ -99,11 +152,11 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
 def _spares_watch(deploy: Deploy, change: ServiceChange, watched: Deploy) -> bool:
     if change.action != "update":
         return change.action == "unchanged"
-    if any(slot.keep for slot in change.slots):
+    if deploy.origin.kind == "restart" or any(slot.keep for slot in change.slots):
         return True
     # A later commit contains the watched one, so it is right to roll its services back too.
     earlier = watched.find_service_change(change.service)
-    return deploy.origin.kind in ("git", "restart") and earlier is not None and not earlier.watch_ms
+    return deploy.origin.kind == "git" and earlier is not None and not earlier.watch_ms
 
 
 def _list_overcommitted_nodes(state: State, deploy: Deploy) -> set[str]:
@@ -165,15 +218,10 @@ def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
         )
         return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, cancelled=True))]
     commands: list[AnyCommand] = [ReleaseSourceHold(deploy.origin.source)] if is_held else []
-    if ended := list_watches_ended_by(state, deploy):
+    if endings := _make_room_among_watches(state, deploy):
         # Warnings are emitted in order, so those of the admission come first.
         commands += [WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]]
-    for watched, reason in ended:
-        commands.append(make_early_watch_end(state, watched, f"{deploy.id} has started: {reason}"))
-        if deploy.origin.kind != "rollback":
-            warning = f"this deploy ends the watch of {watched.id} early, because {reason}"
-            commands.append(WarnDeploy(deploy.id, warning, keep=True))
-    return commands
+    return [*commands, *endings]
 
 
 def _changes_any_of(state: State, deploy: Deploy, names: Collection[str]) -> bool:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
+from reconciler.fsm.statuses import WatchResult
 
 
 class ReleaseRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +36,18 @@ class ReleaseList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/sources/{name}/releases`, newest first."""
 
     releases: tuple[ReleaseRow, ...]
+
+
+class WatchResultRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the watch that `deploy` began for `services`.
+
+    `reason` says why it failed or was interrupted.
+    """
+
+    result: WatchResult
+    reason: str
+    deploy: str
+    services: tuple[str, ...]
 
 
 class NextStepRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from reconciler.api.types import forward_moved_names
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.api.types.answers import ApiResponse, Problem
 from reconciler.api.types.changes import ChangeRow
+from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.fsm.statuses import (
     AllocStatus,
@@ -157,6 +158,7 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     failed_for: str | UnsetType = UNSET
     build_failed: bool | UnsetType = UNSET
     watched_requests: int | UnsetType = UNSET
+    watch: WatchResultRow | UnsetType = UNSET
     secrets: tuple[DeployServiceChangeRow, ...] | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET
     rolled_back_by: str | UnsetType = UNSET

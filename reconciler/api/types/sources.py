@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from reconciler.api.types import forward_moved_names
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
-from reconciler.api.types.releases import NextStepRow, ReleaseRow
+from reconciler.api.types.releases import NextStepRow, ReleaseRow, WatchResultRow
 from reconciler.fsm.statuses import SourceStatus
 
 
@@ -234,6 +234,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """What to do about the source's hold."""
     watch_until: str | UnsetType = UNSET
     """The end of the watch that may still roll back a commit, if there is one."""
+    watch: WatchResultRow | UnsetType = UNSET
+    """The watch over the live commit's services, if they have had one."""
     conditions: tuple[SourceConditionRow, ...] | UnsetType = UNSET
     """Everything that is true of the source, the most urgent first. The first is its `status`."""
 

@@ -166,6 +166,9 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
     if record.rolled_back_by and not record.reverted_by:
         output.append(f"  rolled back by {record.rolled_back_by}")
     output += [f"  reverts {record.reverts}"] if record.reverts else []
+    if watch := record.watch:
+        reason = f": {watch.reason}" if watch.reason not in ("", record.reason) else ""
+        output.append(f"  watch     {watch.result}{sanitize_line(reason)}")
     if isinstance(record.watched_requests, int):
         output.append(f"  watched   {record.watched_requests} requests for HTTP errors")
     output += [

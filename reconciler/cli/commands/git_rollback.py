@@ -141,7 +141,7 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
     "--timeout", default="20m", show_default=True, metavar="TIME", help="Time limit for the wait"
 )
 @click.option(
-    "--watch", is_flag=True, help="Also wait for the end of the watch, and fail after a rollback"
+    "--watch", is_flag=True, help="Also wait for the end of the watch, and fail unless it passes"
 )
 @pass_settings
 def wait_until_commit_deployed(
@@ -220,7 +220,7 @@ def wait_until_commit_deployed(
 
 
 async def _check_commit_survived_watch(client: Client, source: SourceRow, commit: str) -> None:
-    """Raise Conflict if a commit was rolled back or replaced before its watch ended."""
+    """Raise Conflict if a commit was rolled back or replaced, or its watch was interrupted."""
     try:
         releases = (await send_call_with(client, ListReleases(source.name))).value.releases
     except NotFound as error:  # an older server, which reports no watch either
@@ -228,6 +228,7 @@ async def _check_commit_survived_watch(client: Client, source: SourceRow, commit
             f"cannot tell whether the watch has ended: {error}",
             hint="upgrade the cluster, or omit --watch",
         ) from error
+    hint = f"check the source with: mill git show {source.name}"
     release = next((item for item in releases if item.commit == commit), None)
     if release is not None and release.state == "rolled_back":
         reason = "it was rolled back" + (f": {release.reason}" if release.reason else "")
@@ -235,12 +236,12 @@ async def _check_commit_survived_watch(client: Client, source: SourceRow, commit
         reason = "a newer commit replaced it"
     elif source.hold or any(row.kind != "scale" for row in source.out_of_sync or ()):
         reason = describe_out_of_sync_services(source) or source.reason
+    elif (watch := source.watch) and watch.result == "interrupted":
+        reason = "it was interrupted" + (f": {watch.reason}" if watch.reason else "")
+        hint = f"to watch it again, run: mill restart {' '.join(watch.services)}"
     else:
         return
-    raise Conflict(
-        f"{commit[:SHORT_COMMIT_CHARS]} did not complete its watch: {reason}",
-        hint=f"check the source with: mill git show {source.name}",
-    )
+    raise Conflict(f"{commit[:SHORT_COMMIT_CHARS]} did not complete its watch: {reason}", hint=hint)
 
 
 def is_commit_running(source: SourceRow, commit: str) -> bool:

@@ -33,6 +33,7 @@ from reconciler.net.external_http import (
 )
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
+from reconciler.plan.releases.watch_results import describe_interruption, find_watches_of_commits
 from reconciler.util.containment import await_contained, retry_contained
 
 log = structlog.get_logger()
@@ -90,7 +91,7 @@ class CommitStatus(NamedTuple):
     """
 
     commit: str
-    status: SourceStatus | Literal["replaced"]
+    status: SourceStatus | Literal["replaced", "interrupted"]
     reason: str
     context_suffix: str = ""
     url: str = ""
@@ -163,7 +164,7 @@ def find_final_status(state: State, source: Source, commit: str) -> CommitStatus
     if commit in source.quarantined or states == {"rolled_back"}:
         return CommitStatus(commit, "failing", "rolled back")
     if commit == source.applied or states:
-        return CommitStatus(commit, "synced", "deployed")
+        return _add_watch_result(state, source, CommitStatus(commit, "synced", "deployed"))
     if source.name not in state.sources:
         return CommitStatus(commit, "replaced", "not deployed: the source was removed")
     successor = source.head[:SHORT_COMMIT_CHARS] or "another commit"
@@ -184,14 +185,22 @@ def find_commit_status(state: State, source: Source, https_port: int = 443) -> C
     if status is None:
         return None
     if source.hold is None:
-        is_watched = status.status == "synced" and any(
-            is_commit_deploy(deploy, source.name) for deploy in state.deploys_in_post_deploy_watch()
-        )
-        return status._replace(reason=WATCHED_DESCRIPTION) if is_watched else status
+        return _add_watch_result(state, source, status) if status.status == "synced" else status
     reason = describe_hold_with_advice(state, source)
     if is_head_rolled_back(state, source):
         return status._replace(status="failing", reason=reason)
     return status._replace(reason=reason) if status.status == "held" else status
+
+
+def _add_watch_result(state: State, source: Source, status: CommitStatus) -> CommitStatus:
+    """Qualify a deployed commit's success if its watch has not passed."""
+    watch = find_watches_of_commits(state, source.name).get(status.commit)
+    if watch is not None and watch.result == "running":
+        return status._replace(reason=WATCHED_DESCRIPTION)
+    if watch is not None and watch.deploy.watch_interruption:
+        reason = f"deployed, but its watch was {describe_interruption(watch.deploy)}"
+        return status._replace(status="interrupted", reason=reason)
+    return status
 
 
 def build_status_request(
@@ -240,7 +249,9 @@ def shorten_description(text: str) -> str:
 
 def _find_forge_states(commit_status: CommitStatus) -> tuple[str, str]:
     status = commit_status.status
-    return _REPLACED_STATES if status == "replaced" else _COMMIT_STATES[status]
+    if status == "replaced" or status == "interrupted":  # noqa: PLR1714  # narrows the type
+        return _REPLACED_STATES
+    return _COMMIT_STATES[status]
 
 
 def forge_repository_url(source: Source) -> str:
@@ -364,10 +375,7 @@ class CommitStatusReporter:
                 return find_final_status(state, source, commit)
             earlier = (commit for commit in passed if commit != source.head)
             statuses = (find_final_status(state, source, commit) for commit in earlier)
-            has_rollback = source.quarantined or source.hold
-            return (
-                next((s for s in statuses if s.status == "failing"), None) if has_rollback else None
-            )
+            return next((s for s in statuses if s.status in ("failing", "interrupted")), None)
 
         while True:
             state = await self._ledger.wait_until(lambda now: find_unsent_status(now) is not None)

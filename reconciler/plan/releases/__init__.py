@@ -9,6 +9,7 @@ a scaling or a single service's rollback is a difference from the live release.
 | Which releases are there? | `history` |
 | What is a source's status, and which commit is live? | `status` |
 | Which commit may be deployed next? | `next_commit`, `promotion` |
+| Has a commit passed its watch? | `watch_results` |
 | What has changed in the cluster? | `change_history` |
 | What runs, and how does it differ from git? | `running` |
 | What would deploying a commit change? | `changes` |

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.routing_table import build_edge_routing_table
@@ -124,6 +125,45 @@ async def test_lost_node_does_not_trigger_revert(tmp_path: Path) -> None:
         await w.ledger.propose_command(c.SetNodeStatus("node-2", "down"))
         state = await w.until(lambda s: live_revisions(s, "web") == [(2, "healthy")] * 2)
         assert not state.deploys[failed].reverted_by
+
+
+async def cut_power(w: ExecutorCluster, outage_s: float, *, kept: bool) -> None:
+    """Turn every machine off and on again. With `kept`, their containers are still listed."""
+    await w.unlead()
+    for node in w.nodes.values():
+        await node.down()
+        node.runtime.cut_power(kept=kept)
+    await asyncio.sleep(outage_s)
+    for node in w.nodes.values():
+        await node.up()
+    w.lead()
+
+
+@pytest.mark.parametrize("kept", [False, True])
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_watch_continues_after_a_power_cut_that_outlasts_its_period(
+    tmp_path: Path, kept: bool, crashes: bool
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        deploy = await deploy_watched_update(w, watch_ms=20_000)
+        await cut_power(w, 60, kept=kept)
+        assert not await w.ledger.wait_until_or_timeout(15, lambda s: not s.watched)
+        allocs = list(w.ledger.state.active_allocs_of_service("web"))
+        assert [(a.revision, a.status) for a in allocs] == [(2, "healthy")] * 2
+        for alloc in allocs if crashes else ():
+            w.nodes[alloc.node].runtime.kill(alloc.id)
+        state = await w.until(lambda s: not s.watched)
+        assert state.deploys[deploy].watch_result == ("failed" if crashes else "passed")
+        await w.until(lambda s: live_revisions(s, "web") == [(2 + crashes, "healthy")] * 2)
+
+
+async def test_watch_is_interrupted_if_the_old_version_is_unhealthy_too(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        deploy = await deploy_watched_update(w)
+        for node in w.nodes.values():
+            node.runtime.failing_probes.add("web")
+        record = (await w.until(lambda s: not s.watched)).deploys[deploy]
+        assert record.watch_interruption == "the old version fails its health check too"
 
 
 async def test_revert_completes_if_leader_dies(tmp_path: Path) -> None:

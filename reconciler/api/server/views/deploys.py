@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from reconciler.api.server import responses
+from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.rows import DeployOrigin, DeployRecord, DeployServiceChangeRow
 from reconciler.fsm.state_records import Deploy, DeployTrigger
 
@@ -37,6 +38,9 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         failed_for=failed_service or UNSET,
         build_failed=failed_service in unbuilt or UNSET,
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
+        watch=build_watch_result_row(
+            deploy, tuple(c.service for c in deploy.changes if c.watch_ms)
+        ),
         warnings=deploy.warnings or UNSET,
         secrets=tuple(
             DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
@@ -44,6 +48,16 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
             if s.changes_value
         )
         or UNSET,
+    )
+
+
+def build_watch_result_row(deploy: Deploy, services: tuple[str, ...]) -> WatchResultRow | UnsetType:
+    """Return the result of a deploy's watch, or UNSET if it has had none."""
+    if deploy.watch_result is None:
+        return UNSET
+    reason = deploy.failure.reason if deploy.failure else deploy.watch_interruption
+    return WatchResultRow(
+        result=deploy.watch_result, reason=reason, deploy=deploy.id, services=services
     )
 
 

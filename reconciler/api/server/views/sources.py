@@ -10,6 +10,7 @@ from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.deploys import build_watch_result_row
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.server.views.routes import live_route_rows
 from reconciler.api.types.release_gates import (
@@ -60,6 +61,7 @@ from reconciler.plan.releases.status import (
     find_live_commit,
     list_source_conditions,
 )
+from reconciler.plan.releases.watch_results import CommitWatch, find_watches_of_commits
 
 
 def build_source_row(source: Source, state: State, backend: ApiServerDependencies) -> SourceRow:
@@ -74,6 +76,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         find_next_step_for_source(state, source),
     )
     previous = next(list_earlier_good_releases(history), None)
+    watch = find_watches_of_commits(state, source.name).get(live)
     return SourceRow(
         name=source.name,
         **copy_unconverted_settings(source),
@@ -114,7 +117,9 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         running=tuple(list_workloads_running_release(state, source)) or UNSET,
         rollback_to=build_release_row(previous) if previous else UNSET,
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
-        watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source)) or UNSET,
+        watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source, watch))
+        or UNSET,
+        watch=build_watch_result_row(watch.deploy, watch.services) if watch else UNSET,
     )
 
 
@@ -266,12 +271,12 @@ def build_stage_traffic_row(source: Source, commit: str) -> StageTrafficRow | Un
     )
 
 
-def _find_watch_end_ms(state: State, source: Source) -> int:
+def _find_watch_end_ms(state: State, source: Source, live: CommitWatch | None) -> int:
     return max(
         (
             deploy.watch_until_ms
             for deploy in state.deploys_in_post_deploy_watch()
-            if is_commit_deploy(deploy, source.name)
+            if is_commit_deploy(deploy, source.name) or (live and live.deploy.id == deploy.id)
         ),
         default=0,
     )

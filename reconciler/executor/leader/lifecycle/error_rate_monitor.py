@@ -46,25 +46,44 @@ def error_rate_limits_for_deploy(state: State, deploy: Deploy) -> list[tuple[Ser
     return [(change, spec.watch_errors) for change, spec in specs if spec and spec.watch_errors]
 
 
+def _find_switch_time_ms(state: State, watched: Deploy) -> int:
+    """Return when a deploy took over. The end of its watch may have moved since."""
+    return next(
+        (
+            revision.at_ms
+            for change in watched.changes
+            if (service := state.services.get(change.service))
+            for revision in service.revisions
+            if revision.deploy == watched.id
+        ),
+        watched.watch_until_ms - watched.watch_period_ms,
+    )
+
+
 class DeployErrorRateMonitor:
     """Polls all nodes for the HTTP request and error counts of a deploy's services, to detect a
-    faulty new version.
+    faulty new version. It polls until `failure` has a result, or `stop` is called.
     """
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
         self._ledger, self._query_node = ledger, query_node
         self._limits = error_rate_limits_for_deploy(ledger.state, deploy)
-        self._switch_ms = deploy.watch_until_ms - max(change.watch_ms for change in deploy.changes)
+        self._switch_ms = _find_switch_time_ms(ledger.state, deploy)
         # By service and node, and kept while a node is unresponsive or has restarted.
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
+        self.failure = asyncio.create_task(self._wait_for_failure())
+
+    async def stop(self) -> None:
+        self.failure.cancel()
+        await asyncio.gather(self.failure, return_exceptions=True)
 
     @property
     def requests_seen(self) -> int:
         """The number of requests that the new allocations had served at the last poll."""
         return sum(self._requests.values())
 
-    async def wait_for_failure(self) -> DeployFailure:
+    async def _wait_for_failure(self) -> DeployFailure:
         """Poll until a service's HTTP error rate exceeds its limit, and return the resulting deploy
         failure.
         """

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from itertools import filterfalse
 
 import msgspec
 import structlog
@@ -25,23 +27,27 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import affected_workloads
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
+from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, Deploy, DeployFailure
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.rollout_strategy import (
+    WATCH_RESULT_FORMAT,
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
 )
 from reconciler.plan.watches import (
     find_conflict_with_watch,
+    find_watch_end_ms,
+    get_healthy_since_ms,
     make_early_watch_end,
     make_revert_commands,
+    make_standby_stop,
 )
 
 log = structlog.get_logger()
 
 
-# The post-deploy watch: it either expires or reverts the deploy.
+# The post-deploy watch: it passes, fails and reverts the deploy, or is interrupted.
 #
 # The replaced allocations keep running as standbys, outside the routes. The log records which
 # deploy is watched and until when, so a new leader can resume the watch.
@@ -49,6 +55,12 @@ log = structlog.get_logger()
 
 REJECTION_RETRY_DELAY_S = 0.05
 """The delay after a rejected command, so that the conflicting entry can be applied first."""
+EVIDENCE_POLL_INTERVAL_S = 1.0
+"""How often the agents' reports are read while they do not confirm what the state says."""
+MAX_OVERTIME_MS = 15 * 60_000
+"""One leader continues a watch for at most this long beyond three periods. That leaves time for a
+machine to come back, and ends the watch of replicas that never stay healthy.
+"""
 
 
 class PostDeployWatchController(msgspec.Struct):
@@ -69,22 +81,23 @@ class PostDeployWatchController(msgspec.Struct):
         )
 
     async def _watch_until_finished(self, deploy_id: str) -> None:
-        errors: DeployErrorRateMonitor | None = None
-        while (deploy := self._find_watched_deploy(self.ledger.state, deploy_id)) is not None:
-            if (
-                errors is None
-                and self.query_node
-                and error_rate_limits_for_deploy(self.ledger.state, deploy)
-            ):
-                errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
-            try:
-                await self._watch_once(deploy, errors)
-            except ProposalRejectedError as rejection:
-                log.info("command_refused", reason=rejection.what)
-                await asyncio.sleep(REJECTION_RETRY_DELAY_S)
-            except MillError as error:
-                log.warning("watch_stumbled", deploy=deploy_id, reason=error.what)
-                await asyncio.sleep(self.agents.timings.retry_delay_s)
+        state, started_s = self.ledger.state, self.ledger.clock.monotonic()
+        deploy, errors = self._find_watched_deploy(state, deploy_id), None
+        if deploy and self.query_node and error_rate_limits_for_deploy(state, deploy):
+            errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
+        try:
+            while (deploy := self._find_watched_deploy(self.ledger.state, deploy_id)) is not None:
+                try:
+                    await self._watch_once(deploy, errors, started_s)
+                except ProposalRejectedError as rejection:
+                    log.info("command_refused", reason=rejection.what)
+                    await asyncio.sleep(REJECTION_RETRY_DELAY_S)
+                except MillError as error:
+                    log.warning("watch_stumbled", deploy=deploy_id, reason=error.what)
+                    await asyncio.sleep(self.agents.timings.retry_delay_s)
+        finally:
+            if errors is not None:
+                await errors.stop()
 
     def _find_watched_deploy(self, state: State, deploy_id: str) -> Deploy | None:
         return next(
@@ -92,59 +105,97 @@ class PostDeployWatchController(msgspec.Struct):
             None,
         )
 
-    async def _watch_once(self, deploy: Deploy, errors: DeployErrorRateMonitor | None) -> None:
-        remaining_ms = min(
-            deploy.watch_until_ms - self.ledger.clock.wall_ms(),
-            max(change.watch_ms for change in deploy.changes),
+    async def _watch_once(
+        self, deploy: Deploy, errors: DeployErrorRateMonitor | None, started_s: float
+    ) -> None:
+        """Take the watch's next step, or wait for a reason to. This leader has been watching since
+        `started_s`, by the monotonic clock.
+        """
+        state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
+        elapsed_ms = round(1000 * (self.ledger.clock.monotonic() - started_s))
+        left_ms = 3 * deploy.watch_period_ms + MAX_OVERTIME_MS - elapsed_ms
+        end_ms = find_watch_end_ms(
+            state, deploy, partial(self._confirm_health, now_ms - elapsed_ms)
         )
-
-        def needs_action(state: State) -> bool:
-            return (
-                self._find_watched_deploy(state, deploy.id) is None
-                or find_alloc_failed_after_deploy(state, deploy) is not None
-                or _has_draining_standby(state, deploy)
-            )
-
-        outcome = await self._wait(max(0, remaining_ms) / 1000, needs_action, errors)
-        if outcome is False:
+        if failed_alloc := find_alloc_failed_after_deploy(state, deploy):
+            await self._revert(deploy, failed_alloc, errors)
+        elif _has_draining_standby(state, deploy):
+            await self._interrupt(deploy, "a node with old containers is draining", errors)
+        elif standby := next(
+            filter(self._is_gone, old_allocs_kept_for_revert(state, deploy)), None
+        ):
+            await self.ledger.propose_command(make_standby_stop(standby))
+        elif end_ms is not None and end_ms <= now_ms:
             await self._end_watch(
                 c.EndDeployWatch(deploy.id, "the watch period has elapsed"), errors
             )
-            return
-        state = self.ledger.state
-        if self._find_watched_deploy(state, deploy.id) is None:
-            return
-        failed_alloc = find_alloc_failed_after_deploy(state, deploy)
-        if failed_alloc is not None:
-            await self._revert(deploy, failed_alloc, errors)
-        elif isinstance(outcome, DeployFailure):
-            await self._revert(deploy, outcome, errors)
+        elif left_ms <= 0:
+            await self._interrupt(deploy, "no replica stayed healthy for the whole period", errors)
+        elif (
+            end_ms
+            and end_ms > deploy.watch_until_ms
+            and state.all_nodes_support_format(WATCH_RESULT_FORMAT)
+        ):
+            await self.ledger.propose_command(c.ExtendDeployWatch(deploy.id, end_ms))
         else:
-            reason = "a node with old containers is draining"
-            await self._end_watch(make_early_watch_end(state, deploy, reason), errors)
+            timeout_s = (
+                EVIDENCE_POLL_INTERVAL_S if end_ms is None else min(end_ms - now_ms, left_ms) / 1000
+            )
+            recorded_end_ms = find_watch_end_ms(state, deploy)
+
+            def needs_action(state: State) -> bool:
+                return (
+                    self._find_watched_deploy(state, deploy.id) is None
+                    or find_alloc_failed_after_deploy(state, deploy) is not None
+                    or _has_draining_standby(state, deploy)
+                    or find_watch_end_ms(state, deploy) != recorded_end_ms
+                )
+
+            if failure := await self._wait(timeout_s, needs_action, errors):
+                await self._revert(deploy, failure, errors)
+
+    def _confirm_health(self, watching_since_ms: int, alloc: Allocation) -> int | None:
+        """Return since when a replica has been healthy, or None if its agent does not confirm that.
+
+        After a power cut, the state still shows the containers that ran before it.
+        """
+        since_ms, agent = get_healthy_since_ms(alloc), self.agents.get_if_connected(alloc.node)
+        if since_ms is None or agent is None:
+            return None
+        if alloc.is_restarting_after_planned_exit:
+            return since_ms
+        report = agent.allocs.get(alloc.id)
+        if report is None or alloc_condition_from_report(alloc, report) != "well":
+            return None
+        if report.local_restart_reason in ("", PLANNED_EXIT_REASON):
+            return since_ms
+        return max(since_ms, watching_since_ms)  # its node restarted it at an unknown time
 
     async def _wait(
         self,
         timeout_s: float,
         condition: Callable[[State], bool],
         errors: DeployErrorRateMonitor | None,
-    ) -> bool | DeployFailure:
-        """Wait until `condition` is true of the state, the timeout passes, or the deploy's HTTP
-        error rate exceeds its limit.
-
-        Returns True, False or the deploy failure, respectively.
+    ) -> DeployFailure | None:
+        """Wait until `condition` is true of the state or the timeout passes. Return a failure as
+        soon as the deploy's HTTP error rate exceeds its limit.
         """
         if errors is None:
-            return await self.ledger.wait_until_or_timeout(timeout_s, condition)
+            await self.ledger.wait_until_or_timeout(timeout_s, condition)
+            return None
         changed = asyncio.create_task(self.ledger.wait_until_or_timeout(timeout_s, condition))
-        failed = asyncio.create_task(errors.wait_for_failure())
+        failed = errors.failure
         try:
             await asyncio.wait((changed, failed), return_when=asyncio.FIRST_COMPLETED)
-            return failed.result() if failed.done() else changed.result()
+            return failed.result() if failed.done() else None
         finally:
             changed.cancel()
-            failed.cancel()
-            await asyncio.gather(changed, failed, return_exceptions=True)
+            await asyncio.gather(changed, return_exceptions=True)
+
+    async def _interrupt(
+        self, deploy: Deploy, reason: str, errors: DeployErrorRateMonitor | None
+    ) -> None:
+        await self._end_watch(make_early_watch_end(self.ledger.state, deploy, reason), errors)
 
     async def _end_watch(
         self, command: c.EndDeployWatch, errors: DeployErrorRateMonitor | None
@@ -188,14 +239,10 @@ class PostDeployWatchController(msgspec.Struct):
         state = self.ledger.state
         if self._find_watched_deploy(state, deploy.id) is None:
             return
-        healthy_ids = [
-            alloc.id
-            for alloc in old_allocs_kept_for_revert(state, deploy)
-            if self._is_healthy(alloc)
-        ]
-        if not healthy_ids:
-            reason = "no old container is still running"
-            await self._end_watch(make_early_watch_end(state, deploy, reason), errors)
+        standbys = list(filterfalse(self._is_gone, old_allocs_kept_for_revert(state, deploy)))
+        healthy_ids = [alloc.id for alloc in standbys if self._is_healthy(alloc)]
+        if standbys and not healthy_ids:  # the cause is not the version, so a revert cannot help
+            await self._interrupt(deploy, "the old version fails its health check too", errors)
             return
         if not state.deploys[
             deploy.id
@@ -232,6 +279,13 @@ class PostDeployWatchController(msgspec.Struct):
             agent is None
             or alloc_condition_from_report(alloc, agent.allocs.get(alloc.id)) == "well"
         )
+
+    def _is_gone(self, alloc: Allocation) -> bool:
+        """Return True if the agent reports that the allocation's container no longer runs."""
+        agent = self.agents.get_if_connected(alloc.node)
+        return agent is not None and alloc_condition_from_report(
+            alloc, agent.allocs.get(alloc.id)
+        ) in ("unheard", "ended")
 
     def _describe_alloc_failure(self, state: State, failed_alloc: Allocation) -> DeployFailure:
         agent = self.agents.get(failed_alloc.node)

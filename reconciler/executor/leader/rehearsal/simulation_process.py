@@ -214,12 +214,18 @@ def run_scenarios(
         )
         if fault.behavior == "falls":
             live_spec = inputs.state.live_spec(fault.service)
-            if change.batch or not (live_spec and live_spec.routes):
-                return ""  # no standby is possible
+            if change.batch or live_spec is None:
+                return ""  # no watch is possible
             watched = replace(
                 start,
                 changes=tuple(
-                    replace(other, watch_ms=SUGGESTED_WATCH_MS) if other is change else other
+                    replace(
+                        other,
+                        watch_ms=SUGGESTED_WATCH_MS,
+                        watch_without_standby=not live_spec.routes,
+                    )
+                    if other is change
+                    else other
                     for other in start.changes
                 ),
             )

@@ -1,0 +1,137 @@
+"""The result of a watch as users see it, across restarts and for services without a route."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from tests.releases import forge
+from tests.releases.cluster import running_cluster
+from tests.releases.forge import Files
+from tests.releases.world import StoryWorld
+
+WATCH_S = 20
+MANIFEST = """
+service "api" {
+  image = "registry.test/api:%s"
+  bake  = "100ms"
+  watch = "20s"
+  env { API_KEY = "${secret(smtp)}" }
+  health { command = ["check"]; interval = "1m"; deadline = "2s" }
+  %s
+}
+"""
+ROUTE = 'port = 80; watch_errors = 5; route "api.example.com" { }'
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StoryWorld]:
+    monkeypatch.setattr(forge, "WATCH_S", WATCH_S)
+    with running_cluster(tmp_path) as cluster:
+        world = StoryWorld(cluster)
+        world.set_up(Files())
+        world.admin.read("mill secret set smtp old")
+        cluster.has_traffic = False
+        yield world
+        assert not cluster.loop.errors
+
+
+def stage(world: StoryWorld, tag: str) -> str:
+    """Push a version, and return its commit once staging is watching it."""
+    commit = world.forge.push("Change the shop", replace(world.forge.head.files, web=tag))
+    commit.check = "success"
+    world.ada.read(f"mill git wait staging --commit {commit.sha}")
+    world.wait_until_idle()
+    return commit.sha
+
+
+def deploy_api(world: StoryWorld, tag: str, settings: str = "") -> str:
+    Path("api.mill").write_text(MANIFEST % (tag, settings))
+    return world.admin.run("mill deploy api.mill").text
+
+
+def list_containers(world: StoryWorld, service: str) -> list[tuple[str, str]]:
+    """Return the node and the allocation of each running container, also on standby."""
+    return [
+        (node, request.alloc)
+        for node, runtime in world.cluster.runtimes.items()
+        for request in runtime.list_running()
+        if request.service == service
+    ]
+
+
+def test_restart_continues_the_watch_for_a_whole_period(world: StoryWorld) -> None:
+    commit = stage(world, "v2")
+    world.cluster.wait(WATCH_S - 5)
+    assert "ends the watch" not in world.ada.run("mill restart web-staging").text
+    world.cluster.wait(10)
+    assert world.reader.get_json("/v1/sources/staging")["watch"]["result"] == "running"
+    world.ada.read(f"mill git wait staging --commit {commit} --watch")
+    assert world.reader.get_json("/v1/sources/staging")["watch"]["result"] == "passed"
+
+
+def test_failure_after_a_restart_restores_the_old_code_with_the_new_secret(
+    world: StoryWorld,
+) -> None:
+    deploy_api(world, "v1", ROUTE)
+    deploy_api(world, "v2-500", ROUTE)
+    world.admin.read("mill secret set smtp new")
+    world.admin.read("mill restart api")
+    world.cluster.has_traffic = True
+    world.cluster.wait(WATCH_S)
+    version = world.running_version("api")
+    assert (version.tag, version.key) == ("v1", "new")
+
+
+def test_interrupted_watch_is_announced_and_passes_nothing_until_it_is_repeated(
+    world: StoryWorld,
+) -> None:
+    commit = stage(world, "v2")
+    (node,) = (
+        node
+        for node, alloc in list_containers(world, "web-staging")
+        if world.cluster.runtimes[node].versions[alloc].tag == "v1"
+    )
+    world.admin.read(f"mill drain {node}")
+    world.cluster.wait(2 * WATCH_S)
+    waited = world.ada.run("mill git wait staging --watch")
+    assert waited.code
+    assert "it was interrupted: a node with old containers is draining" in waited.stderr
+    deploy = world.reader.get_json("/v1/sources/staging")["watch"]["deploy"]
+    assert "watch     interrupted: a node" in world.ada.read(f"mill deploy-show {deploy}")
+    status = world.forge.statuses[commit, "mill/staging"]
+    assert (status["state"], "interrupted" in status["description"]) == ("error", True)
+    (message,) = (text for text in world.forge.notifications if "interrupted" in text)
+    assert commit[:7] in message
+    assert "prod cannot deploy it" in message
+    assert "was interrupted" in world.ada.read("mill git show prod")
+
+    world.ada.read("mill restart web-staging")
+    world.ada.read("mill git wait staging --watch")
+    world.settle()
+    assert world.forge.statuses[commit, "mill/staging"]["state"] == "success"
+    assert "interrupted" not in world.ada.read("mill alarms") + world.ada.read("mill git show prod")
+
+
+def test_commit_that_is_replaced_during_its_watch_loses_its_success(world: StoryWorld) -> None:
+    first, second = stage(world, "v2"), stage(world, "v3")
+    assert "interrupted" not in world.ada.read("mill alarms")
+    world.settle()
+    states = [world.forge.statuses[commit, "mill/staging"]["state"] for commit in (first, second)]
+    assert states == ["error", "success"]
+
+
+def test_worker_is_watched_without_a_standby_and_rolled_back_after_a_crash(
+    world: StoryWorld,
+) -> None:
+    deploy_api(world, "v1")
+    assert "warning" not in deploy_api(world, "v2")
+    ((node, alloc),) = list_containers(world, "api")
+    world.cluster.runtimes[node].by_alloc[alloc].mark_exited(ContainerExit(1, oom=False))
+    world.cluster.wait(5)
+    assert world.running_version("api").tag == "v1"
+    assert "`watch` has no effect for api" in deploy_api(world, "v3", "singleton = true")
