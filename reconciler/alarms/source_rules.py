@@ -16,7 +16,8 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan.releases.history import find_release_history, list_deploys_of_source
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
@@ -116,14 +117,8 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
 
 def _suggest_command(state: State, source: Source) -> str:
     """Return the command that explains a source's problem: a failed task's logs, if it has one."""
-    deploys = list_deploys_of_source(state, source.name)
-    last = next((deploy for deploy in reversed(deploys) if deploy.origin.kind == "git"), None)
-    if (
-        last
-        and last.failure
-        and last.origin.commit == source.head
-        and last.failure.alloc in state.runs
-    ):
+    last = find_last_git_deploy(state, source.name, source.head)
+    if last and last.failure and last.failure.alloc in state.runs:
         return f"mill logs {last.failure.alloc}"
     return f"mill git show {source.name}"
 

@@ -194,7 +194,7 @@ async def test_task_that_exits_with_0_after_an_oom_kill_succeeds_with_an_alarm(
         kernel.hits = ResourceLimitViolationCounts(oom_kills=1)
         kernel.ended[run].set_result(ContainerExit(0, oom=False))
         assert (await w.has_ended(deploy)).outcome == "deployed"
-        (alarm,) = evaluate_task_alarms(w.ledger.state, ())
+        (alarm,) = evaluate_task_alarms(w.ledger.state)
         assert "code 0, after a process in it was killed: out of memory" in alarm.what
 
 
