@@ -287,6 +287,7 @@ _RULE_FIELDS = (
     "maintenance",
     "error_page",
     "compress",
+    "trailing_slash",
 )
 _get_rules = attrgetter(*_RULE_FIELDS)
 _NO_RULES = _get_rules(Route(host=""))

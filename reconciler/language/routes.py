@@ -401,6 +401,15 @@ def check_route_attribute_conflicts(
                 'add redirect = "app.example.com", or remove `permanent`',
             )
         )
+    elif contents.values.get("trailing_slash") and not contents.values.get("strip_prefix"):
+        cursor.report_error(
+            DiagnosticError(
+                contents.offsets["trailing_slash"],
+                "`trailing_slash` requires `strip_prefix`",
+                "add strip_prefix = true, or remove it: a service that sees the whole path can "
+                "redirect by itself",
+            )
+        )
     if contents.has_attribute_or_block("auth_headers") and not contents.has_attribute_or_block(
         "forward_auth"
     ):
@@ -522,6 +531,9 @@ ROUTE_SCHEMA = BlockSchema(
         "websocket": AttributeSchema("websocket", read_bool, "true", value_formatting.format_bool),
         "strip_prefix": AttributeSchema(
             "strip_prefix", read_bool, "true", value_formatting.format_bool
+        ),
+        "trailing_slash": AttributeSchema(
+            "trailing_slash", read_bool, "true", value_formatting.format_bool
         ),
         "tls": AttributeSchema("tls", read_bool, "true", value_formatting.format_bool),
         "tls_secret": AttributeSchema("tls_secret", _read_tls_secret, '"app"'),

@@ -174,6 +174,7 @@ class Route(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     forward_auth: str = added_in_format(6, "")
     auth_headers: tuple[str, ...] = added_in_format(6, ())
     port: int = added_in_format(6, 0)
+    trailing_slash: bool = added_in_format(12, False)
 
     @property
     def forward_auth_target(self) -> ForwardAuthTarget | None:

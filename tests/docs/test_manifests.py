@@ -135,6 +135,8 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
         template += '\nservice "auth" {{ image = "a"; port = 1 }}'
     if attribute == "dump":
         template = template.replace(' command = ["pg_dump"];', "")
+    if attribute == "trailing_slash":
+        value += "; strip_prefix = true"
     if attribute == "aliases":
         template += '\nproject = "shop"'
     if attribute == "watch_errors":

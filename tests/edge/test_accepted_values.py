@@ -56,6 +56,7 @@ LARGEST_ATTRIBUTES = {
     "port": "65535",
     "websocket": "true",
     "strip_prefix": "true",
+    "trailing_slash": "true",
     "tls": "true",
     "tls_secret": quote("s" * 124),
     "protocol": '"h2c"',

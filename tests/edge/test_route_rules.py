@@ -391,3 +391,40 @@ async def test_allow_rule_applies_to_websockets(harness: EnvoyHarness, web: Echo
     )
     assert (await read_response(reader)).status == 403
     writer.close()
+
+
+async def test_only_a_page_at_the_bare_prefix_is_redirected_to_its_slash(
+    harness: EnvoyHarness, web: EchoBackend
+) -> None:
+    routes = (
+        Route(host=HOST, path="/tool", strip_prefix=True, trailing_slash=True),
+        Route(
+            host=HOST, path="/shut", strip_prefix=True, trailing_slash=True, allow=("192.0.2.0/24",)
+        ),
+    )
+    assert (await harness.publish(make_table([web], *routes))).acked
+    for path, location in (("/tool", "/tool/"), ("/tool?a=b", "/tool/?a=b"), ("/%74ool", "/tool/")):
+        response = await send_raw(
+            harness, f"GET {path} HTTP/1.1\r\nHost: {HOST}:81\r\n\r\n".encode()
+        )
+        assert (response.status, response.headers["location"]) == (
+            307,
+            f"http://{HOST}:81{location}",
+        )
+    for request, status in (
+        ("GET /tool/ HTTP/1.1", 200),
+        ("GET /tool/a HTTP/1.1", 200),
+        ("POST /tool HTTP/1.1\r\nContent-Length: 0", 200),
+        ("GET /shut HTTP/1.1", 403),
+    ):
+        response = await send_raw(harness, f"{request}\r\nHost: {HOST}\r\n\r\n".encode())
+        assert response.status == status, request
+    upgrade = (
+        f"GET /tool HTTP/1.1\r\nHost: {HOST}\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+    )
+    reader, writer = await asyncio.open_connection(
+        harness.ingress.address, harness.ingress.http_port
+    )
+    writer.write(upgrade.encode())
+    assert b" 101 " in await reader.readline()
+    writer.close()

@@ -55,6 +55,7 @@ PREREQUISITE_ATTRIBUTES = {
     "restore_command": {"command": '["a"]'},
     "restore_file": {"command": '["a"]'},
     "auth_headers": {"forward_auth": '"http://sso"'},
+    "trailing_slash": {"strip_prefix": "true"},
     "permanent": {"redirect": '"/a"'},
     "secret": {"to": '"/mnt/a"'},
     "watch_errors": {"watch": '"1m"; route "a" {}'},

@@ -218,6 +218,8 @@ def build_virtual_host(
             _set_path_match(route, path)
             apply_route_rules(route, path)
             continue
+        if path.rules and path.rules.trailing_slash and path.path != "/":
+            message.routes.append(_build_trailing_slash_route(path))
         # Each route has its own rate limit counter.
         rate_limited = path.rules and (path.rules.rate or path.rules.rate_total)
         for methods in ((_SAFE_METHOD_MATCHER,), ()) if rate_limited else ((),):
@@ -260,6 +262,29 @@ def parse_route_configuration(hosts: Iterable[bytes]) -> Any:
     return route_pb2.RouteConfiguration.FromString(
         build_route_configuration(hosts, has_catch_all=True)
     )
+
+
+def _build_trailing_slash_route(path: PathRoute) -> Any:
+    """Build a route that redirects the bare prefix to `PREFIX/`, so that relative links work.
+
+    Other methods and WebSockets still reach the service, since their clients rarely follow.
+    """
+    route = json_format.ParseDict(
+        {
+            "match": {
+                "path": path.path,
+                "case_sensitive": not is_route_access_restricted(path),
+                "headers": [
+                    {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD"}}},
+                    {"name": "upgrade", "present_match": False},
+                ],
+            },
+            "redirect": {"path_redirect": f"{path.path}/", "response_code": "TEMPORARY_REDIRECT"},
+        },
+        route_components_pb2.Route(),
+    )
+    apply_route_rules(route, path)
+    return route
 
 
 def _build_closed_route(path: str) -> Any:
