@@ -67,7 +67,8 @@ def list_rollback_announcements(
 def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int) -> Alarm | None:
     """Return the alarm for a deploy that rolled a source back, or None for any other deploy.
 
-    That is a user's rollback, the revert after a watch, or a commit whose containers failed.
+    That is a user's rollback, the revert after a watch, or a commit whose containers failed. A
+    rollback that its watch has undone is covered by the message about that.
     """
     name, history = source.name, find_release_history(state, source.name)
     failed, reason = state.deploys.get(deploy.reverts), deploy.failure and deploy.failure.reason
@@ -80,7 +81,9 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
     elif failed is not None and failed.origin.kind == "rollback":
         what = f"{describe_undone_rollback(state, name, failed)}: {reason}"
         who = "the version that was rolled back is serving again"
-    elif deploy.origin.kind == "rollback" and deploy.committed:
+        if user := failed.origin.author or failed.origin.token:
+            who = f"the version that {user} rolled back is serving again"
+    elif deploy.origin.kind == "rollback" and deploy.committed and not deploy.reverted_by:
         what, severity = _describe_manual_rollback(history, deploy), "soon"
         hint, line = "revert the commit, or push a fix", f"mill git show {name}"
     elif is_commit_deploy(deploy, name) and _has_failed_before_switch(deploy):

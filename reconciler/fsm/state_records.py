@@ -647,6 +647,8 @@ class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
 
     variables: tuple[tuple[str, str], ...] = ()
     secret_entries: tuple[tuple[str, str], ...] = ()
+    declared_variables: tuple[str, ...] | None = added_in_format(12, None)
+    """The names that the commit's manifests declare, or None if they were not recorded."""
 
 
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):

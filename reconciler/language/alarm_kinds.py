@@ -199,7 +199,7 @@ class AlarmKind(StrEnum):
         command_intro="To review the release:",
     )
     HOTFIX = "hotfix", AlarmTraits(
-        "a service was changed manually and differs from its source",
+        "a service has a hotfix, or other drift from its source",
         _SERVICE,
         notifies=False,
         is_intentional=True,

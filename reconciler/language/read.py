@@ -113,6 +113,8 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     sops_files: dict[str, SopsFile] = {}
     git_references: dict[str, SourcePosition] = {}
     project: ProjectSettings = ProjectSettings()
+    variable_names: tuple[str, ...] = ()
+    """The variables that the manifest declares."""
 
     def require_valid(self) -> Manifest:
         """Return the manifest. Raises InvalidManifestError if it has problems."""
@@ -177,7 +179,13 @@ def read_manifest(
     project = read_project_settings(symbols)
     check_cross_references(symbols)
     result = _build_result(symbols, manifest)
-    return msgspec.structs.replace(result, secrets=secrets, sops_files=sops_files, project=project)
+    return msgspec.structs.replace(
+        result,
+        secrets=secrets,
+        sops_files=sops_files,
+        project=project,
+        variable_names=tuple(sorted(symbols.variables)),
+    )
 
 
 _MAX_BLOCKS_BY_KIND: dict[str, int] = {

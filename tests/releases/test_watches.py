@@ -135,3 +135,16 @@ def test_worker_is_watched_without_a_standby_and_rolled_back_after_a_crash(
     world.cluster.wait(5)
     assert world.running_version("api").tag == "v1"
     assert "`watch` has no effect for api" in deploy_api(world, "v3", "singleton = true")
+
+
+def test_rollback_that_is_undone_at_once_gets_one_message(world: StoryWorld) -> None:
+    stage(world, "v2-500")
+    world.settle()
+    stage(world, "v3")
+    world.settle()
+    world.ada.read("mill git rollback staging")
+    world.cluster.has_traffic = True
+    world.cluster.wait(3 * WATCH_S)
+    (message,) = (text for text in world.forge.notifications if "staging" in text)
+    assert "was undone" in message
+    assert "that ada rolled back" in message

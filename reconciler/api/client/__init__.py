@@ -324,14 +324,21 @@ class Client(NamedCalls):
         return self.start_deploy(RollbackServices(service, body, also=tuple(also), wait=True), key)
 
     def rollback_source(
-        self, name: str, to: str = "", key: str = "", *, reason: str = ""
+        self,
+        name: str,
+        to: str = "",
+        key: str = "",
+        *,
+        reason: str = "",
+        keep_secrets: bool = False,
     ) -> AsyncGenerator[DeployEvent, None]:
         """Roll a git source back to an earlier commit, pause its automatic deploys, and yield the
         events.
 
-        `to` is the commit, by default the previous one.
+        `to` is the commit, by default the previous one. With `keep_secrets`, declared secrets keep
+        their current values.
         """
-        body = RollbackSourceRequest(to=to, reason=reason)
+        body = RollbackSourceRequest(to=to, reason=reason, keep_secrets=keep_secrets or UNSET)
         return self.start_deploy(RollbackSource(name, body, wait=True), key)
 
     def scale(

@@ -186,10 +186,8 @@ def wait_until_commit_deployed(
                 if not last or loop.time() >= deadline:
                     raise
             else:
-                progress = (
-                    f"{name} is {source.status} at "
-                    f"{source.head[:SHORT_COMMIT_CHARS] or 'no commit'}"
-                )
+                head = source.head[:SHORT_COMMIT_CHARS]
+                progress = f"{name} is {source.status}" + (f" at {head}" if head else "")
                 if source.status == "gated":
                     progress += f": {source.reason}"
                 if watched:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
+from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.plan_json import PlanView, RolledBackPlan
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_commit import is_retried_by_resume
@@ -41,7 +42,8 @@ def add_release_to_plan(
     live = find_release_history(state, source.name).live
     if is_retried_by_resume(source, commit) or (source.hold and not view.ends_hold):
         parts = [replace(part, needs_retry=False) for part in parts]  # a resume is the retry
-    warnings = [describe_rolled_back_part(part, source.name) for part in parts]
+    texts = (describe_rolled_back_part(part, source.name) for part in parts)
+    warnings = list(merge_warnings(texts, {part.name for part in parts if part.kind == "workload"}))
     if source.hold is not None:
         outcome = (
             "this commit describes what runs, so its deploy ends the hold"

@@ -97,7 +97,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
     `services` and `tasks` omit a workload whose last change is no longer recorded. `reason` and
     `rolled_back_by`, the id of a deploy, are set in the state `rolled_back`. `is_reverted` means
-    that this rollback was automatic.
+    that this rollback was automatic. `kept_secrets` are the later versions with which a rollback
+    has returned to the release.
     """
 
     deploy: Deploy
@@ -107,6 +108,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     rolled_back_by: str = ""
     is_reverted: bool = False
+    kept_secrets: tuple[PinnedSecretVersion, ...] = ()
 
     @property
     def id(self) -> str:
@@ -456,6 +458,8 @@ class _Replay:
                     release, state="rolled_back", reason=hold.reason, rolled_back_by=deploy.id
                 )
         self._unmark_versions(deploy)
+        live = self._releases[self._live]
+        kept = () if deploy.secret_versions else live.kept_secrets or live.secrets
         self._live = target.id if target else ""
         self._services = target.services if target else {}
         # Before format 10, a rollback left the tasks as they were.
@@ -464,5 +468,5 @@ class _Replay:
         if target is not None:
             tasks |= {name: v for name, v in target.tasks.items() if name in restored}
             self._releases[target.id] = replace(
-                target, state="replaced", reason="", rolled_back_by=""
+                target, state="replaced", reason="", rolled_back_by="", kept_secrets=kept
             )

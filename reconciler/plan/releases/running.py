@@ -97,8 +97,11 @@ def is_revision_of_release(state: State, name: str, revision: Revision, release:
 
 
 def _has_other_secrets(revision: Revision, release: Release) -> bool:
-    pins = {pin.name: pin.version for pin in revision.secrets}
-    return bool(pins) and any(pins.get(p.name, p.version) != p.version for p in release.secrets)
+    declared, allowed = (
+        {pin.name for pin in release.secrets},
+        {*release.secrets, *release.kept_secrets},
+    )
+    return any(pin.name in declared and pin not in allowed for pin in revision.secrets)
 
 
 def list_differences_from_git(state: State, source: Source) -> list[Difference]:

@@ -250,6 +250,7 @@ async def test_value_is_not_blamed_for_a_failed_commit_with_other_changes(
     shop.fail(await shop.start(bad, FILES[SECOND]))
     with pytest.raises(VersionAlreadyRolledBackError, match=f"this version of {changed}"):
         await shop.admit(bad, FILES[SECOND])
+    await shop.admit(bad, FILES[THIRD])  # the value may have been the cause after all
     await shop.push(good, FILES[SECOND])
     assert current_value(harness) == SECOND
 

@@ -26,11 +26,14 @@ from reconciler.executor.leader.admission.running_workloads import iter_running_
 from reconciler.executor.leader.certificates.acme_configuration import ACME_DIRECTORY_ALIASES
 from reconciler.executor.leader.cluster_settings import export_settings, find_drift
 from reconciler.fsm.state import State
+from reconciler.language.git_references import GIT_PLACEHOLDERS
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.language.top_level_blocks import PREVIEW_VARIABLES
 from reconciler.plan.cluster_file.changes import SettingChange, diff_settings, is_removal
 from reconciler.plan.cluster_file.read import ClusterFileReadResult
 from reconciler.plan.cluster_file.settings import BlockPath, sort_blocks
 from reconciler.plan.preview_names import state_without_previews
+from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.source_removal import (
     find_pause_ended_by_removal,
     list_losses_of_removal,
@@ -83,6 +86,7 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
     warnings = (
         *_warn_about_file(state, file, sha256, ctx.caller_name, has_changes=bool(changes)),
         *_warn_about_lost_nodes(state, draft.ledger.state),
+        *_warn_about_undeclared_variables(state, draft.ledger.state),
     )
     response = ClusterPlanResponse(
         index=state.index,
@@ -201,6 +205,23 @@ def _find_refusal(
                 hint=f"first run: mill volume store {change.after} --key-file FILE",
             )
     return None
+
+
+def _warn_about_undeclared_variables(before: State, after: State) -> Iterator[str]:
+    """Yield a warning for each source that gets a variable which its running commit rejects."""
+    for name in sorted(before.sources.keys() & after.sources.keys()):
+        old, live = before.sources[name], find_release_history(before, name).live
+        added = dict(after.sources[name].variables).keys() - dict(old.variables).keys()
+        declared = live.deploy.inputs.declared_variables if live and live.deploy.inputs else None
+        unknown = sorted(added - {*(declared or ()), *PREVIEW_VARIABLES, *GIT_PLACEHOLDERS})
+        if live is None or not unknown or (declared is None and live.commit == old.head):
+            continue
+        yield (
+            f"source {name} runs {live.commit[:7]}, which "
+            f"{'may' if declared is None else 'does'} not declare the variable "
+            f"{format_name_list(unknown)}; that commit then counts as failing, until one that "
+            "declares it is deployed"
+        )
 
 
 def _warn_about_lost_nodes(before: State, after: State) -> Iterator[str]:

@@ -105,7 +105,12 @@ def describe_release_inputs(
         return None
     source = state.sources.get(request.origin.source)
     entries = _DeclaredSecretsPlanner(reading, state, request, unseal, None).hash_entries()
-    return ReleaseInputs(tuple(sorted(request.variables.items())), entries) if source else None
+    declared = reading.variable_names if state.all_nodes_support_format(12) else None
+    return (
+        ReleaseInputs(tuple(sorted(request.variables.items())), entries, declared)
+        if source
+        else None
+    )
 
 
 def changed_route_secret_problems(
