@@ -337,7 +337,7 @@ def _explain_unreachable(error: ClusterUnreachableError, cluster: ClusterContext
             at=cluster.data,
             hint=f"start it again with: {_dev_command_line(cluster)}",
         )
-    from reconciler.cli.commands.node_setup import explain_local_agent_outage
+    from reconciler.cli.local_agent import explain_local_agent_outage
 
     stopped = explain_local_agent_outage(cluster)
     if stopped is not None:

@@ -20,7 +20,7 @@ from tests.cli.conftest import CliRunner
 GUARDED_MODULES = {
     f"reconciler.cli.commands.{name}"
     for name in ("node_setup", "dev", "doctor", "firewall", "buildkit")
-}
+} | {"reconciler.cli.local_agent"}
 """Modules whose functions import node code, after checking the operating system."""
 NODE_COMMANDS = [
     "init",

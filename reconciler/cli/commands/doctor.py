@@ -17,6 +17,7 @@ from reconciler.cli import contexts
 from reconciler.cli.api_requests import send_call
 from reconciler.cli.commands.firewall import fix_firewall
 from reconciler.cli.contexts import MACHINE_DATA_DIR
+from reconciler.cli.local_agent import explain_last_agent_failure
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings, warn_of_unused_options
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.cli.platform_check import can_run_node, require_linux
@@ -26,36 +27,6 @@ from reconciler.language.alarm_kinds import get_alarm_traits
 if TYPE_CHECKING:
     from reconciler.executor.rpc.messages import MachineFault
     from reconciler.machine.installation import NodeInstallation
-
-
-def _last_agent_failure(installation: NodeInstallation, *, is_restarting: bool) -> MillError | None:
-    """Return an error that explains why the agent last exited, or None. Needs root. `is_restarting`
-    means that an attempt is in progress, which does not count as a failure.
-    """
-    from reconciler.node.failed_start_tracking import load_start_attempts
-    from reconciler.util.clock import format_rfc3339
-
-    last = load_start_attempts(installation.run_dir)
-    if not last.reason:
-        return None
-    failures = last.begun - is_restarting
-    summary = (
-        f"keeps failing: it has exited {failures} times, most recently"
-        if failures > 1
-        else "exited"
-    )
-    hint = f"{last.hint}; " if last.hint else ""
-    log = (
-        "journalctl -u mill"
-        if installation.data_dir == MACHINE_DATA_DIR
-        else "the agent's terminal"
-    )
-    return MillError(
-        f"the agent of {installation.load_config().name} {summary} at "
-        f"{format_rfc3339(last.ended_ms)}: {last.reason}",
-        at=str(installation.data_dir),
-        hint=f"{hint}for details, see its log: {log}",
-    )
 
 
 class DiagnosedNodeProblem(NamedTuple):
@@ -282,7 +253,7 @@ def _diagnose_local_node(
     if os.geteuid() != 0 or not installation.config_path.exists():
         return []
     name, running = installation.load_config().name, find_agent_pid(installation) is not None
-    error = _last_agent_failure(installation, is_restarting=running)
+    error = explain_last_agent_failure(installation, is_restarting=running)
     findings = [DiagnosedNodeProblem(name, error.what, error.hint)] if error else []
     if running and any(
         problem.node == name and problem.what.startswith("is down") for problem in cluster_findings

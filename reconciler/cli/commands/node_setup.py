@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from reconciler import IMPORT_ROOT
-from reconciler.api.address import address_to_base_url
 from reconciler.cli import contexts, output
 from reconciler.cli.cluster_rebuild import build_rebuild_request, rebuild_options, run_rebuild
-from reconciler.cli.commands.doctor import _last_agent_failure, _warn_of_host_problems
+from reconciler.cli.commands.doctor import _warn_of_host_problems
 from reconciler.cli.commands.firewall import offer_to_open_ports
 from reconciler.cli.commands.nodes import format_drain_step
 from reconciler.cli.contexts import MACHINE_DATA_DIR
+from reconciler.cli.local_agent import explain_last_agent_failure, format_agent_command
 from reconciler.cli.options import (
     CliSettings,
     MillCommand,
@@ -33,7 +33,7 @@ from reconciler.cli.options import (
     warn_of_unused_options,
 )
 from reconciler.cli.output import log_only_warnings, print_json, print_notice
-from reconciler.cli.platform_check import can_run_node, require_linux
+from reconciler.cli.platform_check import require_linux
 from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ def _prepare_rebuild(settings: CliSettings, data: Path, request: RebuildRequest)
         if installation.config_path.exists() and find_agent_pid(installation) is not None:
             return False
         error.hint = (
-            f"run mill init without --restore, start {_agent_command_line(data)}, and then repeat "
+            f"run mill init without --restore, start {format_agent_command(data)}, and then repeat "
             "this command"
         )
         raise
@@ -520,61 +520,6 @@ def leave_current_cluster(
     return 0
 
 
-def explain_local_agent_outage(cluster: contexts.ClusterContext) -> MillError | None:
-    """Return an error that explains why this machine's node does not respond, and how to fix it.
-
-    Returns None if the CLI's cluster addresses do not include this node, or this user cannot
-    inspect it.
-    """
-    if not can_run_node():
-        return None
-    from reconciler.machine.installation import (
-        NodeInstallation,
-        find_agent_pid,
-        find_installed_systemd_unit,
-        find_unmounted_disk_error,
-    )
-
-    installation = NodeInstallation(Path(cluster.data or MACHINE_DATA_DIR))
-    try:
-        if (
-            cluster.data
-            and not installation.config_path.exists()
-            and (missing := find_unmounted_disk_error(installation))
-        ):
-            return missing
-        config = installation.load_config() if installation.config_path.exists() else None
-        pid = find_agent_pid(installation)
-    except (MillError, OSError):
-        return None
-    requested_addresses = {
-        address_to_base_url(address).partition("://")[2] for address in cluster.addresses
-    }
-    if config is None or requested_addresses.isdisjoint(
-        {config.local_peer.api_address, f"127.0.0.1:{config.local_peer.api_port}"}
-    ):
-        return None
-    if last := _last_agent_failure(installation, is_restarting=pid is not None):
-        return last
-    if pid is not None:
-        return MillError(
-            f"the agent of {config.name} is running (pid {pid}) but is not responding",
-            at=str(installation.data_dir),
-            hint="it may still be starting; check its terminal, "
-            "or its log with: journalctl -u mill",
-        )
-    start = (
-        ("systemctl start mill; if it exits again, check its log with: journalctl -u mill")
-        if find_installed_systemd_unit() and installation.data_dir == MACHINE_DATA_DIR
-        else _agent_command_line(installation.data_dir)
-    )
-    return MillError(
-        f"the agent is not running on this machine (node {config.name} of {config.cluster})",
-        at=str(installation.data_dir),
-        hint=f"start it with: {start}",
-    )
-
-
 def _confirm_recovery(installation: NodeInstallation, config: NodeConfig) -> None:
     """Ask the user to confirm `--recover`, which makes this node a single-node cluster after quorum
     is lost.
@@ -644,10 +589,6 @@ def _validate_node_name(name: str) -> str:
     return node_name
 
 
-def _agent_command_line(data: Path) -> str:
-    return "mill agent" if data == MACHINE_DATA_DIR else f"mill agent --data {data}"
-
-
 def _finish_existing_node(
     settings: CliSettings,
     installation: NodeInstallation,
@@ -677,7 +618,7 @@ def _check_agent_can_start(installation: NodeInstallation) -> None:
     if not has_systemd():
         raise Malformed(
             "cannot start the agent: this machine does not run systemd",
-            hint=f"omit --start, then run: {_agent_command_line(data_dir)}",
+            hint=f"omit --start, then run: {format_agent_command(data_dir)}",
         )
     if data_dir != DEFAULT_DATA_DIR.resolve():
         raise Malformed(
@@ -706,7 +647,7 @@ def _start_agent(settings: CliSettings, installation: NodeInstallation) -> bool:
         print_notice(settings, "  starting the agent ...")
         enable_systemd_unit()
     if not asyncio.run(_wait_for_agent()):
-        raise _last_agent_failure(installation, is_restarting=False) or MillError(
+        raise explain_last_agent_failure(installation, is_restarting=False) or MillError(
             f"the agent does not respond {AGENT_START_TIMEOUT_S:.0f} seconds after its start",
             at=str(installation.data_dir),
             hint="check its log with: journalctl -u mill; then repeat this command with "
@@ -723,7 +664,7 @@ def _offer_agent_start(settings: CliSettings, data: Path) -> tuple[str, ...]:
     from reconciler.machine import installation
 
     if not installation.has_systemd() or data != MACHINE_DATA_DIR:
-        return (f"  next: {_agent_command_line(data)}",)
+        return (f"  next: {format_agent_command(data)}",)
     if (
         settings.is_interactive
         and sys.stdin.isatty()
@@ -738,7 +679,7 @@ def _offer_agent_start(settings: CliSettings, data: Path) -> tuple[str, ...]:
         else f"mill agent --unit >{installation.UNIT_DIRECTORIES[0] / installation.UNIT_NAME} && "
     )
     return (
-        f"  next: {_agent_command_line(data)}   (or as a service: "
+        f"  next: {format_agent_command(data)}   (or as a service: "
         f"{write}{installation.ENABLE_UNIT_COMMAND})",
     )
 
