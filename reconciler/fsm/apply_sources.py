@@ -550,6 +550,7 @@ def preview_url(state: State, source: str) -> str:
     return f"{'https' if secure else 'http'}://{routes[0][1]}{routes[0][0]}" if routes else ""
 
 
+PREVIEW_REDEPLOY_FORMAT = 12
 MAX_PREVIEW_DECISIONS = 100
 """How many of the newest preview decisions are kept. A pull request whose approval was dropped
 needs a new one.
@@ -559,7 +560,8 @@ needs a new one.
 def set_previews(state: State, command: c.SetPreviews) -> State:
     """Set or remove a source's preview settings.
 
-    An update keeps users' earlier decisions on refs.
+    An update keeps users' earlier decisions on refs. A new host or certificate deploys the running
+    previews again.
     """
     name = command.source
     require_source(state, name)
@@ -576,6 +578,17 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
         )
     before = state.previews.get(name)
     previews = replace(command.previews, words=before.words if before else ())
+    has_new_address = before and (before.host, before.tls_secret) != (
+        previews.host,
+        previews.tls_secret,
+    )
+    if has_new_address and state.all_nodes_support_format(PREVIEW_REDEPLOY_FORMAT):
+        outdated = {
+            preview: replace(state.sources[preview], redeploy_index=state.index)
+            for preview, record in state.previewed.items()
+            if record.of == name and preview in state.sources
+        }
+        state = replace(state, sources={**state.sources, **outdated})
     return emit_event(
         replace(state, previews=copy_mapping_with_key(state.previews, name, previews)),
         "",

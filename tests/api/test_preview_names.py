@@ -17,7 +17,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
 from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
-    list_previews_with_old_host,
+    list_outdated_previews,
     plan_previews,
 )
 from reconciler.language.spec import Volume
@@ -174,11 +174,12 @@ async def test_volume_that_an_older_version_let_production_use_outlives_the_prev
 
 
 async def test_preview_is_due_for_a_deploy_after_its_domain_changes(shop: Shop) -> None:
-    assert list_previews_with_old_host(shop.ledger.state, "shop") == []
-    await shop.ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="q.test")))
-    assert list_previews_with_old_host(shop.ledger.state, "shop") == ["shop-v2"]
-    await shop.deploy("shop-v2", WEB)
-    assert list_previews_with_old_host(shop.ledger.state, "shop") == []
+    for settings, due in (
+        (PreviewSettings(host="p.test", most=9), []),
+        (PreviewSettings(host="q.test"), ["shop-v2"]),
+    ):
+        await shop.ledger.propose_command(c.SetPreviews("shop", settings))
+        assert list_outdated_previews(shop.ledger.state, "shop", {}) == due
 
 
 async def test_new_source_evicts_the_preview_that_has_its_name(shop: Shop) -> None:

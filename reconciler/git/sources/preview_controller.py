@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from reconciler.errors import Conflict, MillError, NotFound, Unavailable
+from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.fsm.apply_sources import (
     SHORT_COMMIT_CHARS,
     is_commit_preview_ref,
@@ -28,7 +28,6 @@ from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
     list_outdated_previews,
-    list_previews_with_old_host,
     make_commit_preview_command,
     plan_previews,
     preview_ref_prefixes,
@@ -60,8 +59,6 @@ class _BranchPollState:
         self.commit_times_ms: dict[str, int] = {}
         self.waiting_refs: tuple[str, ...] = ()
         self.last_error = ""
-        self.moving: set[tuple[str, str]] = set()
-        """The previews that were told to deploy again, each with the new domain."""
 
 
 class PreviewController:
@@ -279,11 +276,6 @@ class PreviewController:
             await self._ledger.propose_command(BeginPreview(preview_source, preview))
         for name in list_outdated_previews(state, source.name, refs):
             self._sources.request_poll(name)
-        moving = {(name, previews.host) for name in list_previews_with_old_host(state, source.name)}
-        for name, _ in sorted(moving - poll_state.moving):
-            with contextlib.suppress(Conflict, NotFound):  # it is held, or has just been removed
-                self._sources.sync_now(name, SyncOptions(forced=True))
-        poll_state.moving = moving
         return 0.0
 
     async def _fetch_commit_times(

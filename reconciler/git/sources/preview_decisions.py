@@ -285,29 +285,14 @@ def reject_unapproved_commit(state: State, source: Source, poll_result: PollResu
 
 
 def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -> Sequence[str]:
-    """Return the names of the previews whose refs have moved since they were last polled."""
+    """Return the names of the previews whose refs or settings have changed since their deploy."""
     return [
         name
         for name, preview in sorted(state.previewed.items())
         if preview.of == source
         and name in state.sources
-        and refs.get(preview.ref, "") not in ("", state.sources[name].head)
-    ]
-
-
-def list_previews_with_old_host(state: State, source: str) -> Sequence[str]:
-    """Return the names of a source's previews that have a route outside its previews' domain."""
-    domain = f".{state.previews[source].host}" if source in state.previews else ""
-    return [
-        name
-        for name, preview in sorted(state.previewed.items())
-        if preview.of == source
-        and name in state.sources
-        and not state.sources[name].is_suspended
-        and any(
-            not route.host.endswith(domain)
-            for record in workloads_owned_by_source(state, name)
-            if (spec := state.live_spec(record.name))
-            for route in spec.routes
+        and (
+            refs.get(preview.ref, "") not in ("", state.sources[name].head)
+            or state.sources[name].redeploy_index
         )
     ]
