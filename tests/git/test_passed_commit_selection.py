@@ -16,6 +16,7 @@ from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, LeaderHarness, create_leader, running_controller
@@ -154,12 +155,12 @@ async def test_window_opens_for_the_newest_commit_that_has_passed_by_then(
     assert leader.executor.requested_commits == [running, expected]
 
 
-@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("resumed_by", ["this version", "0.11.0"])
 async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_hold(
     leader: LeaderHarness,
     repository: GitWorkTree,
     forge: FakeForge,
-    has_started: bool,
+    resumed_by: str,
 ) -> None:
     running = await start_gated(leader, repository, forge)
     forge.report_check(bad := repository.commit({"web.mill": "bad"}), "test", "success")
@@ -174,10 +175,12 @@ async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_ho
     forge.report_check(between, "test", "success")
     await leader.wait_for_status("held", between)
     fix = repository.commit({"web.mill": "fix"})
-    if has_started:
-        forge.report_check(fix, "test", "pending")
+    if resumed_by == "0.11.0":  # which recorded no commit
+        await leader.wait_until(lambda _: find_branch_head(leader.app_source) == fix)
+        await leader.ledger.propose_command(c.ReleaseSourceHold("app"))
+    else:
+        await leader.sources.requests.resume("app")
     leader.executor.requested_commits.clear()
-    await leader.sources.requests.resume("app")
     await leader.wait_until(lambda _: leader.app_source.status in ("gated", "synced"))
     assert (leader.app_source.status, leader.app_source.head) == ("gated", fix)
     forge.report_check(fix, "test", "success")

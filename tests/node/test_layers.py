@@ -161,10 +161,10 @@ DEPLOY_SCANS = {
     "api/server/handlers/deploys/history.py": "the list of deploys",
     "api/server/handlers/deploys/plans.py": "the removal of a commit's preview",
     "api/server/handlers/metrics.py": "the number of deploys by outcome",
-    "api/server/scope.py": "the services that a token's rollback could restore",
     "executor/leader/admission/deploy_operations.py": "idempotency keys",
     "executor/leader/deploy/forward_auth_probe.py": "the warnings of probes",
     "executor/leader/rehearsal/simulation_runner.py": "a copy of the state",
+    "plan/preview_names.py": "a copy of the state without previews",
     "plan/rollback.py": "the migrations that a rollback goes back past",
 }
 """The modules that go through the deploy records for something other than releases."""

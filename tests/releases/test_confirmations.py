@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from pathlib import Path
 
 import pytest
@@ -58,5 +59,34 @@ def test_only_a_confirmed_plan_changes_the_release(tmp_path: Path) -> None:
         check_declined("mill git resume prod", f"the head {bad} is what was rolled back")
         assert world.reader.get_json("/v1/sources/prod")["status"] == "held"
         steps.push(world, "web")  # no poll has seen it yet
+        fix = world.forge.head.sha[:7]
+        summary = f"releases {fix}, and no earlier commit; {good} keeps running until it or a later"
         resumed = answer(world, "mill git resume prod", "y\n")
         assert (resumed.code, "is what was rolled back" in resumed.text) == (0, False)
+        assert resumed.text.count(summary) == 2  # in the question, and in the result
+
+
+def test_plans_during_a_hold_name_the_rollback_and_what_happens_to_a_commit(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        world = StoryWorld(cluster)
+        world.set_up(Files())
+        cluster.has_traffic = False
+        for _ in range(2):
+            steps.push(world, "web")
+            world.settle()
+            world.ada.read("mill git approve prod")
+            world.settle()
+        world.ada.read("mill git rollback prod --reason 'checkout fails'")
+        world.settle()
+        first_line = world.bob.read("mill git rollback prod --dry-run").splitlines()[0]
+        assert re.search(r"already rolled back to \w+ by ada \d+s ago \(checkout fails", first_line)
+        assert "already rolled back" in world.bob.read("mill rollback web --dry-run")
+
+        steps.push(world, "readme")
+        world.settle()
+        assert "resume the source if" in world.ada.read("mill git approve prod")
+        world.forge.push("Merge pull request 7", world.forge.commits[1].files).check = "success"
+        world.settle()
+        assert "the hold ends once it has passed" in world.ada.read("mill git approve prod")
+        world.settle()
+        assert world.reader.get_json("/v1/sources/prod")["status"] == "synced"

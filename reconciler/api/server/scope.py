@@ -14,6 +14,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.spec import Workload
+from reconciler.plan.releases.commit_deploys import list_removed_services
 
 
 class Caller(Protocol):
@@ -110,12 +111,7 @@ def check_source_in_token_scope(ctx: Caller, name: str) -> None:
             f"this token is limited to specific services, and has no service in source {name[:64]}",
             hint=hint,
         )
-    names |= {
-        service.name
-        for deploy in state.deploys.values()
-        if deploy.origin.source == name
-        for service in deploy.removed
-    }
+    names |= {service.name for service in list_removed_services(state, name)}
     if outside := sorted(names - set(allowed)):
         raise ForbiddenError(
             f"this token may not change source {name}, because that can affect "

@@ -32,7 +32,7 @@ from reconciler.cli.source_formatting import describe_next_step
 from reconciler.errors import Conflict, MillError
 
 if TYPE_CHECKING:
-    from reconciler.api.types.sources import SourceRow
+    from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 T = TypeVar("T")
 
@@ -302,14 +302,16 @@ def _find_commit_to_review(settings: CliSettings, name: str, prefix: str) -> str
     )
 
 
-def _describe_approval(source: SourceRow, commit: str) -> str:
+def _describe_approval(source: GitSourceResponse, commit: str) -> str:
     name, waiting = sanitize_line(source.name), source.gated
     states = waiting.gates if waiting and waiting.commit.startswith(commit) else ()
     closed = "; ".join(state.detail for state in states if not state.open)
+    if source.outcome:
+        return f"{name}: approved {commit[:7]}; {sanitize_line(source.outcome)}"
     if source.hold:
         return (
-            f"{name}: approved {commit[:7]}, but the source is held after a rollback, so only a "
-            f"revert or a committed hotfix is deployed; {describe_next_step(source)}"
+            f"{name}: approved {commit[:7]}, but the source is held after a rollback; "
+            f"{describe_next_step(source)}"
         )
     return f"{name}: approved {commit[:7]}; " + (
         f"it is still gated: {sanitize_line(closed)}"

@@ -183,7 +183,8 @@ async def _poll_forever(sync: SourceSync) -> None:
 def _source_identity(source: Source) -> tuple[str, ...]:
     """Return a source's settings without its sync status.
 
-    A source that is changed, or added again with other settings, then starts from scratch.
+    A source that is changed, or added again with other settings, then starts from scratch. So does
+    a resumed one: a poll in progress may have read a commit from before the resumed head.
     """
     settings = msgspec.structs.replace(
         source,
@@ -196,8 +197,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         rewritten="",
         rewritten_ms=0,
         hold=None,
-        resumed=(),
-        resume=None,
+        resume=source.resume and msgspec.structs.replace(source.resume, is_retry=False),
         redeploy_index=0,
         history_changed=False,
         moves=(),

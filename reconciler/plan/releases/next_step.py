@@ -101,7 +101,7 @@ def describe_resume(state: State, source: Source, head: str) -> str:
     """Say what ending a source's hold does. `head` is "" if the branch cannot be read."""
     live = find_release_history(state, source.name).live
     commit = head[:7] or "the head of the branch"
-    text = f"resuming releases {commit}, and no earlier commit"
+    text = f"the resume releases {commit}, and no earlier commit"
     if source.gates is None or head == source.applied:
         return text
     later = "it or a later commit" if head else "it"

@@ -34,6 +34,8 @@ from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import (
     find_origin_of_automatic_rollback,
     find_previous_revision,
+    list_earlier_good_releases,
+    list_good_revisions,
 )
 from reconciler.plan.releases.running import (
     find_commit_of_revision,
@@ -183,6 +185,27 @@ async def test_resume_deploys_a_rollback_again_at_its_own_commit(shop: Shop, use
     again = shop.same_commit(bad, app(user), value, discards=("web",))
     shop.harness.execute(await shop.harness.admission.admit(shop.state, again))
     assert shop.label() == bad
+
+
+async def test_advice_after_a_force_push_to_the_live_commit_names_no_settings(shop: Shop):
+    good, _ = await shop.release(1), await shop.release(2)
+    await shop.roll_back()
+    step = find_next_step_for_source(shop.state, replace(shop.state.sources["shop"], head=good))
+    assert step.advice.startswith(f"the branch is back at {good[:7]}")
+
+
+async def test_marks_of_skipped_releases_outlive_the_history(shop: Shop):
+    good = await shop.release(1)
+    for user in (2, 3):
+        await shop.release(user)
+    await shop.roll_back(good)
+    shop.harness.cluster.submit(c.ReleaseSourceHold("shop"))
+    await shop.release(4, discards=("web",))
+    await shop.forget_old_history()
+    earlier = list_earlier_good_releases(find_release_history(shop.state, "shop"))
+    assert [release.commit for release in earlier] == [good]
+    revisions = list_good_revisions(shop.state, shop.state.services["web"])
+    assert [shop.state.spec_of_revision(item).user for item in revisions] == ["4", "1"]
 
 
 async def test_secret_that_one_service_left_returns_with_no_restart_or_commit(shop: Shop):

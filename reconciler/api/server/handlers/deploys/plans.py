@@ -46,8 +46,10 @@ from reconciler.executor.leader.rehearsal.simulation_report import RehearsalRepo
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.repository_url import validate_branch_name
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import (
@@ -144,19 +146,7 @@ async def plan_source_commit(
     fetched = await ctx.server_dependencies.sources.read_commit(
         source.name, validate_branch_name(branch) if branch else "", commit
     )
-    request = DeployRequest(
-        files=fetched.files,
-        variables=dict(source.variables),
-        prune=True,
-        owner=source.name,
-        is_untrusted=True,
-        may_decrypt=is_commit_on_source_branch(ctx.local_cluster_state, source, fetched.sha),
-        discards=list_rollbacks_replaced_by_next_commit(source),
-        privileged=source.privileged,
-        origin=DeployTrigger(
-            kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
-        ),
-    )
+    request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
     try:
         view = await ctx.server_dependencies.deploys.plan(request)
     except MillError as error:
@@ -191,6 +181,25 @@ async def plan_source_commit(
         index=ctx.local_cluster_state.index,
         review=build_release_review(source, live, fetched, view, history),
         **msgspec.structs.asdict(view),
+    )
+
+
+def build_commit_plan_request(
+    state: State, source: Source, fetched: CommitManifests
+) -> DeployRequest:
+    """Return the request that plans a commit of a source, without its credentials."""
+    return DeployRequest(
+        files=fetched.files,
+        variables=dict(source.variables),
+        prune=True,
+        owner=source.name,
+        is_untrusted=True,
+        may_decrypt=is_commit_on_source_branch(state, source, fetched.sha),
+        discards=list_rollbacks_replaced_by_next_commit(source),
+        privileged=source.privileged,
+        origin=DeployTrigger(
+            kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
+        ),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.server.gate_permissions import list_unknown_approver_warnings
+from reconciler.api.server.handlers.deploys.plans import build_commit_plan_request
 from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
@@ -38,6 +40,7 @@ from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.status import find_live_commit
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
+PLAN_TIMEOUT_S = 5.0
 LIST_CHECKS_TIMEOUT_S = 20.0
 
 
@@ -113,6 +116,7 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
     commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
+    ends_hold = source.hold is not None and await _can_end_hold(ctx, source, commit)
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
     )
@@ -122,7 +126,25 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
     await ctx.server_dependencies.ledger.propose_command(
         ApproveCommit(source.name, commit, ctx.caller_name, token)
     )
-    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    if ends_hold:
+        outcome = (
+            "the source is held after a rollback, but this is a revert or a committed hotfix, so "
+            "the hold ends once it has passed the gates"
+        )
+        return replace(response, outcome=outcome)
+    return response
+
+
+async def _can_end_hold(ctx: RequestContext, source: Source, commit: str) -> bool:
+    """Return True if a commit's plan shows that it needs no resume, and False if in doubt."""
+    with contextlib.suppress(MillError, TimeoutError):
+        async with asyncio.timeout(PLAN_TIMEOUT_S):
+            fetched = await ctx.server_dependencies.sources.read_commit(source.name, "", commit)
+            request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
+            if (await ctx.server_dependencies.deploys.plan(request)).ends_hold:
+                return True
+    return False
 
 
 async def withdraw_approval(ctx: RequestContext, call: calls.WithdrawApproval) -> GitSourceResponse:

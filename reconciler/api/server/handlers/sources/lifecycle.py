@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
+from typing import Literal
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -23,18 +22,19 @@ from reconciler.api.server.views.sources import build_git_source_response, build
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.plans import SourceResumePlanResponse
 from reconciler.api.types.sources import GitSourceResponse, SourceList
-from reconciler.errors import MillError
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, SourceSuspension
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.sync_decisions import SyncOptions
-from reconciler.plan.releases.next_step import would_resume_deploy_rolled_back_head
+from reconciler.plan.releases.next_step import (
+    describe_resume,
+    find_branch_head,
+    would_resume_deploy_rolled_back_head,
+)
 from reconciler.util.containment import map_contained
-
-READ_HEAD_TIMEOUT_S = 5.0
-"""If the repository takes longer, the head of the last poll is assumed."""
 
 
 async def list_sources(ctx: RequestContext, call: calls.ListSources) -> SourceList:
@@ -119,39 +119,44 @@ async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitS
 async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSourceResponse:
     """Resume the automatic deploys of a paused git source, and check it for new commits now."""
     source = require_source(ctx.local_cluster_state, call.name)
-    commit = await _find_rolled_back_head(ctx, source)
-    warning = (
-        f"the head {commit[:7]} is what was rolled back, and it is no longer kept from "
-        "being deployed"
-    )
-    await ctx.server_dependencies.sources.resume(source.name, ctx.caller_name)
+    before = ctx.local_cluster_state
+    head = await ctx.server_dependencies.sources.resume(source.name, ctx.caller_name)
+    plan = _plan_resume(before, source, head)
     response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
-    return replace(response, warnings=(warning, *(response.warnings or ()))) if commit else response
+    if commit := plan.rolled_back_commit:
+        warning = (
+            f"the head {commit[:7]} is what was rolled back, and it is no longer kept from "
+            "being deployed"
+        )
+        response = replace(response, warnings=(warning, *(response.warnings or ())))
+    return replace(response, outcome=plan.summary)
 
 
 async def plan_source_resume(
     ctx: RequestContext, call: PlanSourceResume
 ) -> SourceResumePlanResponse:
-    """Return what resuming a source would end, and whether it would undo a rollback."""
+    """Return what resuming a source would end, and which commit it would release."""
     state = await ctx.read_cluster_state()
-    source = require_source(state, call.name)
+    source, head = require_source(state, call.name), ""
+    if source.hold and not source.is_suspended:  # a fix may have been pushed since the last poll
+        head = await ctx.server_dependencies.sources.find_head(source.name)
+    return _plan_resume(state, source, head)
+
+
+def _plan_resume(state: State, source: Source, head: str) -> SourceResumePlanResponse:
+    """Describe a resume at `head`, which is "" if the branch cannot be read."""
+    if source.is_suspended or source.hold is None:
+        ends: Literal["suspension", "nothing"] = "suspension" if source.is_suspended else "nothing"
+        return SourceResumePlanResponse(index=state.index, ends=ends)
+    at_head = replace(source, head=head or find_branch_head(source))
+    is_back = would_resume_deploy_rolled_back_head(state, at_head)
     return SourceResumePlanResponse(
         index=state.index,
-        ends="suspension" if source.is_suspended else "hold" if source.hold else "nothing",
-        rolled_back_commit=await _find_rolled_back_head(ctx, source) or UNSET,
+        ends="hold",
+        rolled_back_commit=at_head.head if is_back else UNSET,
+        commit=head or UNSET,
+        summary=describe_resume(state, source, head),
     )
-
-
-async def _find_rolled_back_head(ctx: RequestContext, source: Source) -> str:
-    """Return the head of the branch if ending the source's hold would bring it back, or ""."""
-    if would_resume_deploy_rolled_back_head(ctx.local_cluster_state, source):
-        # The fix may have been pushed since the last poll.
-        with contextlib.suppress(MillError, TimeoutError):
-            async with asyncio.timeout(READ_HEAD_TIMEOUT_S):
-                head = await ctx.server_dependencies.sources.read_commit(source.name, "", "")
-            source = replace(source, head=head.sha)
-    is_back = would_resume_deploy_rolled_back_head(ctx.local_cluster_state, source)
-    return source.head if is_back else ""
 
 
 async def remove_source(ctx: RequestContext, call: calls.RemoveSource) -> DeletedResourceResponse:
