@@ -399,7 +399,7 @@ class _ScaffoldBuilder:
 
     def _build_command_attributes(self, command: str) -> dict[str, tuple[str, ...]]:
         """Return the attributes that run a shell command, in a way that `mill run` can replace."""
-        argv = {"command": ("sh", "-c", command)}
+        argv: dict[str, tuple[str, ...]] = {"command": ("sh", "-c", command)}
         runs_arguments = entrypoint_runs_arguments(self._directory, self._app.entrypoint)
         return argv if runs_arguments else {"entrypoint": (), **argv}
 
