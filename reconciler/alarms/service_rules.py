@@ -185,7 +185,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 desired,
                 cause=cause,
                 reason=reason,
-                hint=hint or _describe_healing(spec, live),
+                hint=hint or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
             )

@@ -50,8 +50,9 @@ def is_failed_start(spec: ServiceSpec, *, has_served: bool, is_restart: bool, ru
     restart and failed within its health deadline.
 
     The second case covers workers, which count as healthy until they find their stale lock file.
+    `run_s` is 0 if no agent saw the exit, as after a reboot.
     """
-    return not has_served or (is_restart and 1000 * run_s < spec.health.deadline_ms)
+    return not has_served or (is_restart and 0 < 1000 * run_s < spec.health.deadline_ms)
 
 
 def count_failed_starts(state: State, alloc: Allocation, reason: str, run_s: float) -> int:

@@ -142,6 +142,22 @@ async def test_failed_starts_get_more_time_and_then_a_fresh_root(tmp_path: Path)
         assert starts == [(1, False), (2, False), (4, False), (8, True)]
 
 
+async def test_reboots_are_no_failed_starts(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 1, timings=FAST_RESTART_TIMINGS) as w:
+        await w.has_ended(await w.deploy(service("web")))
+        (alloc,), node = w.containers(), w.nodes["node-1"]
+        for number in range(1, 6):
+            await node.down()
+            node.runtime.cut_power(kept=True)
+            await node.up()
+            await w.until(
+                lambda s, n=number: (
+                    (s.allocations[alloc].restarts, s.allocations[alloc].status) == (n, "healthy")
+                )
+            )
+            assert not node.runtime.running[alloc].fresh_root
+
+
 def test_absent_allocation_reported_again_is_no_longer_missing() -> None:
     agent = AgentConnection("node-1", "", SteppedClock(), lambda: None)
     agent.handle_report(AllocReport(alloc="web-1", phase="absent"))
