@@ -114,6 +114,7 @@ from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
 from reconciler.net import network_namespace_setup
+from reconciler.net.addresses import NAME_SERVER_ADDRESS
 from reconciler.net.drill_isolation import isolate_for_drill
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node import failed_start_tracking
@@ -265,7 +266,12 @@ class NodeServer:
         self.backup_jobs: BackupJobRunner | None = None
         self.builder: ImageBuilder | None = None
         self.cleanup: DiskCleanup | None = None
-        self.dns = DnsProcess(Path(config.run) / "dns", self._dns_listeners(), config.dns_upstreams)
+        self.dns = DnsProcess(
+            Path(config.run) / "dns",
+            self._dns_listeners(),
+            config.dns_upstreams,
+            (DnsListenAddress(NAME_SERVER_ADDRESS, 53, self.layout.node_netns_path),),
+        )
         self.access_log_pipes: tuple[Path, ...] = ()
         self.edge: EdgeController | None = None
         self.agent: AgentServer | None = None
@@ -354,6 +360,7 @@ class NodeServer:
                 self.network_policy.wait_for_container_firewall_rules,
                 HostDirectoryChecker([self.data, Path(config.run), config.containerd_dir]),
                 partial(isolate_for_drill, self.layout, self._is_dns_isolated),
+                lambda: NAME_SERVER_ADDRESS if self.dns.is_current else self.layout.gateway,
             )
             await self._serve(self.runtime, stop)
 

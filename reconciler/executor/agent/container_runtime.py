@@ -160,10 +160,12 @@ class NodeContainerRuntime:
         wait_for_network_policy: Callable[[str], Awaitable[None]],
         folders: HostDirectoryChecker,
         isolate_for_drill: Callable[[], Awaitable[None]],
+        get_name_server: Callable[[], str],
     ) -> None:
         self._client = client
         self._folders = folders
         self._isolate_for_drill = isolate_for_drill
+        self._get_name_server = get_name_server
         self._layout = layout
         self._logs = logs
         self._files_dir = directory
@@ -232,7 +234,7 @@ class NodeContainerRuntime:
                     binds=(
                         *write_resolver_files(
                             self._files_dir / request.alloc,
-                            str(self._layout.gateway),
+                            self._get_name_server(),
                             (request.hostname or request.alloc, request.alloc),
                             request.address or LOOPBACK,
                             request.hosts,
@@ -756,7 +758,7 @@ DNS servers are down, as between the services of a compose file.
 
 def write_resolver_files(
     directory: Path,
-    gateway: str,
+    name_server: str,
     names: tuple[str, ...],
     address: str,
     hosts: tuple[ExtraHostsEntry, ...] = (),
@@ -776,7 +778,7 @@ def write_resolver_files(
     )
     own_names = dict.fromkeys((names[0], names[0].partition(".")[0], *names))
     texts = {
-        "resolv.conf": f"nameserver {gateway}\n{settings}",
+        "resolv.conf": f"nameserver {name_server}\n{settings}",
         "hosts": f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{address} "
         f"{' '.join(own_names)}\n" + "".join(f"{host.address} {host.name}\n" for host in hosts),
         "hostname": f"{names[0][:MAX_HOSTNAME_LENGTH]}\n",
