@@ -29,13 +29,14 @@ def describe_drift(source: SourceRow) -> str:
 def summarize_source(source: SourceRow) -> str:
     """Return one clause for each problem of a source, the most urgent first, without advice."""
     clauses = []
-    for number, item in enumerate(source.conditions or (source,)):
-        first, *others = item.reason.split("\n")
+    conditions = [(item.status, item.reason) for item in source.conditions or ()]
+    for number, (status, reason) in enumerate(conditions or [(source.status, source.reason)]):
+        first, *others = reason.split("\n")
         # Each closed gate is a cause of its own.
-        if item.status != "gated" and (match := _FIRST_CLAUSE_RE.match(first)):
+        if status != "gated" and (match := _FIRST_CLAUSE_RE.match(first)):
             first = textwrap.shorten(match[0], MAX_CLAUSE_CHARS, placeholder="…")
-        if number and not first.startswith(item.status):
-            first = f"{item.status}: {first}".removesuffix(": ")
+        if number and not first.startswith(status):
+            first = f"{status}: {first}".removesuffix(": ")
         clauses.append(f"{first} (and more)" if others else first)
     if drift := describe_drift(source):
         clauses.append(drift if source.status == "synced" else f"drift: {drift}")

@@ -226,7 +226,7 @@ class RecentResponseCounter:
 
     def _get_hang_detector(self, service: str) -> HangDetector:
         detectors = self._hang_detectors
-        detectors[service] = detectors.pop(service, None) or HangDetector()
+        detectors[service] = detectors.pop(service) if service in detectors else HangDetector()
         if len(detectors) > MAX_SERVICES:
             del detectors[next(iter(detectors))]
         return detectors[service]

@@ -90,7 +90,7 @@ class SimForge:
         await self._delay()
         record = self.find(commit)
         image = "registry/web:exits" if record.is_broken else "registry/web:ok"
-        spec = (  # `web` has a route, without which `watch` has no effect
+        spec = (
             service("web", image=image, user=record.version, watch_ms=WATCH_MS, depends_on=())
             if path == "/staging"
             else service("shop", user=commit[:2])
