@@ -74,9 +74,11 @@ def describe_next_step(source: SourceRow) -> str:
 def format_release_lines(source: SourceRow) -> list[str]:
     """Format the lines of `mill git show` for the live release, the one before it, and advice."""
     output = [
-        f"  {label:<11}{release.id}: "
-        + sanitize_line(f"{release.commit[:SHORT_COMMIT_CHARS]} {release.subject}".rstrip())
-        for label, release in (("release", source.release), ("previous", source.rollback_to))
+        sanitize_line(
+            f"  {label:<11}{f'{release.commit[:SHORT_COMMIT_CHARS]} {release.subject}'.rstrip()} "
+            f"({release.id})"
+        )
+        for label, release in (("live", source.release), ("previous", source.rollback_to))
         if release
     ]
     variables = source.release.variables if source.release else None

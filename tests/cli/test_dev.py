@@ -276,7 +276,7 @@ def test_dev_start_waits_only_for_warnings_that_resolve_on_their_own() -> None:
     service = "web: 1 of 2 replicas healthy"
     persistent = [
         "source app is failing since 2026-12-23T16:50:39Z: cannot be built",
-        "web diverged from source app",
+        "web has drifted from source app",
         "task mails failed at 2026: exit code 1",
     ]
     assert [bool(NODE_WARNING_RE.match(text)) for text in (*transient, service, *persistent)] == [

@@ -21,7 +21,9 @@ from tests.releases.world import COMMIT_RE, Deploy, StoryWorld, find_commands, f
 _RUNNING_CLAIM_RE = re.compile(
     rf"({COMMIT_RE})(?: \"[^\"]*\")? (?:is|keeps) (?:still )?(?:running|deployed|live)([^.;]*)"
 )
-_MANUAL_CHANGE_RE = re.compile(r"([\w-]+) \((hotfix|scaled|rolled back)[^()]*? by (\w+)")
+_MANUAL_CHANGE_RE = re.compile(
+    r"((?:[\w-]+(?:, | and ))*[\w-]+) \((hotfix|scaled|rolled back)[^()]*? by (\w+)"
+)
 _KIND_BY_WORDS = {"hotfix": "hotfix", "scaled": "scale", "rolled back": "rollback"}
 _SUCCESS_ICON_RE = re.compile(r'class="icon (ok|success)\b')
 
@@ -74,7 +76,11 @@ class StatementChecker:
         changed by hand are exempt.
         """
         world = self._world
-        changes = _MANUAL_CHANGE_RE.findall(text)
+        changes = [
+            (name, words, user)
+            for names, words, user in _MANUAL_CHANGE_RE.findall(text)
+            for name in re.split(", | and ", names)
+        ]
         for commit, rest in _RUNNING_CLAIM_RE.findall(text):
             named, services = set(re.findall(r"[\w-]+", rest)), world.list_services(source)
             if rest.startswith(", in "):  # The claim is about these services only.

@@ -124,7 +124,7 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
     earlier = [f"  warning: {plan.earlier_rollback}"] if plan.earlier_rollback else []
     others = tuple(text for text in plan.warnings if text != plan.earlier_rollback)
     return [
-        *map(sanitize_line, (*earlier, f"  release: {old} → {new}")),
+        *map(sanitize_line, (*earlier, f"  commit: {old} → {new}")),
         *format_plan(replace(plan, warnings=others)),
     ]
 

@@ -233,7 +233,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if source and source.hold and difference.kind == "rollback":
         return None
     situation, show = (
-        f"{name} diverged from source {service.owner}",
+        f"{name} has drifted from source {service.owner}",
         f"mill git show {service.owner}",
     )
     if difference.kind == "rollback":
