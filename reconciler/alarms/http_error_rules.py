@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.containment import contain
@@ -24,7 +25,7 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
     for name, episode in sorted(state.http_errors.items()):
         with contain("service", name):
             spec = state.live_spec(name)
-            if spec is None or not spec.routes:
+            if spec is None or not spec.routes or _was_reverted(state, name, episode):
                 continue
             hosts = list(dict.fromkeys(route.host for route in spec.routes))
             share = f"{episode.errors / episode.requests:.0%}"
@@ -45,3 +46,11 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
                 line=f"mill logs {name}",
                 headline=f"{name} is failing {share} of its requests",
             )
+
+
+def _was_reverted(state: State, service: str, episode: HttpErrorEpisode) -> bool:
+    """Return True if a watch has rolled back the containers that failed. Its alarm covers them."""
+    revision = state.live_revision(service)
+    deploy = state.deploys.get(revision.deploy) if revision else None
+    live = {alloc.id for alloc in state.active_allocs_of_service(service) if alloc.live}
+    return deploy is not None and bool(deploy.reverts) and live.isdisjoint(episode.allocs)

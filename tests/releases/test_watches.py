@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from tests.releases import forge
 from tests.releases.cluster import running_cluster
 from tests.releases.forge import Files
@@ -148,3 +149,27 @@ def test_rollback_that_is_undone_at_once_gets_one_message(world: StoryWorld) -> 
     (message,) = (text for text in world.forge.notifications if "staging" in text)
     assert "was undone" in message
     assert "that ada rolled back" in message
+
+
+def test_slowly_failing_commit_leaves_one_alarm_that_names_it(
+    world: StoryWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forge, "WATCH_S", 300)
+    commit = stage(world, "v2-500")
+    edge = world.cluster.processes[min(world.cluster.processes)]
+    (alloc,) = (
+        alloc
+        for node, alloc in list_containers(world, "web-staging")
+        if world.cluster.runtimes[node].versions[alloc].fails_requests
+    )
+
+    def list_alarms() -> list[dict[str, str]]:
+        return world.reader.get_json("/v1/alarms")["alarms"]
+
+    # The errors of a single client raise an alarm, but only a second one causes a rollback.
+    for visitor, kinds in (*[("a", None)] * 4, ("a", ["errors"]), ("b", ["source"])):
+        for _ in range(5):
+            edge.record_request(AccessLogEntry(status=500, alloc=alloc, visitor=visitor))
+        world.cluster.wait(10)
+        assert kinds in (None, [alarm["kind"] for alarm in list_alarms()])
+    assert commit[:7] in list_alarms()[0]["what"]
