@@ -45,6 +45,8 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The directories that each allocation's image declares as `VOLUME`."""
     probe_failures: Mapping[str, str] = {}
     """The last probe result of each allocation that is running but not healthy."""
+    paused: tuple[str, ...] = ()
+    """The allocations that the agent has paused."""
     certificate_expires_ms: int = 0
     log_exports: tuple[LogExportReport, ...] = ()
     failures: tuple[FailureReport, ...] = ()

@@ -1,4 +1,4 @@
-"""Derive the alarm about an unfinished restore of the cluster. Pure."""
+"""Derive the alarms about an unfinished restore, and a lost cluster that returned. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,39 @@ from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.util.clock import format_rfc3339
+
+RIVAL_ALARM_DURATION_MS = 26 * 3_600_000
+"""A running cluster backs itself up daily, so one that has not for this long is off."""
+
+
+def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+    """Yield an alarm for each other cluster that runs the same workloads.
+
+    Neither cluster pauses by itself, because the rebuilt one may be a test that lacked `--drill`.
+    """
+    for rival in state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals:
+        # A replacement may have moved on to another store, so its silence means less.
+        seen_ms = max(rival.backup_ms, rival.since_ms if rival.is_replacement else 0)
+        if now_ms - seen_ms < RIVAL_ALARM_DURATION_MS:
+            headline = (
+                f"cluster {rival.name} was rebuilt from this cluster's backup, to replace it"
+                if rival.is_replacement
+                else f"cluster {rival.name}, which this cluster replaces, is running again"
+            )
+            yield make_alarm(
+                AlarmKind.RESTORE,
+                rival.name,
+                "failed",
+                f"{headline}: both may run the same tasks and services; turn one of them off",
+                since_ms=rival.since_ms,
+                who="tasks may run twice, and writes may go to two copies of the data",
+                hint=f"this alarm ends a day after the last backup of {rival.name}, which was at "
+                f"{format_rfc3339(rival.backup_ms)[:19]}Z",
+                headline=headline,
+            )
 
 
 def evaluate_restore_alarms(state: State) -> Iterator[Alarm]:

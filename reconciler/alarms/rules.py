@@ -26,7 +26,7 @@ from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.lower_causes import link_to_lower_causes
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
 from reconciler.alarms.resource_rules import evaluate_address_alarms
-from reconciler.alarms.restore_rules import evaluate_restore_alarms
+from reconciler.alarms.restore_rules import evaluate_restore_alarms, evaluate_rival_alarms
 from reconciler.alarms.route_rules import evaluate_closed_route_alarms
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
@@ -68,6 +68,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "watches": lambda c: evaluate_interrupted_watch_alarms(c.state, c.now_ms, c.earlier),
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),
     "restore": lambda c: evaluate_restore_alarms(c.state),
+    "rivals": lambda c: evaluate_rival_alarms(c.state, c.now_ms),
     "drift": lambda c: evaluate_drift_alarm(c.state),
     "backups": lambda c: evaluate_backup_alarms(c.state, c.observed, c.now_ms),
     "held volumes": lambda c: evaluate_held_volume_alarms(c.state, c.now_ms),

@@ -122,7 +122,10 @@ def evaluate_held_volume_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         what = f"{headline}: {outcome.reason}"
         advice = f"; run: {outcome.command}" if outcome.command else ""
         if outcome.status == "failed":
-            advice += f", or start it empty with: mill volume forget --lost {name}"
+            advice += (
+                ", or deploy a corrected version of its service, or start it empty with: mill "
+                f"volume forget --lost {name}"
+            )
         yield Alarm(
             kind=AlarmKind.VOLUME,
             subject=name,

@@ -69,7 +69,8 @@ _OPTIONS = (
         "snapshot",
         default="",
         metavar="ID",
-        help="Cluster backup to use instead of the newest; volumes still get their newest",
+        help="Cluster backup to use instead of the newest; sources stay suspended, and volumes "
+        "still get their newest",
     ),
     click.option(
         "--wait-nodes",
@@ -262,7 +263,7 @@ def format_rebuild_report(result: RebuildResponse) -> list[str]:
         *(
             _format_item(item, with_age=True)
             for item in result.items
-            if item.status != "ok" or item.kind in ("volume", "check")
+            if item.status != "ok" or item.kind in ("volume", "task", "check")
         ),
         f"  tokens: {', '.join(result.tokens)}"
         if result.tokens

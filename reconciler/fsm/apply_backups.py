@@ -72,7 +72,14 @@ def set_backup_store(state: State, command: c.SetBackupStore) -> State:
                 failed_ms=0,
             ),
         )
-    new = store.location if store else ""
+    old, new = state.store.location if state.store else "", store.location if store else ""
+    if old != new and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
+        moved = {
+            name: _change_store(backups, old, new)
+            for name, backups in state.backups.items()
+            if name != IMAGES_BACKUP_KEY and not backups.location
+        }
+        state = replace(state, backups=state.backups | moved)
     return emit_event(
         replace(state, store=store), "", ClusterEventData(kind="store_set", subject=new or "none")
     )
@@ -133,6 +140,10 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
             f"cannot start the backup: {describe_held_volume(command.volume)}",
             f"restore it with: mill volume restore {command.volume}",
         )
+    if state.store and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
+        old, new = (own or state.store.location for own in (backups.location, command.location))
+        if old != new:  # the manifest's `to` has changed
+            backups = _change_store(backups, old, new)
     directory = ""
     if command.kind != "backup":
         copy = find_volume_copy(state, command.volume, command.snapshot)

@@ -78,7 +78,8 @@ def hold_restored_volumes(
     recorded = {
         name
         for name, backups in state.backups.items()
-        if backups.snapshots and name not in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY)
+        if (backups.snapshots or backups.previous_stores)
+        and name not in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY)
     }
     volumes, all_backups = dict(state.volumes), dict(state.backups)
     for name in sorted({*mounts, *(recorded if saved is None else saved)}):

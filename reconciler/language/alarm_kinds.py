@@ -152,7 +152,7 @@ class AlarmKind(StrEnum):
         "a backup failed or is overdue, or no backup location is set", "/volumes#{}"
     )
     RESTORE = "restore", AlarmTraits(
-        "the cluster was restored from a backup, and is paused until that restore is finished",
+        "a restored cluster is still paused, or a lost cluster runs beside its replacement",
         "/volumes",
         names_change=True,
     )

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from reconciler.fsm.apply_backups import restored_lineage_id
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.images import (
@@ -17,6 +18,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
+    BackupSnapshot,
     VolumeBackups,
     persistent_volumes,
 )
@@ -70,6 +72,7 @@ def find_backup_policy_in_deploys(state: State, name: str) -> VolumeBackupPolicy
         VolumeBackupPolicy(change.service, volume, volume.backup, deploy.id)
         for deploy in state.running_deploys()
         for change in deploy.changes
+        if change.action != "unchanged"
         for volume in persistent_volumes(state.specs.get(change.spec_hash))
         if volume.name == name and volume.backup
     )
@@ -130,6 +133,34 @@ def scheduled_backup_policies(state: State) -> dict[str, VolumeBackupPolicy]:
     return {name: policy for name, policy in policies.items() if policy and policy.backup.schedule}
 
 
+def find_backup_in_previous_store(backups: VolumeBackups) -> tuple[str, BackupSnapshot] | None:
+    """Return the location and record of a volume's newest backup, if only previous stores have
+    any.
+    """
+    candidates = (
+        (previous.location, snapshot)
+        for previous in (() if backups.newest_snapshot else backups.previous_stores)
+        for snapshot in previous.snapshots
+        if not snapshot.is_other_lineage
+    )
+    return max(candidates, key=lambda candidate: candidate[1].at_ms, default=None)
+
+
+def find_volumes_to_back_up_in_new_store(state: State) -> list[str]:
+    """Return the volumes whose current data has backups only in a previous store.
+
+    A volume that has started empty since is left out, so that its data displaces no backup.
+    """
+    return [
+        name
+        for name, record in sorted(state.volumes.items() if state.store else ())
+        if record.node
+        and (previous := find_backup_in_previous_store(state.backups.get(name, VolumeBackups())))
+        and (previous[1].at_ms >= record.made_ms or restored_lineage_id(state, name))
+        and not find_backup_location(state, name)[0]
+    ]
+
+
 def missing_backup_store_warnings(specs: Iterable[ServiceSpec], state: State) -> Iterator[str]:
     """Yield a warning for each volume of `specs` that has a backup schedule although the cluster
     has no backup location.
@@ -185,7 +216,18 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
             failed=True,
             impact=_describe_image_loss(workloads_whose_image_has_no_backup(state)),
         )
-    for name, policy in scheduled_backup_policies(state).items():
+    scheduled = scheduled_backup_policies(state)
+    for name in find_volumes_to_back_up_in_new_store(state):
+        backups = state.backups[name]
+        if backups.failure and name not in scheduled:
+            yield BackupProblem(
+                name,
+                f"volume {name} has no backup in the new store: {backups.failure}",
+                backups.failed_ms,
+                failed=True,
+                impact=f"all data in {name}, if the cluster is rebuilt from this store",
+            )
+    for name, policy in scheduled.items():
         with contain("volume", name):
             backups = state.backups.get(name, VolumeBackups())
             newest_ms = backups.newest_snapshot.at_ms if backups.newest_snapshot else 0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from reconciler.fsm.apply_restore import restore_conflict_reason
+from reconciler.fsm.apply_tasks import runs_of_workload
 from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -15,13 +17,19 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
     persistent_volumes,
 )
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import ServiceSpec, TaskSpec
 from reconciler.plan.backups import find_backup_policy, missing_image_hints
-from reconciler.plan.capacity import find_node_for_replica_or_none
+from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
+from reconciler.plan.deploy_plan import group_by_dependency_level
+from reconciler.plan.restore_warnings import (
+    find_migrations_newer_than,
+    warn_about_secrets_newer_than_backup,
+)
+from reconciler.plan.restored_passwords import find_outdated_passwords
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import start_blocked_reason
 
-RebuildItemKind = Literal["image", "volume", "service", "check", "backup"]
+RebuildItemKind = Literal["image", "volume", "task", "service", "secret", "check", "backup"]
 RebuildItemStatus = Literal["pending", "ok", "not tested", "empty", "waiting", "failed"]
 
 RESTART_ALLOWANCE_MS = 60_000
@@ -31,10 +39,12 @@ PULL_ALLOWANCE_MS = 600_000
 
 
 class RebuildItem(NamedTuple):
-    """The outcome for one image, volume or service, one check of a drill, or the final backup.
+    """The outcome for one image, volume, task or service, one password or check of a drill, or
+    the final backup.
 
     `pending` goes on by itself, and `waiting` needs a user. `command` is what to run next.
     `data_ms` is the time of a volume's backup. `job` is the backup job that works on the item.
+    `start_on` is the node of a task that can start now.
     """
 
     kind: RebuildItemKind
@@ -44,6 +54,7 @@ class RebuildItem(NamedTuple):
     command: str = ""
     data_ms: int = 0
     job: str = ""
+    start_on: str = ""
 
 
 def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
@@ -64,19 +75,139 @@ def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
         last_image_job.ended_ms if last_image_job and last_image_job.kind == "restore" else 0,
         *(outcome.since_ms for outcome in outcomes.values()),
     )
-    services = [
-        _assess_service(state, spec, images.get(name), volumes, data_ms, now_ms)
+    specs = {
+        name: spec
         for name in sorted(state.services)
         if state.services[name].owner not in state.previewed and (spec := state.live_spec(name))
-    ]
-    last = (
-        _assess_checks(state, restore, volumes) if state.drill else _assess_backup(state, restore)
+    }
+
+    def assess_service(name: str, since_ms: int) -> RebuildItem:
+        return _assess_service(state, specs[name], images.get(name), volumes, since_ms, now_ms)
+
+    # A service that a task does not need may need the task, so its time counts from the task's end.
+    migrations = list_migrations_to_repeat(state)
+    needed = {name for task in migrations for name in task.depends_on if name in specs}
+    items = {name: assess_service(name, data_ms) for name in needed}
+    for task in migrations:
+        items[task.name] = _assess_task(state, task, images.get(task.name), items)
+    tasks = [items[task.name] for task in migrations]
+    migrated_ms = max(
+        now_ms if any(task.status == "pending" for task in tasks) else data_ms,
+        data_ms,
+        *(run.ended_ms for task in tasks for run in runs_of_workload(state, task.name)),
     )
-    return [*images.values(), *volumes.values(), *services, *last]
+    services = [items.get(name) or assess_service(name, migrated_ms) for name in specs]
+    last = (
+        [*_assess_passwords(state, outcomes.values()), *_assess_checks(state, restore, volumes)]
+        if state.drill
+        else _assess_backup(state, restore)
+    )
+    return [*images.values(), *volumes.values(), *tasks, *services, *last]
+
+
+def list_migrations_to_repeat(state: State) -> list[TaskSpec]:
+    """Return the `before` tasks that last succeeded after the backup of a restored volume of their
+    `depends_on`, in the order in which they run.
+    """
+    if state.restore is None or not state.restore.is_rebuild:
+        return []
+    specs = {
+        name: spec
+        for name, task in state.tasks.items()
+        if task.succeeded_ms
+        and (spec := state.task_specs[task.spec_hash]).run == "before"
+        and task.owner not in state.previewed
+        and any(
+            (record := state.volumes.get(volume.name))
+            and record.recovery
+            and record.recovery.status == "restored"
+            and 0 < record.recovery.taken_ms < task.succeeded_ms
+            for service in spec.depends_on
+            for volume in persistent_volumes(state.live_spec(service))
+        )
+    }
+    levels = group_by_dependency_level({name: spec.depends_on for name, spec in specs.items()})
+    return [specs[name] for level in levels for name in level]
+
+
+def list_data_mismatches(state: State) -> Iterator[str]:
+    """Yield a step for each task and secret that a restored volume's data may be too old for.
+
+    The tasks that the rebuild runs are left out, because each has its own item.
+    """
+    assert state.restore is not None, "only a restored cluster is assessed"
+    repeated = {spec.name for spec in list_migrations_to_repeat(state)}
+    for outcome in list_volume_outcomes(state):
+        name = outcome.volume
+        if outcome.status not in ("restored", "empty"):
+            continue
+        for task in find_migrations_newer_than(state, name, outcome.data_ms):
+            if task not in repeated and state.tasks[task].succeeded_ms <= state.restore.taken_ms:
+                yield (
+                    f"the data of volume {name} is older than task {task}, which was not run; if "
+                    f"it migrates this data: mill run {task}"
+                )
+        if outcome.snapshot:
+            for warning in warn_about_secrets_newer_than_backup(state, name, outcome.snapshot):
+                yield f"volume {name}: {warning}"
+
+
+def _assess_task(
+    state: State, spec: TaskSpec, image: RebuildItem | None, others: Mapping[str, RebuildItem]
+) -> RebuildItem:
+    """Assess a migration to repeat. It starts only if this cluster has no run of it at all."""
+    assert state.restore is not None
+    name, task = spec.name, state.tasks[spec.name]
+    runs = sorted(runs_of_workload(state, name), key=lambda run: run.scheduled_ms)
+    failed = next((run for run in runs if run.has_ended and not run.has_succeeded), None)
+    item = RebuildItem("task", name, "waiting", command=f"mill run {name}")
+    has_succeeded = task.succeeded_ms > state.restore.taken_ms or any(
+        run.has_succeeded and run.ended_ms == task.succeeded_ms for run in runs
+    )
+    if has_succeeded and not (state.drill and failed):
+        return RebuildItem("task", name, "ok", "ran again, because the data was older than it")
+    if any(not run.has_ended for run in runs):
+        return RebuildItem("task", name, "pending", "running, because the data is older than it")
+    if failed is not None:
+        reason = format_stored_reason_for_display(failed.reason) or "was stopped"
+        detail = f"the data is older than this task, and its run {failed.id} {reason}"
+        command = f"mill tasks {name}" if failed.is_unknown else item.command
+        return item._replace(status="failed", detail=detail, command=command)
+    if runs:
+        return item._replace(detail="the data is older than this task, which has not run in full")
+    if state.drill and state.eligible_nodes(spec) == frozenset():
+        return RebuildItem("task", name, "not tested", "it needs a machine of production")
+    needs = [need for need in (image, *map(others.get, spec.depends_on)) if need]
+    missing = [need for need in needs if need.status != "ok"]
+    if need := min(missing, key=lambda need: need.status == "pending", default=None):
+        what = "its image" if need is image else f"{need.kind} {need.name}"
+        status = "waiting" if need.status == "failed" else need.status
+        return RebuildItem("task", name, status, f"it needs {what}")
+    if any(map(state.running_deploy_for_workload, (name, *spec.depends_on))):
+        return RebuildItem("task", name, "pending", "it waits for a deploy")
+    node = find_node_for_task_run(state, spec, task.digest)
+    if not isinstance(node, str):
+        return RebuildItem("task", name, "waiting", f"it has no node: {node.text}")
+    return RebuildItem("task", name, "pending", start_on=node)
+
+
+def _assess_passwords(state: State, outcomes: Iterable[VolumeOutcome]) -> Iterator[RebuildItem]:
+    """Yield a failure for each password that a drill's data is too old for. Health checks seldom
+    log in, so they do not show it.
+    """
+    for outcome in outcomes:
+        volume = outcome.volume
+        if outcome.status == "restored" and outcome.data_ms:
+            for name in find_outdated_passwords(state, volume, outcome.snapshot, outcome.data_ms):
+                detail = (
+                    f"the data of volume {volume} is older than this password, and so has the old "
+                    f"one; on the real cluster, run: mill volume backup {volume}"
+                )
+                yield RebuildItem("secret", name, "failed", detail)
 
 
 def is_recovered(items: list[RebuildItem]) -> bool:
-    """Return True if no image, volume or service is still on its way."""
+    """Return True if no image, volume, task or service is still on its way."""
     return not any(i.status == "pending" and i.kind not in ("check", "backup") for i in items)
 
 
@@ -164,7 +295,7 @@ def _assess_service(
         what = f"it needs volume {need.name}" if need.kind == "volume" else "it needs its image"
         status = "waiting" if need.status == "failed" else need.status
         return RebuildItem("service", name, status, what)
-    if healthy == len(allocs) and (obstacle := _find_obstacle(state, spec)):
+    if healthy == len(allocs) and (obstacle := find_start_obstacle(state, spec)):
         return RebuildItem("service", name, "waiting", f"{count}: {obstacle}")
     since_ms = max([data_ms, *(alloc.scheduled_ms for alloc in allocs)])
     is_pulling = any(a.status in ("pending", "starting") and not a.restarts for a in allocs)
@@ -178,7 +309,7 @@ def _assess_service(
     return RebuildItem("service", name, "failed", detail, f"mill logs {name}")
 
 
-def _find_obstacle(state: State, spec: ServiceSpec) -> str:
+def find_start_obstacle(state: State, spec: ServiceSpec) -> str:
     """Return why no node can take another replica of a service, or ""."""
     reason, hint = start_blocked_reason(state, spec)
     if reason:
@@ -189,7 +320,10 @@ def _find_obstacle(state: State, spec: ServiceSpec) -> str:
         state, spec.name, spec.cpu_milli, spec.memory_bytes, revision.digest, ready
     ):
         return ""
-    return "no node has enough free CPU and memory; add one with: mill token create --join"
+    return (
+        "no node has enough free CPU and memory; deploy it with less, or add one with: mill token "
+        "create --join"
+    )
 
 
 def _assess_checks(

@@ -491,7 +491,8 @@ def _check_node_availability(
     and not by capacity.
     """
     waiting = {
-        shortage: start_blocked_reason(state, specs[shortage.service]) for shortage in shortages
+        shortage: start_blocked_reason(state, specs[shortage.service], in_deploy=True)
+        for shortage in shortages
     }
     explained = tuple(
         replace(shortage, text=f"cannot schedule {shortage.service}: {reason}")

@@ -7,13 +7,16 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import ServiceAddressRef, TaskSpec
+from reconciler.plan.dump_warnings import restore_keeps_own_passwords
+from reconciler.plan.restored_passwords import find_outdated_passwords
 from reconciler.util.clock import format_rfc3339
 
 
 def warn_about_secrets_newer_than_backup(
     state: State, volume: str, snapshot: str = ""
 ) -> tuple[str, ...]:
-    """Return a warning for each secret of the volume's services that is newer than the backup.
+    """Return a warning for each secret of the volume's services, and each password of their
+    clients, that is newer than the backup.
 
     `snapshot` is a prefix of a backup's id, the directory of an older copy, or "" for the newest
     backup. A backup that the cluster has not listed has no known time, and gives no warning.
@@ -23,6 +26,9 @@ def warn_about_secrets_newer_than_backup(
         return ()
     revisions = filter(None, map(state.live_revision, services_using_volumes(state, [volume])))
     names = {pin.name for revision in revisions for pin in revision.secrets}
+    if restore_keeps_own_passwords(state, volume, snapshot):
+        names.clear()
+    names.update(find_outdated_passwords(state, volume, snapshot, taken_ms))
     return tuple(
         f"secret {name} was set at {format_rfc3339(set_ms)[:19]}Z, after this backup "
         f"({format_rfc3339(taken_ms)[:19]}Z). If the data stores that value, as a database stores "
@@ -45,9 +51,17 @@ def warn_about_migrations_newer_than_data(
     return tuple(
         f"the restored data may have an older schema than the running code, and a restore does not "
         f"run task {name}; if that task migrates this data, run: mill run {name}"
-        for name in _find_migration_tasks(state, volume)
-        if state.tasks[name].at_ms > taken_ms
+        for name in find_migrations_newer_than(state, volume, taken_ms)
     )
+
+
+def find_migrations_newer_than(state: State, volume: str, taken_ms: int) -> list[str]:
+    """Return the `run = "before"` tasks of a volume deployed or run after `taken_ms`."""
+    return [
+        name
+        for name in _find_migration_tasks(state, volume)
+        if max(state.tasks[name].at_ms, state.tasks[name].succeeded_ms) > taken_ms
+    ]
 
 
 def _find_migration_tasks(state: State, volume: str) -> list[str]:

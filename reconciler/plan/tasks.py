@@ -180,7 +180,7 @@ def task_run_placement_requests(diffs: Iterable[TaskDiff], state: State) -> list
             memory_bytes=diff.spec.memory_bytes,
             replicas=1,
             digest=diff.digest,
-            allowed_nodes=allowed_nodes_for_workload(state, diff.spec),
+            allowed_nodes=allowed_nodes_for_workload(state, diff.spec, in_deploy=True),
         )
         for diff in diffs
         if diff.will_run and diff.spec is not None

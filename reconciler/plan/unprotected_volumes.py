@@ -15,7 +15,13 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import Volume, Workload
-from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup_location
+from reconciler.plan.backups import (
+    NO_STORE_HINT,
+    NO_STORE_MESSAGE,
+    find_backup_in_previous_store,
+    find_backup_location,
+    find_volumes_to_back_up_in_new_store,
+)
 
 _OPT_OUT_HINT = "or write backup = false in the volume block if it needs none"
 
@@ -46,6 +52,8 @@ def estimate_loss_of_node(state: State, record: VolumeRecord) -> LossEstimate:
         for snapshot in state.backups.get(record.name, VolumeBackups()).snapshots
         if not snapshot.is_other_lineage
     ]
+    if previous := find_backup_in_previous_store(state.backups.get(record.name, VolumeBackups())):
+        return LossEstimate(f"its backups are only in a previous store, {previous[0]}")
     if not own:
         return LossEstimate("there is no backup")
     if own[-1].at_ms < record.made_ms and not restored_lineage_id(state, record.name):
@@ -108,6 +116,18 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
             continue
         blocks = [mount.backup for mount in mounts if mount.backup]
         is_scheduled = any(block.schedule for block in blocks)
+        previous = find_backup_in_previous_store(state.backups.get(name, VolumeBackups()))
+        if state.store and previous:
+            yield UnprotectedVolume(
+                name,
+                f"its backups stayed in the previous store {previous[0]}; "
+                + (
+                    "a backup to the new one starts by itself"
+                    if name in find_volumes_to_back_up_in_new_store(state)
+                    else f"run mill volume backup {name}"
+                ),
+            )
+            continue
         if state.store and (
             is_scheduled or state.backups.get(name, VolumeBackups()).newest_snapshot
         ):

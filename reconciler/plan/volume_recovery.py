@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.fsm.apply_volumes import services_using_volumes
+from reconciler.fsm.apply_volumes import deploy_using_volumes, services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, VolumeRecovery
 from reconciler.plan.backups import NO_STORE_MESSAGE, services_awaiting_image_restore
@@ -79,6 +79,7 @@ def find_requested_restores(state: State) -> dict[str, str]:
         if record.recovery is not None
         and record.recovery.status == "requested"
         and state.backups.get(name, VolumeBackups()).job is None
+        and not deploy_using_volumes(state, [name])  # which restores it with its own version
     }
     nodes = plan_restored_services(state).nodes if requested else {}
     return {name: node for name, node in nodes.items() if name in requested}

@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 import msgspec
 
 from reconciler.errors import Conflict, NotFound
+from reconciler.fsm.apply_backups import NEW_VOLUME_RESTORE_FORMAT
 from reconciler.fsm.apply_volumes import (
     describe_held_volume,
     node_bound_to_volume,
@@ -20,6 +21,7 @@ from reconciler.fsm.state_records import (
     ENDED_STATUSES,
     InactiveVolumeCopy,
     Node,
+    VolumeBackups,
     VolumeRecord,
     persistent_volumes,
 )
@@ -51,45 +53,62 @@ class VolumeConflictError(Conflict):
     problem_type = "volume-taken"
 
 
-def allowed_nodes_for_workload(state: State, spec: Workload) -> frozenset[str] | None:
+def allowed_nodes_for_workload(
+    state: State, spec: Workload, *, in_deploy: bool = False
+) -> frozenset[str] | None:
     """Return the nodes that both the constraints and the volumes of `spec` allow; None for all."""
-    eligible, by_volumes = state.eligible_nodes(spec), nodes_allowed_by_volumes(state, spec)
+    eligible = state.eligible_nodes(spec)
+    by_volumes = nodes_allowed_by_volumes(state, spec, in_deploy=in_deploy)
     if eligible is None or by_volumes is None:
         return by_volumes if eligible is None else eligible
     return eligible & by_volumes
 
 
-def start_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
+def start_blocked_reason(
+    state: State, spec: Workload, *, in_deploy: bool = False
+) -> tuple[str, str]:
     """Return why a workload's volumes or placement constraints leave it no ready node, and a hint
     on how to fix that.
 
     Both are "" if it has a ready node.
     """
-    reason, hint = volume_blocked_reason(state, spec)
+    reason, hint = volume_blocked_reason(state, spec, in_deploy=in_deploy)
     return (reason, hint) if reason else constraint_blocked_reason(state, spec)
 
 
-def nodes_allowed_by_volumes(state: State, spec: Workload) -> frozenset[str] | None:
+def nodes_allowed_by_volumes(
+    state: State, spec: Workload, *, in_deploy: bool = False
+) -> frozenset[str] | None:
     """Return the nodes on which the volumes of `spec` allow it to run, or None if none of them has
     data yet. The set is empty while a volume is held or moving, or if two are on different nodes.
+
+    `in_deploy` allows a held volume, because a deploy restores it before it starts anything.
     """
     allowed: frozenset[str] | None = None
     for record in _volume_records(state, spec):
-        if record.is_held or record.move is not None:
+        if _blocks_while_held(state, record, in_deploy=in_deploy) or record.move is not None:
             return frozenset()
-        node = node_bound_to_volume(state, record)
+        job = state.backups.get(record.name, VolumeBackups()).job if record.is_held else None
+        node = job.node if job and job.kind == "restore" else node_bound_to_volume(state, record)
         if node:
             allowed = frozenset({node}) if allowed is None else allowed & {node}
     return allowed
 
 
-def volume_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
+def _blocks_while_held(state: State, record: VolumeRecord, *, in_deploy: bool) -> bool:
+    can_restore = state.store and state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT)
+    return record.is_held and not (in_deploy and can_restore)
+
+
+def volume_blocked_reason(
+    state: State, spec: Workload, *, in_deploy: bool = False
+) -> tuple[str, str]:
     """Return why the volumes of `spec` prevent it from starting, and a hint; both are "" if they do
     not.
     """
     node_by_volume: dict[str, str] = {}
     for record in _volume_records(state, spec):
-        if record.is_held:
+        if _blocks_while_held(state, record, in_deploy=in_deploy):
             return (
                 describe_held_volume(record.name),
                 f"restore it, or follow its restore, with: mill volume restore {record.name}",
@@ -328,6 +347,21 @@ def is_volume_used_by_rolling_back_deploy(state: State, spec: ServiceSpec) -> bo
     )
 
 
+def is_volume_restored_for_running_deploy(state: State, spec: ServiceSpec) -> bool:
+    """Return True if a deploy of the service has restored one of its volumes, and has not committed
+    yet. The live version must not start on data that was loaded for the next one.
+    """
+    recoveries = [record.recovery for record in _volume_records(state, spec) if record.recovery]
+    deploy = state.running_deploy_for_workload(spec.name) if recoveries else None
+    return (
+        deploy is not None
+        and not deploy.committed
+        and any(recovery.since_ms >= deploy.started_ms for recovery in recoveries)
+        and (change := deploy.find_service_change(spec.name)) is not None
+        and change.action != "unchanged"
+    )
+
+
 def abandoned_volume_warnings(
     after: Mapping[str, ServiceSpec | None], state: State
 ) -> Iterator[str]:
@@ -362,7 +396,9 @@ def allowed_nodes_by_service(
     the same node, which is chosen here if the volume has none yet.
     """
     specs = sorted(specs, key=lambda spec: spec.name)
-    by_service = {spec.name: allowed_nodes_for_workload(state, spec) for spec in specs}
+    by_service = {
+        spec.name: allowed_nodes_for_workload(state, spec, in_deploy=True) for spec in specs
+    }
     for group in group_by_shared_volumes(specs):
         if len(group) == 1:
             continue
@@ -373,7 +409,11 @@ def allowed_nodes_by_service(
                 "but there is no node on which all of them may run",
                 hint="give them the same `nodes`",
             )
-        bound = [n for spec in group if (n := nodes_allowed_by_volumes(state, spec)) is not None]
+        bound = [
+            n
+            for spec in group
+            if (n := nodes_allowed_by_volumes(state, spec, in_deploy=True)) is not None
+        ]
         allowed = eligible.intersection(*bound) if bound else _choose_node_for_group(group, state)
         by_service |= {spec.name: allowed for spec in group}
     return by_service

@@ -11,7 +11,12 @@ import pytest
 from reconciler.alarms import notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
-from reconciler.executor.agent import alloc_supervisor, backup_lineage, cluster_backups
+from reconciler.executor.agent import (
+    alloc_supervisor,
+    backup_lineage,
+    cluster_backups,
+    file_backups,
+)
 from reconciler.executor.builds import sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader import cluster_backup, control_loops
@@ -51,7 +56,8 @@ PHRASES_BY_PAGE = {
         f"{_POLL_S} s by default",
     ],
     "reference/backups": [
-        f"is kept, {cluster_backups.MAX_CLUSTER_BACKUPS} in all",
+        f"each hour for {cluster_backups.MAX_CLUSTER_BACKUPS} hours",
+        f"A pause lasts at most {file_backups.MAX_PAUSE_S:g} seconds",
         f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
         f"stay for {backup_lineage.OTHER_LINEAGE_RETENTION_MS // _DAY_MS} days",
     ],

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.volume_rules import evaluate_held_volume_alarms
-from reconciler.errors import MillError
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_backups import restore_lineages, volume_data_lineage_id
@@ -89,7 +87,7 @@ def rejection(cluster: PlanningCluster, command: c.AnyCommand) -> str:
     return apply(cluster.state, cluster.state.index + 1, LogEntry(0, command))[1].reason
 
 
-def test_held_volume_is_not_mounted_deployed_or_backed_up() -> None:
+def test_held_volume_is_not_mounted_or_backed_up() -> None:
     cluster = restored(running(database("db")).state, is_automatic=False)
     assert statuses(cluster) == {"db": "held"}
     assert heal(cluster, "db") is None
@@ -99,8 +97,7 @@ def test_held_volume_is_not_mounted_deployed_or_backed_up() -> None:
         c.BeginBackupJob(job="b", kind="backup", volume="db", node="node-1"),
     ):
         assert "volume db is held" in rejection(cluster, command)
-    with pytest.raises(MillError, match="volume db is held"):
-        cluster.plan(database("db"), build=2)
+    assert cluster.plan(database("db"), build=2).changes[0].slots, "that deploy would restore it"
     cluster.submit(c.RequestVolumeRestores(names=("db",)))
     begin_restore(cluster, "db")
     assert heal(cluster, "db") is None

@@ -22,6 +22,7 @@ CONDA_PACKAGES = {
     "mysqld": "mysql-server=9",
     "postgres": "postgresql=18",
     "rclone": "rclone=1",
+    "restic": "restic=0.18",
 }
 SELF_CONTAINED_PROGRAMS = ("sops", "age-keygen", "gitea")
 """The programs of `make test`. They are installed together and without dependencies, because each

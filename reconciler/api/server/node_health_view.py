@@ -81,6 +81,7 @@ class NodeHealthView(msgspec.Struct, frozen=True):
             image_volumes={
                 report.alloc: report.volumes for report in agent.allocs.values() if report.volumes
             },
+            paused=agent.heartbeat.paused,
             probe_failures={
                 report.alloc: report.detail
                 for report in agent.allocs.values()

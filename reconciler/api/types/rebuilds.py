@@ -30,13 +30,14 @@ class RebuildRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class RebuildItemRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome for one image, volume or service, one check of a drill, or the final backup.
+    """The outcome for one image, volume, task or service, one password or check of a drill, or
+    the final backup.
 
     `pending` goes on by itself, and `waiting` needs a user. `command` is what to run next.
     `data_at` is the time of a volume's backup.
     """
 
-    kind: Literal["image", "volume", "service", "check", "backup"]
+    kind: Literal["image", "volume", "task", "service", "secret", "check", "backup"]
     name: str
     status: Literal["pending", "ok", "not tested", "empty", "waiting", "failed"]
     detail: str = ""

@@ -221,6 +221,8 @@ class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     reason: str = ""
     memory_max: int | UnsetType = UNSET
+    paused: bool | UnsetType = UNSET
+    """Its node has frozen it, as for a backup. `status` is still the one from before."""
     unknown: bool | UnsetType = UNSET
 
 

@@ -18,7 +18,7 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     backup, and `failure` explains why the last attempt failed. `volumes` lists the volumes that a
     full restore includes. `without_image` lists the services and tasks whose image exists only in
     the cluster and is not backed up yet. `held` lists the volumes that wait for their data; it is
-    absent before version 0.10.0.
+    absent before version 0.10.0. `cluster_backups` lists the cluster's own backups, oldest first.
     """
 
     location: str
@@ -28,6 +28,7 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     volumes: tuple[str, ...] = ()
     without_image: tuple[str, ...] = ()
     held: tuple[str, ...] | UnsetType = UNSET
+    cluster_backups: tuple[VolumeBackupRow, ...] = ()
 
 
 class SetBackupStoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -210,6 +211,8 @@ class VolumeResponse(VolumeRow, frozen=True, kw_only=True):
     backup_failure: str = ""
     restore_warnings: tuple[str, ...] = ()
     """The secrets of its services that are newer than the newest backup, as sentences."""
+    progress: str = ""
+    """The current step of the backup, restore or verification that is running, if one is."""
     job: VolumeJobRow | UnsetType = UNSET
     """The running job, or else the last one."""
 

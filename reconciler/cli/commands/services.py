@@ -299,7 +299,7 @@ def _alloc_row(service: ServiceRow, row: AllocationRow) -> tuple[str, ...]:
         row.id,
         service.name,
         row.node,
-        row.status,
+        "paused" if row.paused else row.status,
         row.address,
         format_cores(row.cpu),
         format_bytes(row.memory),

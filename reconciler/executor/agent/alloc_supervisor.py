@@ -103,6 +103,7 @@ class AllocSupervisor:
         self._claimed: set[str] = set()
         self._pause_counts: Counter[str] = Counter()
         """Incremented when an allocation is paused and when it is resumed, so odd means paused."""
+        self.on_pause_change: Callable[[], None] = lambda: None
 
     async def adopt_existing_containers(self, group: asyncio.TaskGroup) -> None:
         """Adopt the containers of a previous agent process. Call this once, before any request."""
@@ -321,9 +322,15 @@ class AllocSupervisor:
         paused = tuple(allocs)
         self._pause_counts.update(paused)
         try:
+            self.on_pause_change()
             yield
         finally:
             self._pause_counts.update(paused)
+            self.on_pause_change()
+
+    def list_paused_allocs(self) -> tuple[str, ...]:
+        """Return the allocations that the agent has deliberately paused, sorted by ID."""
+        return tuple(sorted(filter(self.is_paused, self._pause_counts)))
 
     def is_wanted(self, alloc: str) -> bool:
         """Return True if this node has the allocation, and has not been asked to stop it."""

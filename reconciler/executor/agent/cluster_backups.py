@@ -23,19 +23,23 @@ from reconciler.executor.agent.restic import (
     ResticSnapshot,
     filter_complete_snapshots,
     find_newest_snapshot_per_cluster,
+    get_cluster_name,
     get_snapshot_lineage,
     select_snapshot,
     snapshot_lineage_tag,
     to_snapshot_records,
 )
 from reconciler.executor.rpc.messages import BackupJobReport, ClusterBackupRequest
+from reconciler.fsm.state_records import RivalCluster
 from reconciler.language.value_formatting import format_approximate_duration
 
 log = structlog.get_logger()
 
 MAX_CLUSTER_BACKUPS = 48
+RECENT_CLUSTER_BACKUPS = 10
+"""These are kept too, because a mistake itself causes a backup within the same hour."""
 HOUR_MS = 3_600_000
-MAX_LISTED_BACKUPS = 5
+MAX_LISTED_BACKUPS = RECENT_CLUSTER_BACKUPS
 REPLACES_TAG_PREFIX = "replaces="
 """The prefix of the tag `replaces=MS@LINEAGE`. It records that the cluster which wrote the backup
 replaced the cluster LINEAGE at the time MS, in milliseconds since the epoch.
@@ -78,22 +82,51 @@ async def back_up_cluster(
         done=True,
         snapshot=summary.snapshot_id,
         snapshots=to_snapshot_records(own, {summary.snapshot_id: len(data)}),
+        rivals=find_rival_clusters(listed, request.line),
+    )
+
+
+def find_rival_clusters(snapshots: Sequence[ResticSnapshot], line: str) -> tuple[RivalCluster, ...]:
+    """Return the clusters that took over from the cluster `line`, and those that it took over from
+    but that have written a backup since. Both may be several rebuilds away.
+    """
+    newest_ms = {get_snapshot_lineage(snapshot): snapshot.started_at_ms for snapshot in snapshots}
+    predecessors = {
+        get_snapshot_lineage(snapshot): claim
+        for snapshot in snapshots
+        if (claim := _read_replacement_claim(snapshot))
+    }
+
+    def list_ancestors(lineage: str) -> list[str]:
+        ancestors: list[str] = []
+        while lineage in predecessors and predecessors[lineage][1] not in ancestors:
+            ancestors.append(lineage := predecessors[lineage][1])
+        return ancestors
+
+    replaced = _find_replaced_lineages(snapshots)
+    return tuple(
+        RivalCluster(name=get_cluster_name(other), is_replacement=is_newer, backup_ms=at_ms)
+        for other, at_ms in sorted(newest_ms.items())
+        if (is_newer := line in list_ancestors(other) and other not in replaced)
+        or (other in list_ancestors(line) and at_ms > predecessors[line][0])
     )
 
 
 def find_expired_cluster_backups(snapshots: Sequence[ResticSnapshot], new_id: str) -> list[str]:
-    """Return the ids of all but the newest backup of each hour, and of all but the last 48 hours
+    """Return the ids of all but the last ten backups, and the newest of each of the last 48 hours
     that have one. `snapshots` are those of one cluster, oldest first.
 
     A backup that is dated after the one just written, `new_id`, comes from a wrong clock. It would
     pass for the newest, and bring back a revoked token, so it expires too.
     """
     newest_by_hour: dict[int, str] = {}
+    ids: list[str] = []
     for snapshot in snapshots:
         newest_by_hour[snapshot.started_at_ms // HOUR_MS] = snapshot.id
+        ids.append(snapshot.id)
         if snapshot.id.startswith(new_id):
             break
-    kept = set(list(newest_by_hour.values())[-MAX_CLUSTER_BACKUPS:])
+    kept = {*list(newest_by_hour.values())[-MAX_CLUSTER_BACKUPS:], *ids[-RECENT_CLUSTER_BACKUPS:]}
     return [snapshot.id for snapshot in snapshots if snapshot.id not in kept]
 
 
@@ -233,17 +266,15 @@ def _find_replaced_lineages(snapshots: Sequence[ResticSnapshot]) -> set[str]:
     A cluster that has written a backup since then still runs, so its successor was only a copy.
     """
     newest_ms = {get_snapshot_lineage(snapshot): snapshot.started_at_ms for snapshot in snapshots}
-    claims = (
-        tag.removeprefix(REPLACES_TAG_PREFIX).partition("@")
-        for snapshot in snapshots
-        for tag in snapshot.tags
-        if tag.startswith(REPLACES_TAG_PREFIX)
-    )
-    return {
-        lineage
-        for at_ms, _, lineage in claims
-        if at_ms.isdecimal() and newest_ms.get(lineage, 0) <= int(at_ms)
-    }
+    claims = filter(None, map(_read_replacement_claim, snapshots))
+    return {lineage for at_ms, lineage in claims if newest_ms.get(lineage, 0) <= at_ms}
+
+
+def _read_replacement_claim(snapshot: ResticSnapshot) -> tuple[int, str] | None:
+    """Return when the writer of a backup replaced another cluster, and that cluster's lineage."""
+    tag = next((tag for tag in snapshot.tags if tag.startswith(REPLACES_TAG_PREFIX)), "")
+    at_ms, _, lineage = tag.removeprefix(REPLACES_TAG_PREFIX).partition("@")
+    return (int(at_ms), lineage) if at_ms.isdecimal() else None
 
 
 def _describe_backups(snapshots: Sequence[ResticSnapshot]) -> str:

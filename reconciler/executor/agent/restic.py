@@ -216,7 +216,11 @@ async def ensure_repository(repository: ResticRepository, *, create: bool = True
     except RepositoryNotFoundError:
         if not create:
             raise
-        await _run_checked(repository, "init", timeout_s=OPEN_TIMEOUT_S)
+        init = asyncio.create_task(_run_checked(repository, "init", timeout_s=OPEN_TIMEOUT_S))
+        try:
+            await asyncio.shield(init)
+        finally:  # A repository that is half created can be neither opened nor created.
+            await asyncio.wait([init])
         return False
     return True
 
@@ -499,7 +503,7 @@ async def _run_restic(
         )
         try:
             async with asyncio.timeout(timeout_s):
-                watcher.add_done_callback(lambda task: task.cancelled() or _kill(process))
+                watcher.add_done_callback(lambda task: None if task.cancelled() else _kill(process))
                 await asyncio.gather(
                     _write_stdin(process.stdin, source, activity),
                     _read_stdout(process.stdout, collect),

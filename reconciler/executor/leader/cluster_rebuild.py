@@ -1,24 +1,36 @@
-"""The leader's loop that ends a rebuild or a drill, and the errors of reading its backup.
+"""The leader's loop that repeats a rebuild's migrations and ends it, and the errors of reading its
+backup.
 
-The loops for images, volumes and services do the work. All progress is in the state, so a new
+The loops for images, volumes and services do the rest. All progress is in the state, so a new
 leader carries on.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 import msgspec
 
 from reconciler.errors import Conflict, MillError, NotFound
+from reconciler.executor.leader.tasks.controller import deterministic_run_id
+from reconciler.fsm.apply_tasks import runs_of_workload
 from reconciler.fsm.cluster_restore import is_rebuilding
-from reconciler.fsm.commands import FinishRestore
+from reconciler.fsm.commands import FinishRestore, StartRun
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.cluster_rebuild import RebuildItem, assess_rebuild, is_complete, is_recovered
+from reconciler.plan.cluster_rebuild import (
+    RebuildItem,
+    assess_rebuild,
+    is_complete,
+    is_recovered,
+    list_migrations_to_repeat,
+)
+from reconciler.plan.diff import latest_secret_versions
 from reconciler.util.containment import contain
 
-POLL_INTERVAL_S = 0.25
+POLL_INTERVAL_S, LATE_POLL_INTERVAL_S = 0.25, 1.0
 SETTLE_TIME_S = 3.0
 """An obstacle must last this long to end a rebuild: it may be the gap between two restores."""
 CHECK_START_TIMEOUT_S = 120.0
@@ -33,6 +45,23 @@ class RebuildController(msgspec.Struct):
     check_start_timeout_s: float = CHECK_START_TIMEOUT_S
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._run_migrations())
+            group.create_task(self._finish_rebuilds())
+
+    async def _run_migrations(self) -> None:
+        """Start each migration that the data lacks, also if a volume returns after the rebuild."""
+        while True:
+            await self.ledger.wait_until(_has_unstarted_migration)
+            state = self.ledger.state
+            for item in self._assess():
+                if item.start_on:
+                    with contain("task", item.name):
+                        await self.ledger.propose_command(_build_run_command(state, item))
+                    break  # the next one needs a new look at the capacity
+            await asyncio.sleep(POLL_INTERVAL_S if is_rebuilding(state) else LATE_POLL_INTERVAL_S)
+
+    async def _finish_rebuilds(self) -> None:
         while True:
             await self.ledger.wait_until(is_rebuilding)
             await self._wait_until_recovered()
@@ -89,6 +118,25 @@ class RebuildController(msgspec.Struct):
             with contain("check of volume", name):
                 await self.verify(name)
                 return
+
+
+def _has_unstarted_migration(state: State) -> bool:
+    return any(
+        not any(runs_of_workload(state, spec.name)) for spec in list_migrations_to_repeat(state)
+    )
+
+
+def _build_run_command(state: State, item: RebuildItem) -> StartRun:
+    """Return the command that starts a task. Its id is fixed, so that it cannot start twice."""
+    task = state.tasks[item.name]
+    return StartRun(
+        run=deterministic_run_id(task.name, "rebuild"),
+        name=task.name,
+        spec_hash=task.spec_hash,
+        digest=task.digest,
+        node=item.start_on,
+        secrets=latest_secret_versions(state.task_specs[task.spec_hash], state),
+    )
 
 
 def explain_unreadable_backup(problem_type: str, message: str, location: str) -> MillError:

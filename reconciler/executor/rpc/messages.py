@@ -475,7 +475,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
     certificate_expires_ms: int = added_in_format(1, 0)
     paused: tuple[str, ...] = added_in_format(1, ())
-    """The allocations that a backup has paused."""
+    """The allocations that the agent has paused, as for a backup."""
     log_index: int | None = added_in_format(1, None)
     links: LinkReport | None = added_in_format(1, None)
 

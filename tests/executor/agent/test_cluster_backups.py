@@ -9,6 +9,7 @@ import pytest
 from reconciler.errors import Conflict, NotFound
 from reconciler.executor.agent.cluster_backups import (
     find_expired_cluster_backups,
+    find_rival_clusters,
     select_cluster_backup,
 )
 from reconciler.executor.agent.restic import COMPLETE_TAG, ResticSnapshot
@@ -30,9 +31,9 @@ def list_kept_minutes(minutes: range, new_minute: int) -> list[int]:
     return [int(snapshot.id, 16) for snapshot in snapshots if snapshot.id not in expired]
 
 
-def test_newest_backup_of_each_hour_is_kept_and_48_in_all() -> None:
+def test_last_ten_backups_and_the_newest_of_each_of_48_hours_are_kept() -> None:
     kept = list_kept_minutes(range(0, 6000, 20), 5980)
-    assert kept == [hour * 60 + 40 for hour in range(52, 100)]
+    assert kept == sorted({*range(52 * 60 + 40, 6000, 60), *range(5800, 6000, 20)})
 
 
 def test_backup_dated_in_the_future_does_not_outlive_a_later_one() -> None:
@@ -50,6 +51,23 @@ def test_replaced_cluster_is_restored_only_by_name() -> None:
 def test_original_that_still_writes_backups_is_offered_beside_its_copy() -> None:
     with pytest.raises(Conflict, match=r"2 clusters: new .* old "):
         select_cluster_backup([*REPLACED, make_snapshot("old", 10)], "", "")
+
+
+def list_rivals(snapshots: list[ResticSnapshot], cluster: str) -> dict[str, bool]:
+    return {rival.name: rival.is_replacement for rival in find_rival_clusters(snapshots, cluster)}
+
+
+def test_lost_cluster_and_its_replacement_are_rivals_once_both_have_run() -> None:
+    assert (list_rivals(REPLACED, "old"), list_rivals(REPLACED, "new")) == ({"new": True}, {})
+    returned = [*REPLACED, make_snapshot("old", 10), make_snapshot("unrelated", 11)]
+    assert list_rivals(returned, "new") == {"old": False}
+    assert list_rivals(returned, "unrelated") == {}
+
+
+def test_cluster_that_returns_after_two_rebuilds_is_a_rival_of_the_latest() -> None:
+    snapshots = [*REPLACED, make_snapshot("newest", 20, f"replaces={15 * 60_000}@new")]
+    assert list_rivals(snapshots, "old") == {"newest": True}
+    assert list_rivals([*snapshots, make_snapshot("old", 21)], "newest") == {"old": False}
 
 
 @pytest.mark.parametrize(("cluster", "at"), [("other", ""), ("", "ffff"), ("new", "00000001")])

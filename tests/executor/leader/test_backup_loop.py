@@ -39,9 +39,10 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
 from reconciler.plan.releases.change_history import list_cluster_changes
-from reconciler.plan.unprotected_volumes import estimate_loss_of_node
+from reconciler.plan.unprotected_volumes import estimate_loss_of_node, find_unprotected_volumes
 from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
+from tests.executor.stores import init_repository
 from tests.executor.world import ExecutorCluster, slow_start_service, world
 
 TIMEOUT_S = 120.0
@@ -377,3 +378,96 @@ async def test_volume_that_is_newer_than_the_cluster_backup_gets_its_data_when_i
     await ledger.propose_command(c.DeleteVolume("late"))
     assert (await deploy("late")).outcome == "deployed"
     assert not read_rows().startswith("rows"), "a deleted volume does not come back"
+
+
+async def test_deploy_restores_a_held_volume_with_its_own_version(
+    backup_harness: BackupHarness,
+) -> None:
+    cluster, node, ledger = (
+        backup_harness.cluster,
+        backup_harness.node,
+        backup_harness.cluster.ledger,
+    )
+    backup_harness.start_leader()
+    cluster.restore_volumes = partial(restore_new_volumes, backup_harness.operations)
+    await cluster.unlead()
+    cluster.lead()
+
+    async def deploy(restore_file: str) -> Deploy:
+        settings = VolumeBackupSpec(command=("dump",), restore_file=restore_file)
+        volume = Volume(name="db", path="/data", size_bytes=1_000_000, backup=settings)
+        spec = slow_start_service("db", volumes=(volume,), strategy="recreate")
+        return await cluster.has_ended(await cluster.deploy(spec), TIMEOUT_S)
+
+    await backup_harness.run_job("backup")
+    await deploy("")
+    recovery = RecoveryOperations(backup_harness.operations)
+    *_, failed = await collect_steps(recovery.restore_lost("db", True, "one", "dan"))
+    assert "It stays held" in failed.reason
+    before = set(ledger.state.allocations)
+    assert "cannot restore volume db, which stays held" in (await deploy("x" * 300)).failure.reason
+    assert ledger.state.volumes["db"].is_held
+    fixed = await deploy("fixed")
+    assert fixed.outcome == "deployed"
+    assert (node.volumes / ledger.state.volumes["db"].folder / "fixed").read_text() == "rows"
+    started = [alloc for alloc in ledger.state.allocations.values() if alloc.id not in before]
+    assert [alloc.deploy for alloc in started] == [fixed.id], "the old version never ran on it"
+    assert (await backup_harness.until(lambda backups: backups.job is None)).last.error == ""
+
+
+def create_second_store(node: backup_node.BackupTestNode) -> Path:
+    store = node.store.with_name("second")
+    for name in ("cluster", "volumes/db"):
+        init_repository(store / name, backup_node.PASSWORD_TEXT)
+    return store
+
+
+async def test_volume_is_unprotected_in_a_new_store_until_mill_has_backed_it_up_there(
+    backup_harness: BackupHarness,
+) -> None:
+    node, ledger = backup_harness.node, backup_harness.cluster.ledger
+    second = create_second_store(node)
+    backup_harness.start_leader()
+    old = [(await backup_harness.run_job("backup")).snapshot for _ in range(2)]
+    node.containers.may_finish.clear()
+    _, warnings = await backup_harness.operations.set_backup_location(str(second), None, "")
+    assert "no recorded backup of db" in warnings[0]
+    await backup_harness.until(lambda backups: backups.job)
+    assert [volume.name for volume in find_unprotected_volumes(ledger.state)] == ["db"]
+    loss = estimate_loss_of_node(ledger.state, ledger.state.volumes["db"])
+    assert str(node.store) in loss.total_reason
+    refused = await backup_harness.run_job("restore")  # it replaces the automatic backup
+    assert f"mill volume store {node.store}" in refused.reason
+    node.containers.may_finish.set()
+    await backup_harness.until(lambda backups: backups.snapshots)
+    assert list(find_unprotected_volumes(ledger.state)) == []
+    assert len(list((second / "volumes/db/snapshots").iterdir())) == 1
+
+    settings = VolumeBackupSpec(command=("dump",), restore_file="rows", keep=1)
+    volume = Volume(name="db", path="/data", size_bytes=1_000_000, backup=settings)
+    cluster = backup_harness.cluster
+    spec = slow_start_service("db", volumes=(volume,), strategy="recreate")
+    await cluster.has_ended(await cluster.deploy(spec))
+    await backup_harness.operations.set_backup_location(str(node.store), None, "")
+    assert (await backup_harness.run_job("restore")).snapshot == old[-1]
+    newest = (await backup_harness.run_job("backup")).snapshot
+    stored = {path.name[:8] for path in (node.store / "volumes/db/snapshots").iterdir()}
+    assert stored == {*old, newest}, "a rescue prunes nothing"
+    cluster.clock.step_ms += 8 * DAY_MS
+    await backup_harness.run_job("backup")
+    assert len(list((node.store / "volumes/db/snapshots").iterdir())) == 1
+
+
+async def test_lost_volume_stays_held_if_only_the_previous_store_has_its_backup(
+    backup_harness: BackupHarness,
+) -> None:
+    node, ledger = backup_harness.node, backup_harness.cluster.ledger
+    backup_harness.start_leader()
+    await backup_harness.run_job("backup")
+    node.containers.fails = True
+    await backup_harness.operations.set_backup_location(str(create_second_store(node)), None, "")
+    await backup_harness.until(lambda backups: backups.failure)
+    recovery = RecoveryOperations(backup_harness.operations)
+    *_, failed = await collect_steps(recovery.restore_lost("db", True, "one", "dan"))
+    assert f"only in the previous store {node.store}" in failed.reason
+    assert ledger.state.volumes["db"].is_held

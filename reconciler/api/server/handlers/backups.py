@@ -19,6 +19,7 @@ from reconciler.api.types.volumes import (
     BackupPasswordResponse,
     BackupStoreResponse,
     SetBackupStoreResponse,
+    VolumeBackupRow,
 )
 from reconciler.executor.leader.cluster_backup import (
     MAX_PACKS_BYTES,
@@ -89,6 +90,10 @@ async def show_backup_store(
         stale=responses.stale_read_response_field(ctx),
         volumes=tuple(restorable_volumes(state)),
         held=tuple(name for name, record in sorted(state.volumes.items()) if record.is_held),
+        cluster_backups=tuple(
+            VolumeBackupRow(id=item.id, at=responses.format_rfc3339(item.at_ms), bytes=item.bytes)
+            for item in cluster_backups.snapshots
+        ),
         without_image=tuple(workloads_whose_image_has_no_backup(state)),
     )
 

@@ -33,7 +33,13 @@ from reconciler.fsm.cluster_restore import (
     describe_missing_settings,
     list_restored_tokens,
 )
-from reconciler.fsm.commands import BeginDrill, FinishRestore, RequestVolumeRestores
+from reconciler.fsm.commands import (
+    BeginDrill,
+    FinishRestore,
+    RequestVolumeRestores,
+    RevokeToken,
+    SetBackupStore,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupStore
 from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
@@ -86,7 +92,8 @@ async def finish_restore(ctx: RequestContext, _call: calls.FinishRestore) -> Fin
 async def rebuild_cluster(ctx: RequestContext, call: calls.RebuildCluster) -> RebuildResponse:
     """Load a backup from a store into an empty cluster, whose loops then restore the rest.
 
-    If that has already happened, only retry the volumes that failed, and report the progress.
+    If that has already happened, apply the request's options, retry the volumes that failed, and
+    report the progress.
     """
     body, backend = call.body, ctx.server_dependencies
     operations = require_leader_only_component(backend.backups())
@@ -100,16 +107,11 @@ async def rebuild_cluster(ctx: RequestContext, call: calls.RebuildCluster) -> Re
                 "cannot rebuild this cluster: it is a drill",
                 hint="create a new cluster for a real recovery, or pass --drill",
             )
-        if _is_same_rebuild(state, store, body):
-            if not hmac.compare_digest(
-                body.password.encode(), operations.get_backup_password().encode()
-            ):
-                raise explain_unreadable_backup("wrong-password", "", store.location)
-            await _retry_failed_volumes(ctx, state)
-            return build_rebuild_response(ctx, ctx.local_cluster_state, operations.job_progress)
+        if _is_same_rebuild(state, body):
+            return await _resume_rebuild(ctx, operations, store, body)
         check_cluster_is_empty(state)
         backup, origin = await _read_backup(operations, store, body)
-        if sum(node.status == "ready" for node in state.nodes.values()) < body.wait_nodes:
+        if _count_ready_nodes(state) < body.wait_nodes:
             return RebuildResponse(
                 index=state.index,
                 phase="nodes",
@@ -137,19 +139,56 @@ async def show_rebuild(ctx: RequestContext, _call: calls.ShowRebuild) -> Rebuild
     return build_rebuild_response(ctx, state, operations.job_progress)
 
 
-def _is_same_rebuild(state: State, store: BackupStore, request: RebuildRequest) -> bool:
-    """Return True if the cluster is already the result of this request."""
+def _is_same_rebuild(state: State, request: RebuildRequest) -> bool:
+    """Return True if the cluster was rebuilt from the backup that this request selects."""
     restore = state.restore
     return (
         restore is not None
         and restore.is_rebuild
         and state.drill == request.drill
         and state.store is not None
-        and state.store.location == store.location
         and (not request.cluster or restore.lineage.startswith(request.cluster))
         and restore.snapshot.startswith(request.at.strip().lower()[: len(restore.snapshot)])
-        and not (request.no_tokens and restore.tokens)
     )
+
+
+def _count_ready_nodes(state: State) -> int:
+    return sum(node.status == "ready" for node in state.nodes.values())
+
+
+async def _resume_rebuild(
+    ctx: RequestContext, operations: BackupOperations, store: BackupStore, request: RebuildRequest
+) -> RebuildResponse:
+    """Apply the options of a repeated request, and retry the volumes that failed."""
+    ledger, state = ctx.server_dependencies.ledger, ctx.local_cluster_state
+    assert state.restore is not None
+    assert state.store is not None
+    is_moved = store.location != state.store.location
+    if (
+        is_moved
+        and state.restore.finished_ms
+        and not any(r.is_held for r in state.volumes.values())
+    ):
+        check_cluster_is_empty(state)  # a typing mistake must not redirect a cluster's backups
+    if not hmac.compare_digest(
+        request.password.encode(), operations.get_backup_password().encode()
+    ):
+        raise explain_unreadable_backup("wrong-password", "", store.location)
+    if is_moved or (request.key and request.key != operations.get_store_key()):
+        store = replace(store, key=store.key or state.store.key)
+        # This shows that the store is the right one, and accepts the key.
+        await _read_backup(operations, store, replace(request, at=state.restore.snapshot))
+        await ledger.propose_command(
+            SetBackupStore(replace(store, returned_ms=state.store.returned_ms))
+        )
+    for token in state.restore.tokens if request.no_tokens else ():
+        if token in ctx.local_cluster_state.tokens:
+            await ledger.propose_command(RevokeToken(token))
+    if _count_ready_nodes(state) < request.wait_nodes:
+        response = build_rebuild_response(ctx, ctx.local_cluster_state, operations.job_progress)
+        return replace(response, phase="nodes", success=False)
+    await _retry_failed_volumes(ctx, ctx.local_cluster_state)
+    return build_rebuild_response(ctx, ctx.local_cluster_state, operations.job_progress)
 
 
 async def _retry_failed_volumes(ctx: RequestContext, state: State) -> None:

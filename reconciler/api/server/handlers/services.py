@@ -16,6 +16,7 @@ from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
 from reconciler.api.server.views.services import (
+    PAUSED_REASON,
     build_allocation_row,
     build_service_row,
     build_service_rows,
@@ -99,11 +100,13 @@ def _describe_waiting_reason(state: State, name: str) -> str:
 
 
 def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[str, str]:
-    """Return why each allocation is unhealthy or waits to start, by allocation ID, as reported to
+    """Return why each allocation is unhealthy, paused or waiting, by allocation ID, as reported to
     the leader.
     """
+    reports = [backend.health.agent_reported_health(name) for name in state.nodes]
     return ChainMap(
-        *(dict(backend.health.agent_reported_health(name).probe_failures) for name in state.nodes)
+        {alloc: PAUSED_REASON for report in reports for alloc in report.paused},
+        *(dict(report.probe_failures) for report in reports),
     )
 
 

@@ -96,6 +96,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         backup_failure=backups.failure,
+        progress=_describe_job(ctx, backups),
         job=VolumeJobRow(
             kind=job.kind,
             since=responses.format_rfc3339(job.since_ms),
@@ -120,6 +121,14 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
             for snapshot in backups.snapshots
         ),
     )
+
+
+def _describe_job(ctx: RequestContext, backups: VolumeBackups) -> str:
+    if backups.job is None:
+        return ""
+    operations = ctx.server_dependencies.backups()
+    step = operations.job_progress(backups.job.id) if operations else ""
+    return f"{backups.job.kind} on {backups.job.node}: {step or 'in progress'}"
 
 
 async def delete_volume(ctx: RequestContext, call: calls.DeleteVolume) -> DeletedResourceResponse:

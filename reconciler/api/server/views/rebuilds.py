@@ -11,7 +11,12 @@ from reconciler.api.server.responses import format_optional_timestamp, format_rf
 from reconciler.api.types.rebuilds import RebuildItemRow, RebuildResponse
 from reconciler.fsm.cluster_restore import describe_missing_settings, list_restored_tokens
 from reconciler.fsm.state import State
-from reconciler.plan.cluster_rebuild import RebuildItem, assess_rebuild, is_complete
+from reconciler.plan.cluster_rebuild import (
+    RebuildItem,
+    assess_rebuild,
+    is_complete,
+    list_data_mismatches,
+)
 
 
 def build_rebuild_response(
@@ -37,7 +42,7 @@ def build_rebuild_response(
         tokens=tokens,
         tokens_omitted=restore.tokens_omitted,
         login=build_login_code(ctx, restore.cluster) if is_done and tokens else "",
-        steps=tuple(_list_manual_steps(state)) if is_done and not state.drill else (),
+        steps=tuple(_list_manual_steps(state, items)) if is_done else (),
         warnings=describe_missing_settings(restore),
     )
 
@@ -53,7 +58,22 @@ def _build_row(item: RebuildItem, job_progress: Callable[[str], str]) -> Rebuild
     )
 
 
-def _list_manual_steps(state: State) -> Iterator[str]:
+def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
+    for item in items:
+        if item.kind == "task" and item.command:
+            yield f"task {item.name} is not retried; once the cause is fixed: {item.command}"
+        elif item.kind == "volume" and item.status == "failed":
+            yield (
+                f"if the image or the settings of its service keep volume {item.name} from being "
+                "restored, deploy a corrected version: that deploy restores it"
+            )
+    yield from list_data_mismatches(state)
+    if state.drill or state.restore is None:
+        return
+    yield (
+        f"keep the machines of {state.restore.cluster} off: if they return, both clusters run its "
+        "tasks and services"
+    )
     specs = filter(None, map(state.live_spec, state.services))
     hosts = sorted({state.pages.host, *(r.host for spec in specs for r in spec.routes)} - {""})
     if hosts:

@@ -15,6 +15,8 @@ from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 from reconciler.util.containment import map_contained
 
+PAUSED_REASON = "paused by its node, for a backup or because a disk is full"
+
 
 def build_service_rows(
     state: State, unhealthy_reasons: Mapping[str, str] = MappingProxyType({})
@@ -94,6 +96,7 @@ def build_allocation_row(
         started_at=responses.format_optional_timestamp(alloc.started_ms),
         restarts=alloc.restarts + alloc.local_restarts,
         revision=alloc.revision,
+        paused=unhealthy_reason == PAUSED_REASON or UNSET,
         unknown=alloc.is_unknown or UNSET,
         reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
     )

@@ -69,7 +69,10 @@ from reconciler.plan.restore_placement import (
     plan_restored_services,
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
-from reconciler.plan.volumes import is_volume_used_by_rolling_back_deploy
+from reconciler.plan.volumes import (
+    is_volume_restored_for_running_deploy,
+    is_volume_used_by_rolling_back_deploy,
+)
 from reconciler.plan.watches import make_early_watch_end
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
@@ -415,8 +418,10 @@ class AllocHealingController(msgspec.Struct):
         if not vacant or is_image_awaiting_restore(state, revision.digest):
             return True
         for slot, allowed in vacant:
-            if healing_blocked_reason(state, name, slot) or is_volume_used_by_rolling_back_deploy(
-                state, spec
+            if (
+                healing_blocked_reason(state, name, slot)
+                or is_volume_used_by_rolling_back_deploy(state, spec)
+                or is_volume_restored_for_running_deploy(state, spec)
             ):
                 continue
             requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed

@@ -22,6 +22,7 @@ from reconciler.executor.leader.volumes.restore_from_other_volume import (
     check_can_restore_from_other_volume,
     restore_from_other_volume_warnings,
 )
+from reconciler.executor.leader.volumes.store_changes import warn_about_change_of_store
 from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
@@ -31,6 +32,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import (
+    STORE_HISTORY_FORMAT,
     cluster_backup_lineage_id,
     find_volume_copy,
     is_volume_held,
@@ -147,14 +149,29 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 await self.ledger.propose_command(c.SetBackupStore(store))
                 return generated, ()
             report = await self._initialize_store(store, has_password=bool(password))
+            store = replace(store, returned_ms=self._find_return_time_ms(location, report))
             await self.ledger.propose_command(c.SetBackupStore(store))
             warnings = await self._store_access_warnings()
+            warnings += tuple(warn_about_change_of_store(self.ledger.state))
+            if report.write_error:
+                warnings += (f"restores will work, but backups will fail: {report.write_error}",)
             if report.is_remote is False:
                 warnings += (
                     f"{location} is on the disk of {self.local_node}: if that machine is lost, so "
                     "are all backups; for real use, choose S3, SFTP or a network mount",
                 )
             return generated, warnings
+
+    def _find_return_time_ms(self, location: str, report: BackupJobReport) -> int:
+        """Return when the cluster changed to a store that had backups already, or 0."""
+        state = self.ledger.state
+        if state.store is not None and state.store.location == location:
+            return state.store.returned_ms
+        is_change = state.store is not None or CLUSTER_BACKUP_KEY in state.backups
+        is_supported = state.all_nodes_support_format(STORE_HISTORY_FORMAT)
+        return (
+            self.ledger.clock.wall_ms() if is_change and report.has_existed and is_supported else 0
+        )
 
     async def unset_backup_location(self) -> None:
         """Remove the backup location from the configuration. Existing backups are not deleted."""
@@ -276,6 +293,11 @@ class BackupOperations(msgspec.Struct, frozen=True):
             raise NotFound(NO_STORE_MESSAGE, hint=NO_STORE_HINT)
         return decrypt_secret_value(self.cluster_key, STORE_PASSWORD_LABEL, store.password)
 
+    def get_store_key(self) -> str:
+        """Return the credentials of the backup store, or "" if it has none."""
+        key = self.ledger.state.store and self.ledger.state.store.key
+        return decrypt_secret_value(self.cluster_key, STORE_KEY_LABEL, key) if key else ""
+
     def describe_store(self, raw_location: str, key: str | None, password: str) -> BackupStore:
         """Return the record of an existing store, without opening it or changing the state."""
         location, problem = parse_backup_location(raw_location)
@@ -293,8 +315,9 @@ class BackupOperations(msgspec.Struct, frozen=True):
     ) -> tuple[DecryptedBackup, ClusterRestore]:
         """Download and decrypt a cluster backup, and return it with a record of its origin.
 
-        Without `snapshot`, the newest is used. `cluster` may be "" if the store has only one
-        cluster.
+        Without `snapshot`, the newest is used. With it, the sources will stay suspended, because
+        they would bring back the mistake that it predates. `cluster` may be "" if the store has
+        only one cluster.
         """
         began_ms = self.ledger.clock.wall_ms()
         state = replace(self.ledger.state, store=store)
@@ -311,7 +334,10 @@ class BackupOperations(msgspec.Struct, frozen=True):
             ),
         )
         password = decrypt_secret_value(self.cluster_key, STORE_PASSWORD_LABEL, place.password)
-        return await asyncio.to_thread(decrypt_backup, data, password), ClusterRestore(
+        backup = await asyncio.to_thread(decrypt_backup, data, password)
+        if snapshot:
+            backup = replace(backup, contents=replace(backup.contents, running_sources=()))
+        return backup, ClusterRestore(
             lineage=report.line,
             snapshot=report.snapshot,
             began_ms=began_ms,
@@ -347,9 +373,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         node = copy.node if copy else record.node if record and record.node else ""
         if not node and is_volume_held(state, volume):
             node = plan_restored_services(state).nodes.get(volume, "")
-        # A user's restore also runs if no node fits, because no deploy can change a service while
-        # its volume is held.
-        node = node or self.local_node
+        node = node or self.local_node  # A user's restore also runs if no node fits.
         if (
             record is not None
             and not copy
@@ -422,10 +446,10 @@ class BackupOperations(msgspec.Struct, frozen=True):
 
         async def check_node(node: str) -> str:
             try:
-                await self._open_store_on(node, store, new=False)
+                report = await self._open_store_on(node, store, new=False)
             except MillError as error:
                 return f"{node} cannot use the backup location: {error.what}"
-            return ""
+            return report.write_error and f"{node} cannot write backups: {report.write_error}"
 
         return tuple(filter(None, await asyncio.gather(*map(check_node, sorted(others)))))
 

@@ -27,6 +27,10 @@ from reconciler.executor.leader.volumes.image_backups import (
     image_job_request,
     next_image_backup_or_restore,
 )
+from reconciler.executor.leader.volumes.store_changes import (
+    find_due_first_backups,
+    is_pruning_postponed,
+)
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
@@ -39,6 +43,7 @@ from reconciler.executor.rpc.messages import (
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import (
+    STORE_HISTORY_FORMAT,
     cluster_backup_lineage_id,
     find_deploy_blocking_restore,
     find_volume_copy,
@@ -47,7 +52,7 @@ from reconciler.fsm.apply_backups import (
     restored_lineage_id,
     volume_data_lineage_id,
 )
-from reconciler.fsm.apply_volumes import containers_using_volumes
+from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -63,11 +68,13 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.backups import RestoreMethod
 from reconciler.language.dump_scripts import build_dump_command, describe_command
+from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     backup_schedule_start_ms,
+    find_backup_in_previous_store,
     find_backup_location,
     find_backup_policy,
     find_backup_policy_in_deploys,
@@ -76,6 +83,7 @@ from reconciler.plan.backups import (
     services_awaiting_image_restore,
     unhealthy_services_using_volume,
 )
+from reconciler.plan.cluster_rebuild import find_start_obstacle
 from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.plan.tasks import latest_due_time_ms
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, find_requested_restores
@@ -94,6 +102,9 @@ JOB_WAIT_TIMEOUT_S = 600.0
 HEALTHY_TIMEOUT_S = 300.0
 """How long a service may take to become healthy on restored data before the job reports an error.
 """
+RIVAL_INTERVAL_S, RIVAL_INTERVAL_AFTER_REBUILD_S = 300.0, 30.0
+RECENT_REBUILD_MS = 24 * 3_600_000
+"""How long after a rebuild the lost cluster is most likely to return."""
 RETRY_DELAY_S = 1.0
 MAX_JOB_CRASHES = 5
 """A job fails after this many unexpected exceptions."""
@@ -118,6 +129,7 @@ class BackupLoop(msgspec.Struct):
 
     async def run(self, _term: int) -> None:
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._look_for_rivals_periodically())
             while True:
                 state = self.ledger.state
                 for volume, backups in state.backups.items():
@@ -137,6 +149,7 @@ class BackupLoop(msgspec.Struct):
                 current.backups is not seen.backups
                 or current.volumes is not seen.volumes
                 or current.restore is not seen.restore
+                or current.store is not seen.store
             ),
         )
 
@@ -149,6 +162,46 @@ class BackupLoop(msgspec.Struct):
             self.job_progress.pop(job.id, None)
 
         task.add_done_callback(on_done)
+
+    # -- rivals ------------------------------------------------------------------------------------
+
+    async def _look_for_rivals_periodically(self) -> None:
+        """Notice a cluster that runs the same workloads, sooner than the next backup would."""
+        clock = self.ledger.clock
+        looked_at = clock.monotonic()
+        while True:
+            await asyncio.sleep(RIVAL_INTERVAL_AFTER_REBUILD_S)
+            state = self.ledger.state
+            finished_ms = state.restore.finished_ms if state.restore else 0
+            is_recent = clock.wall_ms() - finished_ms < RECENT_REBUILD_MS
+            if is_recent or clock.monotonic() - looked_at >= RIVAL_INTERVAL_S:
+                looked_at = clock.monotonic()
+                # The cluster's own backups report a store that fails.
+                with contain("backup", "other clusters"), contextlib.suppress(MillError):
+                    await self._look_for_rivals(state)
+
+    async def _look_for_rivals(self, state: State) -> None:
+        backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
+        if backups.job is None and backups.snapshots and not state.drill:
+            request = ClusterBackupRequest(
+                term=self.ledger.raft_term,
+                job=self.new_id(),
+                place=replace(backup_repository_config(state, CLUSTER_BACKUP_KEY), read_only=True),
+                line=cluster_backup_lineage_id(state),
+                only_list=True,
+            )
+            report, _ = await self.jobs.run_to_completion(self.local_node, request)
+            await self._record_rivals(report)
+
+    async def _record_rivals(self, report: BackupJobReport) -> None:
+        state = self.ledger.state
+        known = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals
+        if (
+            report.rivals is not None
+            and report.rivals != tuple(replace(rival, since_ms=0) for rival in known)
+            and state.all_nodes_support_format(STORE_HISTORY_FORMAT)
+        ):
+            await self.ledger.propose_command(c.RecordRivalClusters(report.rivals))
 
     # -- scheduling --------------------------------------------------------------------------------
 
@@ -182,6 +235,8 @@ class BackupLoop(msgspec.Struct):
                             secret=config.backup.secret,
                         )
                     )
+        with contain("backup", "new store"):
+            await self._start_first_backup_in_new_store(self.ledger.state, now_ms)
         with contain("backup", "cluster"):
             if self._cluster_schedule.is_due(state, now_ms):
                 await self._propose_job(
@@ -196,6 +251,22 @@ class BackupLoop(msgspec.Struct):
             image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
             if image_job is not None:
                 await self._propose_job(image_job)
+
+    async def _start_first_backup_in_new_store(self, state: State, now_ms: int) -> None:
+        for name in find_due_first_backups(state, now_ms):
+            job = BackupJob(id=self.new_id(), kind="backup", node=state.volumes[name].node)
+            with contextlib.suppress(BackupJobNotReadyError):  # it would hold up the next volume
+                build_backup_job_request(state, name, job, self.ledger.raft_term)
+                await self._propose_job(
+                    c.BeginBackupJob(
+                        job=job.id,
+                        kind=job.kind,
+                        volume=name,
+                        node=job.node,
+                        is_first_in_store=True,
+                    )
+                )
+                return
 
     async def _start_requested_restores(self, state: State) -> None:
         for name, node in find_requested_restores(state).items():
@@ -259,8 +330,12 @@ class BackupLoop(msgspec.Struct):
                 report = await self._swap_in_restored_data(volume, job, report)
             elif volume == CLUSTER_BACKUP_KEY and self._needs_another_node(job.node, report):
                 report = await self._run_on_agent(volume, replace(job, node=self.local_node))
+        store = self.ledger.state.store
         if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
             report = replace(report, error=await self._wait_until_healthy(volume, job))
+        await self._record_rivals(report)
+        if _get_location(store) != _get_location(self.ledger.state.store):
+            report = replace(report, snapshots=None)
         await self.ledger.propose_command(_end_job_command(self.ledger.state, volume, job, report))
 
     async def _run_image_job(self, job: BackupJob) -> BackupJobReport:
@@ -297,16 +372,22 @@ class BackupLoop(msgspec.Struct):
             return BackupJobReport(done=True)  # the node already has a complete copy
         clock = self.ledger.clock
         deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
+
+        def on_report(report: BackupJobReport) -> None:
+            nonlocal deadline
+            deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
+            self.job_progress[job.id] = report.doing
+
         while True:
             try:
                 request = build_backup_job_request(
                     self.ledger.state, volume, job, self.ledger.raft_term
                 )
-                async for report in self.jobs.stream_job_reports(job.node, request):
-                    deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
-                    if report.done:
-                        return report
-                    self.job_progress[job.id] = report.doing
+                if report := await self._follow_until_outdated(volume, job, request, on_report):
+                    return report
+                if not _is_current(self.ledger.state, volume, job):
+                    return BackupJobReport(done=True, error="another job has replaced it")
+                continue
             except (BackupJobNotReadyError, Unavailable) as error:
                 if isinstance(error, ImageRestorePendingError):
                     deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
@@ -316,6 +397,37 @@ class BackupLoop(msgspec.Struct):
             except MillError as error:
                 return BackupJobReport(done=True, error=_format_error(error))
             await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _follow_until_outdated(
+        self,
+        volume: str,
+        job: BackupJob,
+        request: BackupJobRequest,
+        on_report: Callable[[BackupJobReport], None],
+    ) -> BackupJobReport | None:
+        """Return the job's final report, or None once the job is replaced or its store changes."""
+        store = self.ledger.state.store
+
+        async def follow() -> BackupJobReport:
+            async with aclosing(self.jobs.stream_job_reports(job.node, request)) as reports:
+                while not (report := await anext(reports)).done:
+                    on_report(report)
+            return report
+
+        following = asyncio.create_task(follow())
+        outdated = asyncio.create_task(
+            self.ledger.wait_until(lambda s: s.store != store or not _is_current(s, volume, job))
+        )
+        try:
+            await asyncio.wait({following, outdated}, return_when=asyncio.FIRST_COMPLETED)
+            if outdated.done():
+                outdated.result()
+                return None
+            return following.result()
+        finally:
+            following.cancel()
+            outdated.cancel()
+            await asyncio.gather(following, outdated, return_exceptions=True)
 
     async def _swap_in_restored_data(
         self, volume: str, job: BackupJob, report: BackupJobReport
@@ -339,6 +451,8 @@ class BackupLoop(msgspec.Struct):
         "".
         """
         self.job_progress[job.id] = "starting its services with the restored data"
+        # A deploy that restores a held volume starts its services, and has its own time limit.
+        await self.ledger.wait_until(lambda current: not deploy_using_volumes(current, [volume]))
         await self.ledger.wait_until_or_timeout(
             HEALTHY_TIMEOUT_S,
             lambda current: all(_find_unhealthy_services(current, volume).values()),
@@ -350,6 +464,15 @@ class BackupLoop(msgspec.Struct):
             next(filter(None, unhealthy.values()), "")
             or "check mill logs; the previous data is still listed in mill volume show"
         )
+
+
+def _is_current(state: State, volume: str, job: BackupJob) -> bool:
+    current = state.backups.get(volume, VolumeBackups()).job
+    return current is not None and current.id == job.id
+
+
+def _get_location(store: BackupStore | None) -> str:
+    return store.location if store else ""
 
 
 def _is_down(state: State, node: str) -> bool:
@@ -380,8 +503,16 @@ def _find_unhealthy_services(state: State, volume: str) -> dict[str, str]:
                 f"its image is not in any backup; {image_hint}"
                 if image_hint
                 else "; ".join(filter(None, constraint_blocked_reason(state, spec)))
+                or _describe_lack_of_capacity(state, spec)
             )
     return reasons
+
+
+def _describe_lack_of_capacity(state: State, spec: ServiceSpec) -> str:
+    """Return why a service that has no container cannot get one, or ""."""
+    return (
+        "" if any(state.active_allocs_of_service(spec.name)) else find_start_obstacle(state, spec)
+    )
 
 
 def _activation_command(
@@ -421,6 +552,12 @@ def _end_job_command(
             replace(item, is_other_lineage=False) for item in command.snapshots
         )
         return replace(command, snapshots=unmarked)
+    if report.no_backup and (previous := find_backup_in_previous_store(state.backups[volume])):
+        return replace(
+            command,
+            error=f"its backups are only in the previous store {previous[0]}; go back to it with: "
+            f"mill volume store {previous[0]}",
+        )
     if not (report.no_backup and _is_recovery(state, volume, job) and job.kind == "restore"):
         return replace(command, is_remote=report.is_remote)
     if (recorded := state.backups[volume].newest_snapshot) is not None:
@@ -533,6 +670,7 @@ def backup_repository_config(
             password=encrypted_backup_password(store),
             marked=True,
             read_only=state.drill,
+            keeps_all=is_pruning_postponed(state, volume),
             key=EncryptedSecret(STORE_KEY_LABEL, store.key.nonce, store.key.sealed)
             if store.key
             else None,
@@ -652,6 +790,7 @@ def _build_backup_request(
         owner=cluster_backup_lineage_id(state),
         lines=restore_lineages(state, volume),
         cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
+        only_if_first=job.is_first_in_store,
     )
 
 
@@ -662,8 +801,9 @@ def _build_restore_request(
     # password. A new preview has no service yet, and borrows the one of the original volume.
     loaded_as = job.like if job.preview else volume
     config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
-    config = config or find_backup_policy_in_deploys(state, loaded_as)
-    if config is not None and config.service in services_awaiting_image_restore(state):
+    if config is None or is_volume_held(state, loaded_as):
+        config = find_backup_policy_in_deploys(state, loaded_as) or config
+    if config and not config.deploy and config.service in services_awaiting_image_restore(state):
         raise ImageRestorePendingError(
             f"the image of {config.service} must be restored from backup first"
         )

@@ -1,4 +1,7 @@
-"""The step of a deploy that gives a new volume the data which a lost cluster had in it.
+"""The step of a deploy that restores its held and new volumes from the backup store.
+
+A held volume is restored with the deploy's version of its service, because the live version may be
+the reason why its restore fails.
 
 A volume that was created after the lost cluster's last backup is unknown to the restored cluster,
 and so is not held. The store still has its backups. They are restored when a deploy declares the
@@ -17,11 +20,12 @@ from reconciler.fsm.apply_backups import NEW_VOLUME_RESTORE_FORMAT, is_volume_he
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, VolumeBackups, persistent_volumes
 from reconciler.language.spec import VolumeBackupSpec, Workload
+from reconciler.plan.backups import find_backup_location
 from reconciler.plan.volumes import allowed_nodes_for_workload
 
 
 class _NewVolume(NamedTuple):
-    """A volume that does not exist yet, its planned node, and the first workload that mounts it."""
+    """A volume that has no data, its planned node, and the first workload that mounts it."""
 
     name: str
     workload: str
@@ -30,17 +34,20 @@ class _NewVolume(NamedTuple):
 
 
 async def restore_new_volumes(backups: BackupOperations, ctx: DeployContext) -> None:
-    """Restore each volume that the deploy would create empty, if the store has newer data of it
-    than the restored cluster knows of.
+    """Restore each held volume of the deploy. In a restored cluster, also restore each volume that
+    it would create empty, if the store has newer data of it than the cluster knows of.
 
     Raises DeployFailedError if the store cannot tell, or the restore fails.
     """
     state = ctx.ledger.state
-    if state.restore is None or state.store is None:
-        return
-    if not state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT):
+    if state.store is None or not state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT):
         return
     for volume in _list_new_volumes(state, ctx.current_deploy_record):
+        if is_volume_held(ctx.ledger.state, volume.name):
+            await _restore_held_volume(backups, ctx, volume)
+            continue
+        if state.restore is None or is_volume_held(state, volume.name):
+            continue
         try:
             await _restore_if_backed_up(backups, ctx, volume)
         except MillError as error:
@@ -73,7 +80,9 @@ def _list_new_volumes(state: State, deploy: Deploy) -> list[_NewVolume]:
         shared_nodes = (new[mount.name].node for mount in mounts if mount.name in new)
         node = next(shared_nodes, "") or planned_node or _choose_node(state, spec)
         for mount in mounts:
-            is_new = not _has_data(state, mount.name) and not is_volume_held(state, mount.name)
+            is_new = not _has_data(state, mount.name) and (
+                bool(planned_node) or not is_volume_held(state, mount.name)
+            )
             if is_new and (mount.name not in new or mount.backup):
                 new[mount.name] = _NewVolume(mount.name, spec.name, node, mount.backup)
     return list(new.values())
@@ -94,6 +103,44 @@ def _choose_node(state: State, task: Workload) -> str:
 
 def _has_data(state: State, volume: str) -> bool:
     return volume in state.volumes and bool(state.volumes[volume].node)
+
+
+async def _restore_held_volume(
+    backups: BackupOperations, ctx: DeployContext, volume: _NewVolume
+) -> None:
+    ledger, name = ctx.ledger, volume.name
+
+    def is_settled(state: State) -> bool:
+        is_idle = state.backups.get(name, VolumeBackups()).job is None
+        return is_idle or not is_volume_held(state, name)
+
+    warning = f"volume {name} is held, so this deploy restores it before {volume.workload} starts"
+    if warning not in ctx.current_deploy_record.warnings:
+        await ctx.try_propose_command(c.WarnDeploy(ctx.deploy_id, warning, keep=True))
+    # A restore that is already running may still succeed with the live version.
+    while is_volume_held(await ledger.wait_until(is_settled), name):
+        settings = volume.backup
+        location, secret = (
+            (settings.to, settings.secret) if settings else find_backup_location(ledger.state, name)
+        )
+        if not await ctx.try_propose_command(
+            c.BeginBackupJob(
+                job=backups.make_request_id(""),
+                kind="restore",
+                volume=name,
+                node=volume.node,
+                location=location,
+                secret=secret,
+            )
+        ):
+            continue  # a user has just started one
+        state = await ledger.wait_until(is_settled)
+        if is_volume_held(state, name):
+            last = state.backups[name].last
+            reason = f"cannot restore volume {name}, which stays held: {last.error if last else ''}"
+            raise DeployFailedError(
+                DeployFailure(reason=reason, service=volume.workload, outside=True)
+            )
 
 
 async def _restore_if_backed_up(

@@ -1,0 +1,171 @@
+"""A rebuild whose data is older than a migration or a password."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.executor.leader.cluster_rebuild import RebuildController
+from reconciler.fsm import commands as c
+from reconciler.fsm.backup_contents import (
+    backup_digest,
+    encode_backup_contents,
+    extract_backup_contents,
+)
+from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import BackupSnapshot, Task
+from reconciler.language.spec import (
+    EnvVar,
+    SecretRef,
+    ServiceSpec,
+    TaskSpec,
+    VolumeBackupSpec,
+    spec_hash,
+)
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
+from reconciler.util.containment import FailureTracker
+from tests.plan.cluster import PlanningCluster, make_service
+from tests.plan.test_cluster_rebuild import start, statuses
+from tests.plan.test_volume_recovery import begin_restore, database, running, volume
+from tests.support.fake_replica import memory_ledger
+
+
+def add_task(cluster: PlanningCluster, name: str, *depends_on: str) -> None:
+    spec = TaskSpec(name=name, image="app:v1", run="before", depends_on=depends_on)
+    state, key = cluster.state, spec_hash(spec)
+    task = Task(name=name, revision=1, spec_hash=key, digest="sha256:1", at_ms=state.time_ms)
+    cluster.state = replace(
+        state, tasks=state.tasks | {name: task}, task_specs=state.task_specs | {key: spec}
+    )
+
+
+def run_task(cluster: PlanningCluster, name: str, exit_code: int = 0) -> None:
+    task, run = cluster.state.tasks[name], f"{name}-{cluster.state.index}"
+    cluster.submit(
+        c.StartRun(run=run, name=name, spec_hash=task.spec_hash, digest=task.digest, node="node-1")
+    )
+    cluster.submit(end_run(run, exit_code))
+
+
+def end_run(run: str, exit_code: int) -> c.SetRunStatus:
+    status = "failed" if exit_code else "stopped"
+    return c.SetRunStatus(run=run, status=status, was="pending", exit_code=exit_code)
+
+
+def back_up(cluster: PlanningCluster, *, is_dump: bool = True) -> None:
+    cluster.submit(c.BeginBackupJob(job="b", kind="backup", volume="db", node="node-1"))
+    snapshot = BackupSnapshot(id="aa", at_ms=cluster.state.time_ms, dump=is_dump)
+    cluster.submit(c.EndBackupJob(volume="db", job="b", snapshots=(snapshot,)))
+
+
+def rebuild(old: PlanningCluster, *, drill: bool = False) -> PlanningCluster:
+    """Return a new cluster that has restored the volume `db`, and started its service."""
+    cluster = PlanningCluster(State(cluster="new", time_ms=old.state.time_ms, drill=drill))
+    cluster.add_node("node-1", 1)
+    data = encode_backup_contents(extract_backup_contents(old.state))
+    restore = ClusterRestore(is_rebuild=True, taken_ms=old.state.time_ms)
+    cluster.submit(c.RestoreState(backup_digest(data), 0, 1, data, restore))
+    begin_restore(cluster, "db")
+    cluster.submit(c.ActivateRestoredVolume("db", "r", backup=old.state.backups["db"].snapshots[0]))
+    cluster.submit(c.EndBackupJob(volume="db", job="r"))
+    start(cluster, "db")
+    return cluster
+
+
+@contextlib.asynccontextmanager
+async def lead(state: State) -> AsyncIterator[Ledger]:
+    ledger, replica = memory_ledger()
+    replica.machine.state = replace(state, index=0)
+
+    async def verify(_volume: str) -> None:
+        raise AssertionError("no volume has a check")
+
+    with FailureTracker(ledger.clock).track("rebuild"):
+        loop = asyncio.create_task(RebuildController(ledger, verify).run())
+    try:
+        async with asyncio.timeout(60):
+            yield ledger
+    finally:
+        loop.cancel()
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+async def test_migrations_that_the_data_lacks_run_once_and_in_order(exit_code: int) -> None:
+    old = running(database("db"))
+    for name, depends_on in (("applied", ("db",)), ("schema", ("db",)), ("rows", ("db", "schema"))):
+        add_task(old, name, *depends_on)
+    run_task(old, "applied")
+    back_up(old)
+    run_task(old, "applied", exit_code=1)
+    run_task(old, "schema")
+    run_task(old, "rows")
+    async with lead(rebuild(old, drill=True).state) as ledger:
+        (first,) = (await ledger.wait_until(lambda state: bool(state.runs))).runs.values()
+    async with lead(ledger.state) as ledger:  # a new leader
+        await ledger.propose_command(end_run(first.id, exit_code))
+        if not exit_code:
+            runs = (await ledger.wait_until(lambda state: len(state.runs) == 2)).runs
+            await ledger.propose_command(end_run(min(runs), 0))
+        state = await ledger.wait_until(lambda state: bool(state.restore.finished_ms))
+    assert [run.name for run in state.runs.values()] == ["schema", "rows"][: 2 - exit_code]
+    assert is_complete(assess_rebuild(state, state.time_ms)) == (not exit_code)
+
+
+def test_task_that_does_not_depend_on_the_volume_or_has_no_known_success_is_left_to_do() -> None:
+    old = running(database("db"))
+    back_up(old)
+    add_task(old, "unknown", "db")
+    add_task(old, "unrelated")
+    run_task(old, "unrelated")
+    cluster = rebuild(old)
+    assert statuses(cluster) == {"volume db": "ok", "service db": "ok"}
+    steps = list(list_data_mismatches(cluster.state))
+    assert [step.rpartition(": ")[2] for step in steps] == [
+        "mill run unknown",
+        "mill run unrelated",
+    ]
+
+
+def with_secret(spec: ServiceSpec, key: str, secret: str) -> ServiceSpec:
+    return replace(spec, env=(*spec.env, EnvVar(key, (SecretRef(secret),))))
+
+
+FILES, OWN_DUMP = VolumeBackupSpec(), VolumeBackupSpec(dump="postgres")
+
+
+@pytest.mark.parametrize(
+    ("backup", "rotated", "passes"),
+    [
+        (FILES, "admin", False),
+        (VolumeBackupSpec(command=("pg_dumpall",)), "admin", False),
+        (VolumeBackupSpec(command=("pg_dump", "app")), "admin", True),
+        (OWN_DUMP, "admin", True),
+        (OWN_DUMP, "role", False),
+        (OWN_DUMP, "mail", True),
+        (FILES, "license", True),
+    ],
+)
+def test_drill_fails_only_if_the_data_holds_a_password_that_has_changed(
+    backup: VolumeBackupSpec, rotated: str, passes: bool
+) -> None:
+    db = database("db", volumes=(volume("db", backup=backup),))
+    db = with_secret(with_secret(db, "POSTGRES_PASSWORD", "admin"), "LICENSE_KEY", "license")
+    web = make_service("web", depends_on=("db",))
+    web = with_secret(with_secret(web, "PGPASSWORD", "role"), "SMTP_PASSWORD", "mail")
+    old = running()
+    for name in ("admin", "license", "role", "mail"):
+        old.set_secret(name)
+    old.deploy(db, web)
+    back_up(old, is_dump=backup is not FILES)
+    old.submit(c.SetSecret(rotated, b"n" * 12, b"new"))
+    cluster = rebuild(old, drill=True)
+    start(cluster, "web")
+    assert is_complete(assess_rebuild(cluster.state, cluster.state.time_ms)) == passes
+    if not passes:
+        assert f"secret {rotated} was set" in "".join(list_data_mismatches(cluster.state))
