@@ -8,22 +8,23 @@ The check is the eighth promise: a bug that a rollback has removed stays out.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from typing import NamedTuple
 
 import msgspec
 
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.leader.admission.change_requests import RestartRequest
 from reconciler.executor.leader.cluster_backup import DecryptedBackup, restore_backup
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.cluster_restore import ClusterRestore
-from reconciler.fsm.state_records import Deploy, Source
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.plan import watches
 from reconciler.plan.releases import source_removal
 from tests.plan.cluster import PlanningCluster
-from tests.releases.model import Commit, World, create_world, require
+from tests.releases.model import KEY, WATCH_MS, Commit, World, create_world, require
 
-KEY = bytes(32)
 HELD_BEHIND_GATES = "push bug; pass-watch staging; approve prod; rollback prod"
 """The start of a search with gates, in which a release alone takes three events."""
 
@@ -40,7 +41,8 @@ class BugWorld(World):
 
     `bugs` has those of each commit. `removed` are those that rollbacks have removed, and
     `removed_last` those of the last one, which its watch may undo. `last_good` is the last commit
-    that production ran without a bug. Each order of events has at most one `disruption`.
+    that production ran without a bug. Each order of events has at most one `disruption`, which
+    takes the place of a commit.
     """
 
     bugs: tuple[frozenset[Bug], ...] = (frozenset(),)
@@ -61,6 +63,9 @@ class BugWorld(World):
         self._check_bugs()
         if self.disruption != "rename":
             super().check_state()
+            newest = self.state.secrets["smtp"].versions[-1].version
+            is_current = self.state.live_revision("web").secrets[0].version == newest
+            require(is_current, 1, "a password that was rotated is back")
         if not self.find_running_bugs():
             self.last_good = self.facts["prod"].commit
 
@@ -77,7 +82,7 @@ class BugWorld(World):
         if self.disruption == "rename":
             return
         prod, head = self.facts["prod"], self.bugs[-1]
-        if len(self.commits) < max_commits:
+        if len(self.commits) + bool(self.disruption) < max_commits:
             yield from ("push fix", "push feature") if head else ("push bug", "push loud-bug")
             if any(bug.is_loud for bug in head):
                 yield "push readme"
@@ -90,13 +95,18 @@ class BugWorld(World):
         waiting = self.find_commit(self.state.sources["prod"].head).number
         if "staging" in self.facts and waiting not in (prod.commit, *prod.approved):
             yield "approve prod"
-        yield "rollback prod"
+        if prod.commit:
+            yield "rollback prod"
         if self.find_running_bugs() and prod.commit > self.last_good + 1:
             yield "rollback-to prod"
         if prod.is_held and not head:
             yield "resume prod"
-        if not self.disruption:
+        if not self.disruption and 1 < len(self.commits) < max_commits:
             yield "restore prod"
+            # Only in a first watch that must fail: each of these doubles the states that follow it.
+            is_loud = any(bug.is_loud for bug in self.find_running_bugs())
+            if prod.watched and is_loud and len(self.commits) <= max_commits - 2:
+                yield from ("rotate-and-restart prod", "reboot prod")
             if prod.is_held or prod.asked is not None:
                 yield "rename prod"
 
@@ -130,6 +140,36 @@ class BugWorld(World):
     async def resume(self, source: str) -> None:
         await super().resume(source)
         self.removed -= self.bugs[-1]
+
+    async def rotate_and_restart(self, source: str) -> None:
+        """Set a new password during a watch, and restart the service as mill advises."""
+        self.set_secret()
+        self.disruption = "restart"
+        await self._interfere_with_watch(
+            source, self.start(RestartRequest(["web"], DeployTrigger(kind="restart")))
+        )
+
+    async def reboot(self, source: str) -> None:
+        self.disruption = "reboot"
+        await self._interfere_with_watch(source, self._restart_containers())
+
+    async def _restart_containers(self) -> None:
+        for alloc in list(self.state.active_allocs_of_service("web")):
+            if alloc.standby:
+                self.submit(watches.make_standby_stop(alloc))
+                self.submit(c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping"))
+            else:
+                self.submit(c.SetAllocStatus(alloc=alloc.id, status="failed", was=alloc.status))
+                self.start_container("", "web", alloc.node, 0)
+
+    async def _interfere_with_watch(self, source: str, event: Awaitable[object]) -> None:
+        """Replace the watched containers. The new ones need a whole period of the same watch."""
+        watch, now_ms = self.find_watch(source), self.state.time_ms
+        await event
+        after = self.find_watch(source)
+        require(after is not None and after.id == watch.id, 5, "the watch has ended")
+        end_ms = watches.find_watch_end_ms(self.state, after)
+        require(end_ms > now_ms + WATCH_MS, 5, "the watch passes containers that it has not seen")
 
     async def restore(self, _source: str) -> None:
         """Back the cluster up, lose it, and restore it on a new node."""

@@ -38,7 +38,7 @@ STARTS: dict[str, Callable[[], Awaitable[World]]] = {
 def _choose_start(mutant: str) -> str:
     if mutant.startswith(("release", "restore_without_watches")):
         return "bugs with gates"
-    if mutant.startswith(("mark", "restore", "end_hold")):
+    if mutant.startswith(("mark", "restore", "end_hold", "end_watch_by", "pass", "revert")):
         return "bugs without gates"
     return "with gates" if mutant.startswith(("offer", "keep", "promote")) else "without gates"
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -30,6 +31,7 @@ from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.fsm.secret_encryption import encrypt_with_new_nonce
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger, ReleaseGates, Source
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests
@@ -52,6 +54,7 @@ service "web%(suffix)s" {
   %(image)s
   port  = 80
   watch = "1m"
+  env { PASSWORD = "${secret(smtp)}" }
   route "shop%(suffix)s.example.com" { }
 }
 task "report%(suffix)s" {
@@ -59,6 +62,7 @@ task "report%(suffix)s" {
   schedule = "0 3 * * *"
 }
 """
+KEY = bytes(32)
 HOTFIX = 99
 """The version of a hotfix. The versions of commits are numbered from 0."""
 
@@ -248,6 +252,10 @@ class World:
                 self.submit(c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping"))
         self.submit(c.FinishDeploy(deploy))
 
+    def set_secret(self) -> None:
+        value = encrypt_with_new_nonce(KEY, os.urandom, "smtp", "password")
+        self.submit(c.SetSecret("smtp", value.nonce, value.sealed))
+
     def make_controller(self) -> SourceController:
         def start(source: Source, commit: CommitManifests, options: SyncOptions) -> Any:
             return LeaderLoopSupervisor._start_commit_deploy(self, source, commit, options)
@@ -426,6 +434,8 @@ class World:
         ):
             index = self.submit(command)
         self._finish(f"d-{index}")
+        if self.find_running(source) is None:  # no old container could take over
+            self.start_container("", failure.service, "node-1", 0)
         require(self.find_running(source) == before, 4, "an automatic rollback has changed nothing")
         self.update(source, watched=None, undone=facts.undone - {before})
         # A commit that took over a watched hotfix or rollback is undone with it.
@@ -539,6 +549,7 @@ async def create_world(*, is_gated: bool, kind: type[World] = World) -> World:
     cluster.add_node("node-1", 1)
     names = ("staging", "prod") if is_gated else ("prod",)
     world = kind(cluster.state, (Commit(0, 0),), dict.fromkeys(names, Facts()))
+    world.set_secret()
     for name in names:
         world.submit(c.PutSource(Source(name=name, url="https://git.test/app.git", path=name)))
     await world.poll_sources(*names)

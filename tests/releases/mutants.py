@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm import apply_deploys, deploys_in_backups
 from reconciler.fsm.successfully_deployed_commits import find_unmasked_commits
+from reconciler.plan import watches
 from reconciler.plan.releases import history, rollback_targets, source_removal
 
 _GATES = "reconciler.git.sources.release_gate_"
@@ -123,6 +124,26 @@ def end_hold_by_rename(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(source_removal, "find_pause_ended_by_removal", lambda *_: "")
 
 
+def end_watch_by_restart(patch: pytest.MonkeyPatch) -> None:
+    spares_watch = watches._spares_watch
+    patch.setattr(
+        watches,
+        "_spares_watch",
+        lambda deploy, *others: deploy.origin.kind != "restart" and spares_watch(deploy, *others),
+    )
+
+
+def pass_watch_after_reboot(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(watches, "find_watch_end_ms", lambda _, watched, *__: watched.watch_until_ms)
+
+
+def revert_rotated_secret(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        "reconciler.plan.rollout_strategy._keep_rotated_secrets",
+        lambda _state, _change, revision: revision.secrets,
+    )
+
+
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -142,5 +163,8 @@ MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         restore_without_watches,
         restore_without_releases,
         end_hold_by_rename,
+        end_watch_by_restart,
+        pass_watch_after_reboot,
+        revert_rotated_secret,
     )
 }

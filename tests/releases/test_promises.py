@@ -41,6 +41,9 @@ FAULTS = {
     "restore_without_watches": (5, "push bug; approve prod; restore staging"),
     "restore_without_releases": (4, "push bug; push feature; restore prod; rollback-to prod"),
     "end_hold_by_rename": (8, "push bug; rollback prod; rename prod"),
+    "end_watch_by_restart": (5, "push loud-bug; rotate-and-restart prod"),
+    "pass_watch_after_reboot": (5, "push loud-bug; reboot prod"),
+    "revert_rotated_secret": (1, "push loud-bug; rotate-and-restart prod; fail-watch prod"),
 }
 """For each mutant, the promise that it breaks, and events that the search finds for it."""
 
