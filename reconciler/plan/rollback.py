@@ -64,12 +64,14 @@ class CommitRollback(msgspec.Struct, frozen=True):
     desired_tasks: tuple[DesiredTask, ...]
 
 
-def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollback:
+def plan_commit_rollback(
+    state: State, source: Source, to: str, *, keeps_secrets: bool = False
+) -> CommitRollback:
     """Plan the rollback to a release id or an abbreviated commit; "" means the previous release.
 
     Raises NotFound for a commit that was not deployed, and Conflict if its revisions are gone.
     """
-    target = find_source_rollback_target(state, source.name, to)
+    target = find_source_rollback_target(state, source.name, to, keeps_secrets=keeps_secrets)
     releases = find_release_history(state, source.name)
     history = [r.deploy for r in releases.releases.values() if not r.deploy.reverted_by]
     warnings = [

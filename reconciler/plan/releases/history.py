@@ -134,10 +134,13 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         Migrations do not count, because a rollback runs none.
         """
         secrets = {pin.name: pin.version for pin in earlier.secrets}
-        return (
-            any(secrets.get(pin.name, pin.version) != pin.version for pin in self.secrets)
-            or _have_changed(earlier.services, self.services)
-            or _have_changed(earlier.tasks, self.tasks)
+        return self.has_other_workloads_than(earlier) or any(
+            secrets.get(pin.name, pin.version) != pin.version for pin in self.secrets
+        )
+
+    def has_other_workloads_than(self, earlier: Release) -> bool:
+        return _have_changed(earlier.services, self.services) or _have_changed(
+            earlier.tasks, self.tasks
         )
 
 

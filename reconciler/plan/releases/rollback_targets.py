@@ -75,8 +75,11 @@ def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list
     )
 
 
-def find_source_rollback_target(state: State, source: str, to: str = "") -> Release:
+def find_source_rollback_target(
+    state: State, source: str, to: str = "", *, keeps_secrets: bool = False
+) -> Release:
     """Return the release that `to` names by its id or commit, or by default the previous good one.
+    With `keeps_secrets`, that skips the releases which differ only in secrets.
 
     Raises NotFound or Unprocessable for a wrong `to`, and Conflict if there is no earlier release.
     """
@@ -89,8 +92,11 @@ def find_source_rollback_target(state: State, source: str, to: str = "") -> Rele
         else "use git revert and push, or mill rollback SERVICE"
     )
     if not to:
-        if target := next(list_earlier_good_releases(history), None):
-            return target
+        for target in list_earlier_good_releases(history):
+            if not keeps_secrets or (
+                history.live and history.live.has_other_workloads_than(target)
+            ):
+                return target
         if history.failed_rollbacks or any(r.state == "rolled_back" for r in releases):
             hint = f"a release that has failed or was rolled back needs --to; {hint}"
         raise Conflict(f"source {source} has no earlier commit to roll back to", hint=hint)

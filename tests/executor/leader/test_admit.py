@@ -173,6 +173,24 @@ async def test_running_deploy_blocks_overlapping_deploys_but_not_plans(harness: 
         check_no_conflicting_deploy(harness.cluster.state, other.claims)
 
 
+async def test_restart_takes_the_capacity_of_standbys_and_keeps_the_watch(
+    harness: AdmissionHarness,
+):
+    for user in (1, 2):
+        settings = f'replicas = 3\nwatch = "1m"\nuser = "{user}"\nroute "web.example" {{}}'
+        await harness.deploy(service_manifest("web", extra=settings).replace("0.1", "1.5"))
+    cluster, admitted = (
+        harness.cluster,
+        await harness.restart("web", origin=DeployTrigger(kind="restart")),
+    )
+    (watched,) = cluster.state.deploys_in_post_deploy_watch()
+    cluster.submit(admitted.start)
+    for command in review_built_deploy(cluster.state, cluster.state.running_deploys()[0]):
+        cluster.submit(command)
+    assert cluster.state.deploys[watched.id].watch_result == "running"
+    assert old_allocs_kept_for_revert(cluster.state, watched) == []
+
+
 async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness):
     def watched(name: str, user: int, host: str) -> str:
         return service_manifest(

@@ -265,7 +265,8 @@ async def test_rollback_past_a_rotation_can_keep_the_value_and_never_blames_it(
     good = await shop.push(make_manifest(1), FILES[FIRST])
     await shop.push(make_manifest(2), FILES[FIRST])
     await shop.push(make_manifest(2), FILES[SECOND])
-    rollback = await shop.roll_back(good.start.origin.commit, keep_secrets=keep_secrets)
+    to = "" if keep_secrets else good.start.origin.commit
+    rollback = await shop.roll_back(to, keep_secrets=keep_secrets)
     state = harness.cluster.state
     assert state.live_spec("web").user == "1"
     assert current_value(harness) == (SECOND if keep_secrets else FIRST)

@@ -130,7 +130,9 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     if source is None:
         raise NotFound(f"source {name} not found", hint="list them with: mill git list")
     check_live_release(state, name, request.expected_release, f"cannot roll back {name}")
-    rollback_plan = plan_commit_rollback(state, source, request.commit)
+    rollback_plan = plan_commit_rollback(
+        state, source, request.commit, keeps_secrets=request.keep_secrets
+    )
     release, history = rollback_plan.target, find_release_history(state, name)
     is_newest = release.id == next(reversed(history.releases))
     if source.hold is not None and release.commit == source.head and is_newest:

@@ -216,7 +216,7 @@ async def plan_source_rollback(
         ),
     )
     target, live = (
-        find_source_rollback_target(state, name, to),
+        find_source_rollback_target(state, name, to, keeps_secrets=call.keep_secrets),
         find_release_history(state, name).live,
     )
     view = add_git_commits_to_plan(admitted.view, state, target.deploy.origin)
