@@ -8,7 +8,6 @@ from msgspec import UNSET
 from reconciler.api.calls import task_runs as task_run_calls
 from reconciler.api.calls import tasks as calls
 from reconciler.api.server import responses
-from reconciler.api.server.auth import check_token_has_permission
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import (
     RequestContext,
@@ -18,11 +17,7 @@ from reconciler.api.server.endpoint_definitions import (
     read_idempotency_key,
 )
 from reconciler.api.server.project_filter import make_project_filter
-from reconciler.api.server.scope import (
-    check_host_access_allowed,
-    check_services_in_token_scope,
-    reject_service_scoped_token,
-)
+from reconciler.api.server.scope import check_services_in_token_scope
 from reconciler.api.types.rows import (
     SchedulePauseRow,
     TaskList,
@@ -91,7 +86,6 @@ async def set_schedule_pause(
     ctx: RequestContext, call: calls.PauseTaskSchedule | calls.ResumeTaskSchedule
 ) -> TaskResponse:
     """Pause or resume a task's schedule. Like a rollback, this needs no admin."""
-    check_services_in_token_scope(ctx, (call.id,))
     state, is_paused = ctx.local_cluster_state, isinstance(call, calls.PauseTaskSchedule)
     reason = call.reason if isinstance(call, calls.PauseTaskSchedule) else ""
     task = state.tasks.get(call.id)
@@ -117,20 +111,6 @@ async def set_schedule_pause(
 async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun) -> TaskRunResponse:
     """Validate and start a run of a task or command."""
     body = call.body
-    if body.image:
-        reject_service_scoped_token(ctx, "run arbitrary images")
-    check_services_in_token_scope(ctx, filter(None, (body.task, body.service)))
-    if ctx.token is not None and body.changes_program:
-        check_token_has_permission("exec", ctx.token)
-    if body.changes_program:  # an unmodified task was authorized when it was deployed
-        task = ctx.local_cluster_state.tasks.get(body.task)
-        check_host_access_allowed(
-            ctx,
-            ctx.local_cluster_state.task_specs[task.spec_hash]
-            if task
-            else ctx.local_cluster_state.live_spec(body.service or body.task),
-            body.task or body.service,
-        )
     key, request_id = (
         read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
         idempotent_request_id(ctx),

@@ -13,12 +13,12 @@ from reconciler.api.calls import deploys as calls
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
+from reconciler.api.server.call_permissions import find_deploy_or_build, list_changed_names
 from reconciler.api.server.deploy_events import DEPLOY_HEADER, parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
-from reconciler.api.server.scope import check_services_in_token_scope, reject_service_scoped_token
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.types.releases import ReleaseList
@@ -27,7 +27,6 @@ from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
-from reconciler.language.spec import LOG_EXPORT_PREFIX
 from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
 from reconciler.util.containment import map_contained
 
@@ -47,7 +46,7 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
     listed = [
         deploy
         for deploy in merged
-        if not call.project or any(map(is_listed, _changed_names(deploy)))
+        if not call.project or any(map(is_listed, list_changed_names(deploy)))
     ]
     build_ids = builds.build_ids_by_deploy()
     shown = {deploy.id: deploy for deploy in listed[: call.limit or DEFAULT_DEPLOY_LIMIT]}
@@ -102,21 +101,9 @@ async def follow_deploy(ctx: RequestContext, call: calls.FollowDeploy) -> Respon
     )
 
 
-def _changed_names(deploy: Deploy) -> tuple[str, ...]:
-    return (
-        *(change.service for change in deploy.changes),
-        *(change.task for change in deploy.tasks),
-        *(change.alarm for change in deploy.alarms),
-        *(LOG_EXPORT_PREFIX + change.name for change in deploy.log_exports),
-    )
-
-
 async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> DeployResponse:
     """Cancel a running deploy. Its event stream reports when the rollback is complete."""
     deploy = _find_deploy(ctx, ctx.local_cluster_state, call.id)
-    check_services_in_token_scope(ctx, _changed_names(deploy))
-    if not _changed_names(deploy) and ctx.token and ctx.token.project:
-        reject_service_scoped_token(ctx, "cancel a deploy that changes none of its services")
     if deploy.is_finished:
         raise Conflict(
             f"cannot cancel {deploy.id}: it has already finished ({deploy.outcome})",
@@ -129,10 +116,7 @@ async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> Deploy
 
 def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
     """Return the deploy or the build with this id; for a finished build, the deploy it became."""
-    build = ctx.server_dependencies.deploys.builds.get(deploy_id)
-    if build is not None and not build.deploy_id:
-        return build.record
-    deploy = state.deploys.get(build.deploy_id if build else deploy_id)
+    deploy = find_deploy_or_build(ctx, deploy_id, state)
     if deploy is None:
         raise NotFound(f"deploy {deploy_id} not found", hint="list them with: mill deploys")
     return deploy
