@@ -16,6 +16,8 @@ from reconciler.fsm.state_records import AlarmReceiver, Deploy
 MAX_SENT_NOTIFICATIONS = 2_000
 """The maximum number of recorded notifications; the oldest resolved ones are dropped first."""
 MAX_SILENCES = 500
+MAX_ALARM_EPISODES = 200
+"""The size of the alarm history; the oldest episodes that have ended are dropped first."""
 
 
 def commit_alarm_receiver_changes(state: State, deploy: Deploy) -> State:
@@ -72,6 +74,20 @@ def silence_alarm(state: State, command: c.SilenceAlarm) -> State:
         state,
         silences=copy_mapping_with_key(silences, command.name, state.time_ms + command.for_ms),
     )
+
+
+def record_alarm_episodes(state: State, command: c.RecordAlarmEpisodes) -> State:
+    """Start or end episodes in the alarm history."""
+    changed = {(episode.alarm, episode.is_outage) for episode in command.episodes}
+    kept = [
+        episode
+        for episode in state.alarm_history
+        if episode not in command.episodes
+        and (episode.ended_ms or (episode.alarm, episode.is_outage) not in changed)
+    ]
+    history = sorted((*kept, *command.episodes), key=lambda e: (not e.ended_ms, e.ended_ms))
+    by_start = sorted(history[-MAX_ALARM_EPISODES:], key=lambda episode: episode.since_ms)
+    return replace(state, alarm_history=tuple(by_start))
 
 
 def record_http_errors(state: State, command: c.RecordHttpErrors) -> State:

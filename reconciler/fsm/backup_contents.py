@@ -398,6 +398,7 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "deploy_events": _HISTORY,
     "events": _HISTORY,
     "by_hand": _HISTORY,
+    "alarm_history": Dropped("the new cluster records its own alarms"),
     "told": Dropped("the new cluster reports its own alarms"),
     "previewed": Dropped("previews are recreated from their branches"),
     "commit_images": Dropped("a restore records the images of each applied commit again"),

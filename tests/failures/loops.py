@@ -35,6 +35,7 @@ WITH_RARE_ITEMS = {
 """Loops that contain each item, but have none in that scenario. They fail there only as a whole."""
 
 WITHOUT_ITEMS = {
+    "alarm history",
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
     *("leadership", "node certificate", "peer pings", "node addresses", "ports", "log process"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from reconciler.api.calls import Call, Route
 from reconciler.api.types.alarms import (
+    AlarmHistory,
     AlarmList,
     SilenceAlarmRequest,
     SilenceAlarmResponse,
@@ -15,6 +16,12 @@ class ListAlarms(Call[AlarmList], frozen=True):
     """List active alarms, each root cause followed by its effects."""
 
     route = Route("GET", "/v1/alarms", role="read")
+
+
+class ListAlarmHistory(Call[AlarmHistory], frozen=True):
+    """List when production had outages and failures."""
+
+    route = Route("GET", "/v1/alarm-history", role="read")
 
 
 class SilenceAlarm(Call[SilenceAlarmResponse], frozen=True):

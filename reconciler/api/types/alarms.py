@@ -67,6 +67,22 @@ class AlarmList(ApiResponse, frozen=True, kw_only=True):
     receivers: tuple[AlarmReceiverRow, ...] = ()
 
 
+class AlarmEpisodeRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A period during which the root cause `alarm` was active. `ended` is null while it lasts."""
+
+    alarm: str
+    headline: str
+    is_outage: bool
+    since: str
+    ended: str | None
+
+
+class AlarmHistory(ApiResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/alarm-history`: production's outages and failures, oldest first."""
+
+    episodes: tuple[AlarmEpisodeRow, ...]
+
+
 class SilenceAlarmRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body that mutes an alarm's notifications for a period (`PUT
     /v1/alarms/{name}/silence`).

@@ -10,6 +10,8 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, require_leader_only_component
 from reconciler.api.server.views.alarms import build_alarm_rows, compute_active_alarms
 from reconciler.api.types.alarms import (
+    AlarmEpisodeRow,
+    AlarmHistory,
     AlarmList,
     AlarmReceiverRow,
     SilenceAlarmResponse,
@@ -41,6 +43,25 @@ async def list_alarms(ctx: RequestContext, _call: calls.ListAlarms) -> AlarmList
                 only=receiver.spec.only,
             )
             for name, receiver in sorted(state.alarms.items())
+        ),
+    )
+
+
+async def list_alarm_history(ctx: RequestContext, _call: calls.ListAlarmHistory) -> AlarmHistory:
+    """List the recorded episodes of production's alarms."""
+    state = await ctx.read_cluster_state()
+    return AlarmHistory(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        episodes=tuple(
+            AlarmEpisodeRow(
+                alarm=episode.alarm,
+                headline=episode.headline,
+                is_outage=episode.is_outage,
+                since=responses.format_rfc3339(episode.since_ms),
+                ended=responses.format_optional_timestamp(episode.ended_ms),
+            )
+            for episode in state.alarm_history
         ),
     )
 
@@ -81,6 +102,7 @@ async def send_test_notification(
 
 CALLS = bind(
     calls.ListAlarms.handled_by(list_alarms),
+    calls.ListAlarmHistory.handled_by(list_alarm_history),
     calls.SilenceAlarm.handled_by(silence_alarm),
     calls.SendTestNotification.handled_by(send_test_notification),
 )

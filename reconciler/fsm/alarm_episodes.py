@@ -1,0 +1,15 @@
+"""The stored record of an alarm that affected production."""
+
+from __future__ import annotations
+
+from reconciler.fsm.state_records import ImmutableRecord
+
+
+class AlarmEpisode(ImmutableRecord, frozen=True, kw_only=True, since=12):
+    """A period during which the root cause `alarm` was active. `ended_ms` is 0 while it lasts."""
+
+    alarm: str
+    is_outage: bool
+    headline: str
+    since_ms: int
+    ended_ms: int = 0
