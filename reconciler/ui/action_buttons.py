@@ -8,6 +8,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeResponse
@@ -65,6 +66,8 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     number: int | None = None
     confirmation_text: str = ""
     asks_reason: bool = False
+    is_primary: bool = False
+    """It is the page's next step."""
     can_rehearse: bool = False
     holdable_source: str = ""
     """The source that the form offers to hold."""
@@ -305,7 +308,7 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
     ]
 
 
-def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
+def build_source_action_buttons(source: SourceRow, stage: StageRow | None) -> list[ActionButton]:
     """Return the sync, suspend, resume and retry actions that apply to a source."""
     name, base_path, head = source.name, f"/sources/{source.name}", source.head[:7]
     actions = [
@@ -329,34 +332,8 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
             ),
         ),
     ]
-    if source.hold:
-        suspended = source.status == "suspended"
-        step = (
-            "Ends the suspension only. The source stays held after its rollback."
-            if suspended
-            else f"Ends the hold and deploys {head}, even if that commit was rolled back."
-        )
-        return [
-            ActionButton(
-                name="Resume",
-                path=f"{base_path}/resume",
-                expected=describe_resume_target(source),
-                command=f"mill git resume {name}",
-                submit_label=f"Resume {name}",
-                steps=(step,),
-            )
-        ]
-    if source.status == "suspended":
-        return [
-            ActionButton(
-                name="Resume",
-                path=f"{base_path}/resume",
-                expected=describe_resume_target(source),
-                command=f"mill git resume {name}",
-                submit_label=f"Resume {name}",
-                steps=("Resumes automatic sync and deploys the latest commit if it is new.",),
-            )
-        ]
+    if source.hold or source.status == "suspended":
+        return [_resume_action(source, stage)]
     if source.status != "failing":
         return actions
     return [
@@ -373,6 +350,36 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
         ),
         *actions,
     ]
+
+
+def _resume_action(source: SourceRow, stage: StageRow | None) -> ActionButton:
+    name, head = source.name, stage.head if stage else source.head
+    steps = ["Resumes automatic sync and deploys the latest commit if it is new."]
+    ends_hold = source.status != "suspended"
+    if ends_hold and source.gates:
+        steps = [
+            f"Ends the hold and releases {head[:7]}, and no earlier commit. The rollback stays "
+            "until that commit or a later one has passed the gates."
+        ]
+    elif ends_hold:
+        steps = [f"Ends the hold and deploys {head[:7]}."]
+    elif source.hold:
+        steps = ["Ends the suspension only. The source stays held after its rollback."]
+    is_unfixed = ends_hold and stage is not None and head in stage.rolled_back
+    if is_unfixed:
+        steps.insert(0, f"Warning: {head[:7]} is what was rolled back. Push a fix first.")
+    return ActionButton(
+        name="Resume without a fix"
+        if is_unfixed
+        else f"Resume at {head[:7]}"
+        if ends_hold
+        else "Resume",
+        path=f"/sources/{name}/resume",
+        expected=describe_resume_target(source, head),
+        command=f"mill git resume {name}",
+        submit_label=f"Resume {name}",
+        steps=tuple(steps),
+    )
 
 
 def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:

@@ -31,6 +31,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     or `intentional`. `needs_decision`: nothing is wrong, but mill waits for a user.
     """
 
+    id: str
     rank: int
     summary: str
     effects: str = ""
@@ -88,6 +89,7 @@ def _build_alarm_card(
         change = f"{root.last_change.summary}, {before} before"
     rank = _get_rank(root)
     return AlarmCard(
+        id=root.id,
         rank=rank,
         summary=root.headline or _as_sentence(root.what, root),
         effects=f"{root.detail or ''} {effects}".strip(),

@@ -38,6 +38,7 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     is_running: bool
     has_failed: bool
     is_reverted: bool
+    is_watch_interrupted: bool
     building: tuple[str, ...]
     culprit: str
     container: str
@@ -70,6 +71,7 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
         is_running=is_running,
         has_failed=not is_running and deploy.outcome != "deployed",
         is_reverted=bool(deploy.reverted_by),
+        is_watch_interrupted=bool(deploy.watch and deploy.watch.result == "interrupted"),
         building=deploy.building or (),
         culprit=culprit,
         container=reason.split()[0] if container_of else "",

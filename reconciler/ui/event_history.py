@@ -13,7 +13,7 @@ from reconciler.ui.change_list import list_change_views
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.formatting import parse_timestamp, revision_label, seconds_between
 
-TICK_MINUTES_BY_HOURS = {1: 15, 3: 60, 6: 120, 12: 180, 24: 360, 168: 1440}
+TICK_MINUTES_BY_HOURS = {24: 360, 168: 1440}
 """The minutes between ticks, for each length of a history axis in hours."""
 
 
@@ -41,16 +41,6 @@ class EventHistoryTimeAxis(msgspec.Struct, frozen=True):
             (self.position(item.isoformat()), f"{item:%a}" if self.hours > 24 else f"{item:%H:%M}")
             for item in reversed(marks)
         ]
-
-
-def shortest_history_axis_for(now: str, timestamps: list[str]) -> EventHistoryTimeAxis:
-    """Return the shortest time axis that includes all given timestamps from the last 24 hours."""
-    ages = [seconds_between(at, now) / 3600 for at in timestamps if at]
-    furthest = max([age for age in ages if age < 24], default=0)
-    return EventHistoryTimeAxis(
-        now,
-        next(hours for hours in TICK_MINUTES_BY_HOURS if hours > 1.04 * furthest or hours == 24),
-    )
 
 
 NOTABLE_EVENTS = {
@@ -148,4 +138,4 @@ def _describe_node(node: NodeRow) -> str:
 
 
 def _describe_source(source: SourceRow) -> str:
-    return (source.applied or "none")[:7] + (", out of sync" if source.out_of_sync else "")
+    return (source.applied or "none")[:7] + (", with drift" if source.out_of_sync else "")

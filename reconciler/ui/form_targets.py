@@ -6,20 +6,22 @@ on exactly that or refuses. The others are checked here, against the cluster's p
 
 from __future__ import annotations
 
+from reconciler.api.calls.plans import PlanSourceResume
 from reconciler.api.calls.sources import ResumeSource, SyncSource
 from reconciler.api.calls.volumes import DeleteVolume
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeRow
-from reconciler.ui.api_client import ApiResponseError
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.form_actions import FormCall
+from reconciler.ui.pipelines import fetch_pipelines
 
 
-def describe_resume_target(source: SourceRow) -> str:
+def describe_resume_target(source: SourceRow, head: str) -> str:
     """Identify the suspension or the hold that a resume ends, and the commit that it releases."""
     if source.status == "suspended":
         return f"suspension {source.since}"
-    return f"hold {source.hold.since} {source.head}" if source.hold else "nothing"
+    return f"hold {source.hold.since} {head}" if source.hold else "nothing"
 
 
 def describe_retry_target(source: SourceRow) -> str:
@@ -37,13 +39,15 @@ def needs_target_check(call: FormCall) -> bool:
     )
 
 
-def check_form_target(state: ClusterSnapshot, call: FormCall, expected: str) -> None:
+async def check_form_target(
+    api: InProcessApiClient, state: ClusterSnapshot, call: FormCall, expected: str
+) -> None:
     """Raise ApiResponseError unless the call would act on `expected`, which the form showed."""
     if state.stale:
         raise ApiResponseError(
             503, f"{state.node} cannot reach a quorum", "try again once the cluster has a leader"
         )
-    target, situation = _find_present_target(state, call)
+    target, situation = await _find_present_target(api, state, call)
     if not target or target != expected:
         raise ApiResponseError(
             409,
@@ -52,15 +56,30 @@ def check_form_target(state: ClusterSnapshot, call: FormCall, expected: str) -> 
         )
 
 
-def _find_present_target(state: ClusterSnapshot, call: FormCall) -> tuple[str, str]:
+async def _find_present_target(
+    api: InProcessApiClient, state: ClusterSnapshot, call: FormCall
+) -> tuple[str, str]:
     """Return what the call would act on now, and a phrase that describes it."""
     if isinstance(call, ResumeSource | SyncSource) and (source := state.find_source(call.name)):
-        describe = describe_retry_target if isinstance(call, SyncSource) else describe_resume_target
-        head = f", and its latest commit is {source.head[:7]}" if source.head else ""
-        return describe(source), f"source {source.name} is now {source.status}{head}"
+        head, target = source.head, describe_retry_target(source)
+        if isinstance(call, ResumeSource):
+            head = await _fetch_head_to_release(api, state, source)
+            target = describe_resume_target(source, head)
+        latest = f", and its latest commit is {head[:7]}" if head else ""
+        return target, f"source {source.name} is now {source.status}{latest}"
     for volume in state.volumes:
         if isinstance(call, DeleteVolume) and volume.name == call.name:
             place = volume.node or "no node"
             situation = f"volume {volume.name} is now {volume.status}, on {place}"
             return describe_lost_volume_target(volume), situation
     return "", "what the form named no longer exists"
+
+
+async def _fetch_head_to_release(
+    api: InProcessApiClient, state: ClusterSnapshot, source: SourceRow
+) -> str:
+    """Return the head of the branch, which may have been pushed since the last poll."""
+    if source.hold and (commit := (await api.call(PlanSourceResume(source.name))).commit):
+        return commit
+    stages = (s for row in await fetch_pipelines(api, state) for s in (*row.stages, *row.previews))
+    return next((stage.head for stage in stages if stage.source == source.name), source.head)

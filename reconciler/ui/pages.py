@@ -10,9 +10,11 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.api.calls.alarms import ListAlarmHistory
 from reconciler.api.calls.audit import ListAuditRecords
 from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.calls.volumes import ShowVolume
+from reconciler.api.types.pipelines import PipelineRow
 from reconciler.api.types.rows import ClusterStatusResponse, ServiceRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.tokens import AuditRow
@@ -22,12 +24,14 @@ from reconciler.ui.alarm_cards import AlarmCard
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.change_list import ChangeView, list_change_views
 from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
+from reconciler.ui.day_chart import DayChart, build_day_chart
 from reconciler.ui.deploy_timeline import build_deploy_timeline, summarize_deploy_progress
 from reconciler.ui.deploy_views import DeployView, build_deploy_view
 from reconciler.ui.environments import EnvironmentIndex
 from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
 from reconciler.ui.formatting import join_names
 from reconciler.ui.page import Page, PageRequest
+from reconciler.ui.pipelines import fetch_pipelines
 from reconciler.ui.source_releases import SourceReleases, fetch_source_releases
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 
@@ -37,6 +41,7 @@ MAX_OVERVIEW_SERVICES = 24
 """The number of services on the overview; unhealthy services come first."""
 MAX_OVERVIEW_CHANGES = 6
 """The number of recent changes on the overview."""
+MAX_OVERVIEW_PIPELINES = 10
 MAX_AUDIT_CALLS = 200
 
 
@@ -53,7 +58,7 @@ async def load_page(
         state = EnvironmentIndex(state).select(request.environment)
     match request.path.strip("/").split("/"):
         case [""]:
-            return _build_overview(state, cluster, cards, request)
+            return await _load_overview(api, state, cluster, cards, request)
         case ["services"]:
             return _build_services(state, request.query.get("q"))
         case ["services", name] if state.find_service(name):
@@ -66,7 +71,7 @@ async def load_page(
         case ["deploys", ident] if deploy := find_deploy(state.deploys, ident):
             return await detail_pages.load_deploy(api, state, deploy, cards, live=request.live)
         case ["sources"]:
-            return await _load_sources(api, state, waiting_plans)
+            return await _load_sources(api, state, waiting_plans, previews=request.shows_previews)
         case ["sources", name] if source := state.find_source(name):
             return await _load_sources(api, state, waiting_plans, only=source)
         case ["nodes"]:
@@ -121,18 +126,25 @@ class OverviewPage(Page, frozen=True, kw_only=True):
     in_progress: list[tuple[DeployView, str]]
     service_rows: list[ServiceRow]
     service_count: int
-    released_sources: list[SourceRow]
+    pipelines: list[PipelineRow]
     volume_rows: tuple[VolumeRow, ...]
     hidden_previews: set[str]
     memory_bars: list[capacity.NodeMemoryBar]
     failover: str
-    time_range: EventHistoryTimeAxis
+    day_chart: DayChart
 
 
-def _build_overview(
-    state: ClusterSnapshot, cluster: ClusterSnapshot, cards: list[AlarmCard], request: PageRequest
+async def _load_overview(
+    api: InProcessApiClient,
+    state: ClusterSnapshot,
+    cluster: ClusterSnapshot,
+    cards: list[AlarmCard],
+    request: PageRequest,
 ) -> OverviewPage:
-    """Build the home page for the selected environment. Nodes are shared by the whole `cluster`."""
+    """Load the home page for the selected environment. Nodes are shared by the whole `cluster`."""
+    pipelines, history = await asyncio.gather(
+        fetch_pipelines(api, state), api.call_with_local_fallback(ListAlarmHistory())
+    )
     previews, running = request.shows_previews, {deploy.id for deploy in state.running}
     deploys = [build_deploy_view(state, deploy) for deploy in state.deploys if deploy.id in running]
     recent_changes = [
@@ -143,10 +155,6 @@ def _build_overview(
     new_changes = list(
         takewhile(lambda change: change.row.at >= request.previous_visit_at, recent_changes)
     )
-    timestamps = [
-        *(change.row.at for change in recent_changes[:4]),
-        *(card.since for card in cards[:1]),
-    ]
     return OverviewPage(
         all_synced=bool(state.sources)
         and not state.hotfixes
@@ -165,13 +173,13 @@ def _build_overview(
         service_rows=sorted(
             state.services, key=lambda service: service.replicas.healthy >= service.replicas.desired
         )[:MAX_OVERVIEW_SERVICES],
-        released_sources=[row for row in state.sources if row.release and not row.preview],
+        pipelines=pipelines[:MAX_OVERVIEW_PIPELINES],
         service_count=len(state.services),
         volume_rows=state.volumes,
         hidden_previews=set() if previews else _list_preview_services(state),
         memory_bars=capacity.build_node_memory_bars(cluster),
         failover=capacity.describe_fault_tolerance(cluster),
-        time_range=event_history.shortest_history_axis_for(state.now, timestamps),
+        day_chart=build_day_chart(cluster, cards, history.episodes, request.environment),
     )
 
 
@@ -227,9 +235,13 @@ def _build_deploys(state: ClusterSnapshot, request: PageRequest) -> DeploysPage:
 
 
 class SourcesPage(Page, frozen=True, kw_only=True):
-    """The sources, those that are not synced first. `only` is the source whose own page this is."""
+    """The pipelines and their sources, those that are not synced first.
+
+    `only` is the source whose own page this is.
+    """
 
     template = "sources.html"
+    pipelines: list[PipelineRow]
     source_views: list[view_models.SourceView]
     details_by_source: dict[str, SourceReleases]
     only: SourceRow | None
@@ -240,9 +252,20 @@ async def _load_sources(
     state: ClusterSnapshot,
     waiting_plans: WaitingCommitPlanCache,
     only: SourceRow | None = None,
+    *,
+    previews: bool = False,
 ) -> SourcesPage:
+    pipelines = await fetch_pipelines(api, state)
     if only is not None:
-        state = replace(state, sources=(only,))
+        pipelines = [
+            row
+            for row in pipelines
+            if any(stage.source == only.name for stage in (*row.stages, *row.previews))
+        ]
+    stages = {stage.source: stage for row in pipelines for stage in (*row.stages, *row.previews)}
+    # A preview is listed in its pipeline, unless its source has been removed.
+    listed = (row for row in state.sources if previews or not row.preview or row.name not in stages)
+    state = replace(state, sources=(only,) if only else tuple(listed))
     plans, details = await asyncio.gather(
         waiting_plans.fetch_plans(api, state),
         asyncio.gather(
@@ -255,14 +278,19 @@ async def _load_sources(
     details_by_source = dict(zip((source.name for source in state.sources), details, strict=True))
 
     def build_view(source: SourceRow) -> view_models.SourceView:
-        view = view_models.build_source_view(state, source, plans.get(source.name))
+        view = view_models.build_source_view(
+            state, source, stages.get(source.name), plans.get(source.name)
+        )
         # A source's own page has a button beside each release instead.
         offers = () if only else details_by_source[source.name].offers.values()
         rollbacks = [button for offer in offers for button in offer.buttons]
+        if source.hold:  # A second rollback must not be the first thing on offer.
+            return replace(view, buttons=[*view.buttons, *rollbacks])
         return replace(view, buttons=[*rollbacks, *view.buttons])
 
     return SourcesPage(
         only=only,
+        pipelines=pipelines,
         details_by_source=details_by_source,
         source_views=[
             build_view(source)

@@ -16,6 +16,7 @@ from reconciler.ui.waiting_commit_plans import PlanResult
 
 MAX_PLAN_ROWS = 60
 _DIGEST_RE = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
+_BUILT_IMAGE_RE = re.compile(r"images\.mill/mill\.built:\w+@sha256:([0-9a-f]{12})[0-9a-f]*…?")
 
 
 class PlanRow(msgspec.Struct, frozen=True):
@@ -103,7 +104,7 @@ def _list_workload_rows(plan: ServicePlan | TaskPlan) -> list[PlanRow]:
 
 
 def _shorten_digests(text: str) -> str:
-    return _DIGEST_RE.sub(r"\1…", text)
+    return _DIGEST_RE.sub(r"\1…", _BUILT_IMAGE_RE.sub(r"built, \1", text))
 
 
 def _approval_actions(
@@ -130,6 +131,11 @@ def _approval_actions(
     others = [f"--{gate}" for gate in closed if gate != "approval"]
     if row.status == "suspended":
         outcome = f"{source} is suspended: nothing is deployed until it is resumed."
+    elif row.hold and plan and plan.ends_hold:
+        outcome = (
+            f"{source} is held after a rollback, but this commit is a revert or a committed "
+            "hotfix: it ends the hold once all gates are open."
+        )
     elif row.hold:
         outcome = (
             f"{source} is held after a rollback: until it is resumed, only a revert or a committed "
@@ -147,6 +153,7 @@ def _approval_actions(
             path=f"/sources/{source}/approve/{commit}",
             command=f"mill git approve {source} --commit {commit[:7]}",
             submit_label=f"Approve {commit[:7]} for {source}",
+            is_primary=not row.hold and row.status != "suspended",
             expected=(plan.release or "") if plan else "",
             steps=(
                 outcome,

@@ -14,7 +14,7 @@ import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from msgspec.structs import asdict, replace
 
-from reconciler.ui import assets, formatting
+from reconciler.ui import assets, formatting, pipelines
 from reconciler.ui.alarm_cards import (
     RANK_OUTAGE,
     RANK_WARNING,
@@ -52,6 +52,9 @@ templates = Environment(
 )
 templates.tests["allowed"] = lambda button, may_make: may_make(button.call)
 templates.filters.update(
+    badges=pipelines.list_badges,
+    repository_name=formatting.repository_name,
+    sentence=formatting.capitalize_and_add_period,
     tag=formatting.image_tag,
     size=formatting.format_size,
     span=formatting.format_time_span,

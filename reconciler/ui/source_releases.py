@@ -79,7 +79,7 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
 def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) -> ActionButton:
     """Describe the plan. The form names both releases, so that it does that or is rejected."""
     name, target, live = source.name, plan.target, source.release
-    changes = [("release", _format_release(live) if live else "unknown", _format_release(target))]
+    changes = [("commit", _format_release(live) if live else "unknown", _format_release(target))]
     changes += [
         (f"secret {secret}", f"version {live.secrets[secret]}", f"version {version}")
         for secret, version in target.secrets.items()
@@ -95,6 +95,9 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         for service in plan.services
         if (service.action, service.strategy) == ("update", "recreate")
     ]
+    warnings = [capitalize_and_add_period(text) for text in plan.warnings]
+    if plan.earlier_rollback:  # It is the first warning, and may make this rollback unnecessary.
+        steps[:0], warnings = warnings[:1], warnings[1:]
     return ActionButton(
         name=f"Roll back to {target.commit[:7]}",
         path=f"/sources/{name}/rollback/{target.id}/{plan.release}",
@@ -103,7 +106,7 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         command=f"mill git rollback {name} --to {target.id}",
         submit_label=f"Roll back {name} to {target.commit[:7]}",
         changes=tuple(changes),
-        steps=(*steps, *map(capitalize_and_add_period, plan.warnings)),
+        steps=(*steps, *warnings),
     )
 
 

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.api.source_display import describe_drift
 from reconciler.api.types.hotfixes import HotfixRow
+from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import (
     HostCertificateRow,
     ReplicaCounts,
@@ -151,20 +153,16 @@ def build_host_views(state: ClusterSnapshot) -> list[HostView]:
 # -- sources ---------------------------------------------------------------------------------------
 
 SOURCE_STATUS_DISPLAY = {
-    "synced": ("ok", "Synced.", ""),
-    "deploying": ("busy", "Syncing: deploying the latest commit.", ""),
-    "waiting": ("busy", "Pending: waiting for another deploy or for capacity.", ""),
-    "failing": ("bad", "Sync failed.", "Fix the error and push."),
-    "unreachable": ("bad", "Repository unreachable.", "Check the repository URL and credentials."),
-    "held": (
-        "warn",
-        "Held: the latest commit needs confirmation.",
-        "Review the reason, then confirm or revert.",
-    ),
-    "gated": ("busy", "Gated: the latest commit is waiting at a release gate.", ""),
-    "suspended": ("intentional", "Suspended: new commits are not deployed.", ""),
+    "synced": ("ok", "Synced with git."),
+    "deploying": ("busy", "Deploying the latest commit."),
+    "waiting": ("busy", "Waiting for another deploy or for capacity."),
+    "failing": ("bad", "Sync failed."),
+    "unreachable": ("bad", "The repository is unreachable."),
+    "held": ("warn", "The latest commit needs confirmation."),
+    "gated": ("busy", "A commit is waiting at the gates."),
+    "suspended": ("intentional", "Suspended: new commits are not deployed."),
 }
-"""The icon, summary and advice for each status of a source."""
+"""The icon and summary for each status of a source."""
 
 
 class SourceDeploy(msgspec.Struct, frozen=True):
@@ -175,12 +173,15 @@ class SourceDeploy(msgspec.Struct, frozen=True):
 
 
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):
-    """A source. `reason` is empty if a deploy or a gate on the page already explains its status."""
+    """A source. `reason` is empty if a deploy or a gate on the page already explains its status,
+    and `summary` too if a rollback does. `stage` is None if its pipeline could not be built.
+    """
 
     row: SourceRow
+    stage: StageRow | None
     icon: str
     summary: str
-    advice: str
+    drift: str
     reason: str
     commits: list[SourceDeploy]
     gate_phrases: list[str]
@@ -190,7 +191,7 @@ class SourceView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_source_view(
-    state: ClusterSnapshot, source: SourceRow, plan: PlanResult | None
+    state: ClusterSnapshot, source: SourceRow, stage: StageRow | None, plan: PlanResult | None
 ) -> SourceView:
     """Prepare a source for display. `plan` is that of the commit that waits at its gates."""
     commits = [
@@ -206,38 +207,41 @@ def build_source_view(
         commit.deploy.has_failed and commit.deploy.record.origin.commit == source.head
         for commit in commits
     )
-    icon, summary, advice = _describe_sync_status(source)
+    icon, summary = _describe_sync_status(source, stage)
+    rolled_back = {row.name for row in source.out_of_sync or () if row.kind == "rollback"}
     return SourceView(
         row=source,
         icon=icon,
         summary=summary,
-        advice=advice,
+        stage=stage,
+        drift=describe_drift(source),
         reason=capitalize_and_add_period(source.reason)
         if source.reason and not is_explained
         else "",
         commits=commits,
         gate_phrases=release_gates.summarize_gates(source),
         waiting=release_gates.build_waiting_commit(source, plan),
-        hotfixes=[hotfix for hotfix in state.hotfixes if hotfix.source == source.name],
-        buttons=action_buttons.build_source_action_buttons(source),
+        hotfixes=[
+            fix
+            for fix in state.hotfixes
+            if fix.source == source.name and not (source.hold and fix.service in rolled_back)
+        ],
+        buttons=action_buttons.build_source_action_buttons(source, stage),
     )
 
 
-def _describe_sync_status(source: SourceRow) -> tuple[str, str, str]:
-    """Return a source's icon, its summary with the workloads that are out of sync, and advice."""
-    names = ", ".join(f"{row.name} ({row.reason})" for row in source.out_of_sync or ())
-    icon, summary, advice = SOURCE_STATUS_DISPLAY.get(
-        source.status, ("warn", f"Status: {source.status}.", "")
-    )
+def _describe_sync_status(source: SourceRow, stage: StageRow | None) -> tuple[str, str]:
+    """Return a source's icon and summary. The line about a rollback replaces the summary."""
+    icon, summary = SOURCE_STATUS_DISPLAY.get(source.status, ("warn", f"Status: {source.status}."))
+    if stage and stage.rollback and source.status in ("held", "failing"):
+        return icon, ""
     if source.status == "waiting" and source.tags and not source.tag:
-        summary = "Pending."
-    if source.status == "held" and source.hold:
-        summary, advice = "New commits are not deployed.", ""
-    if not names:
-        return icon, summary, advice
-    if source.status == "synced" or (source.status == "held" and source.hold):
-        return "warn", f"Out of sync: {names}.", ""
-    return icon, f"{summary} Out of sync: {names}.", advice
+        return icon, "Waiting."
+    if source.status == "suspended" and source.conditions and source.conditions[0].by:
+        return icon, f"Suspended by {source.conditions[0].by}: new commits are not deployed."
+    if source.status == "synced" and source.out_of_sync:
+        return "warn", "The latest commit is deployed, with drift."
+    return icon, summary
 
 
 # -- nodes, volumes and tasks ----------------------------------------------------------------------

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -113,6 +114,12 @@ async def parser_pool() -> AsyncIterator[ParserPool]:
 @pytest_asyncio.fixture(loop_scope="module")
 async def admission_cluster(parser_pool: ParserPool) -> AsyncIterator[AdmissionCluster]:
     """Yield a cluster with real admission. The test must be marked `MODULE_EVENT_LOOP`."""
+    async with running_admission_cluster(parser_pool) as harness:
+        yield harness
+
+
+@asynccontextmanager
+async def running_admission_cluster(parser_pool: ParserPool) -> AsyncIterator[AdmissionCluster]:
     async with running_cluster() as cluster:
         harness, node = AdmissionCluster(cluster), cluster.nodes[0]
         admission = DeployAdmission(

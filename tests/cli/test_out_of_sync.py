@@ -87,7 +87,7 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
         SourceDeployHold(source="shop", by="ada", services=("web",)),
     )
     page = (await browser.get("/sources")).text
-    assert "Out of sync: web (rolled back by ada)." in page
+    assert "ada rolled back web" in page
     assert "Resume shop" in page
     assert "<span>aaaaaaa</span>" in (await browser.get("/services/web")).text
 

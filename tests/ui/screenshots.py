@@ -5,15 +5,46 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.versioned_structs import FORMAT
-from tests.api.cluster import ApiTestCluster
+from tests.api.admission_cluster import running_admission_cluster
+from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.ui.browser import launch_browser
 from tests.ui.sample_cluster import SampleCluster
+from tests.ui.sample_pipeline import SamplePipeline
 
 DOCS_DIR = Path(__file__).parents[2] / "docs/img"
 
 
+async def take_pipeline_screenshot() -> None:
+    pool = ParserPool()
+    async with running_admission_cluster(pool) as admission:
+        node, sample = admission.cluster.nodes[0], SamplePipeline(admission)
+        await upgrade_node_format(node.ledger)
+        await sample.populate()
+        await sample.roll_back()
+        admission.cluster.clock.advance(240)
+        login_path = (await admission.api.post("/v1/session")).json()["path"]
+
+        def take_screenshot() -> None:
+            with launch_browser() as page:
+                page.set_viewport(1280, 400)
+                page.navigate(node.url + login_path)
+                page.navigate(f"{node.url}/sources/website")
+                page.evaluate(
+                    "document.querySelectorAll('.part, .part ~ *').forEach(e => e.remove())"
+                )
+                page.evaluate(
+                    "stream.close(); document.querySelector('.pipeline .fold').open = true"
+                )
+                page.save_screenshot(DOCS_DIR / "pipeline.png")
+
+        await asyncio.to_thread(take_screenshot)
+    await pool.close()
+
+
 async def main() -> None:
+    await take_pipeline_screenshot()
     cluster = ApiTestCluster(format=FORMAT)
     await cluster.start(1)
     sample = SampleCluster(cluster)

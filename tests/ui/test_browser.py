@@ -16,10 +16,17 @@ from reconciler.api.types.rows import LogRow
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.ui import app, assets, rendering
-from tests.api.cluster import ApiTestCluster
+from tests.api.admission_cluster import (  # noqa: F401
+    MODULE_EVENT_LOOP,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
+from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.support.fault_points import sample_points
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import XSS_PAYLOAD, record_failed_deploy, start_concurrent_deploy
+from tests.ui.sample_pipeline import SamplePipeline
 from tests.ui.test_release_gates import FIRST, GATES, SECOND, add_source, hold_at_gates
 
 pytestmark = pytest.mark.containers  # Needs Chromium, which `make install` installs.
@@ -77,6 +84,31 @@ async def test_all_pages_are_accessible_and_fit_phone_and_desktop_screens(
 
     results = await asyncio.to_thread(inspect_pages)
     assert {path: violations for path, violations in results.items() if violations} == {}
+
+
+@MODULE_EVENT_LOOP
+async def test_pipeline_of_held_source_is_accessible_and_fits_a_phone(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+    chromium: BrowserTab,
+) -> None:
+    node, sample = admission_cluster.cluster.nodes[0], SamplePipeline(admission_cluster)
+    await upgrade_node_format(node.ledger)
+    await sample.populate()
+    await sample.roll_back()
+    login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
+
+    def inspect_page() -> list[str]:
+        chromium.set_viewport(360, 900, dark=True)
+        chromium.navigate(node.url + login_path)
+        chromium.navigate(f"{node.url}/sources/website")
+        chromium.evaluate("document.querySelectorAll('.fold').forEach(fold => fold.open = true)")
+        chromium.evaluate(AXE_SCRIPT.read_text())
+        violations = chromium.evaluate(AXE_VIOLATIONS_JS)
+        overflow_px = chromium.evaluate("main.scrollWidth - innerWidth")
+        chromium.reset()
+        return [*violations, *([f"{overflow_px} px too wide"] if overflow_px > 0 else [])]
+
+    assert await asyncio.to_thread(inspect_page) == []
 
 
 async def test_live_update_preserves_typed_input(cluster: ApiTestCluster, page: BrowserTab) -> None:

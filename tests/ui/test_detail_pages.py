@@ -203,7 +203,7 @@ async def test_manifest_page_shows_defaults_and_drift_but_no_secret_value(
     drift, _, settings = (await read_main(client, "/services/search/manifest")).partition(
         "Effective settings"
     )
-    for text in ("Out of sync", "by ann", "2G", "3G"):
+    for text in ("Drift", "by ann", "2G", "3G"):
         assert text in drift
     assert "api-key" in settings
     assert XSS_PAYLOAD in settings

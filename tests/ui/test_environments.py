@@ -155,6 +155,20 @@ async def test_reverted_deploy_is_shown_as_rolled_back_everywhere(sample: Sample
     assert "This affects staging, not production." in await read_text(client, "/")
 
 
+async def test_interrupted_watch_is_not_shown_as_a_success(sample: SampleCluster) -> None:
+    deploy = await deploy_to_staging(sample, "web-staging", "Cache the count", watch_ms=60_000)
+    client = await sign_in(sample.cluster)
+    assert "Watching" in await read_text(client, "/sources")
+    await sample.ledger.propose_command(
+        c.EndDeployWatch(deploy, reason="node-1 went down", is_early=True, records_reason=True)
+    )
+    sentence = "The watch of web-staging was interrupted: node-1 went down."
+    for path in (f"/deploys/{deploy}", "/sources/stage"):
+        assert sentence in await read_text(client, path), path
+    for path in ("/", "/deploys"):
+        assert "watch interrupted" in (await read_text(client, path)).lower(), path
+
+
 async def test_only_a_failure_in_production_looks_like_an_outage(sample: SampleCluster) -> None:
     client = await sign_in(sample.cluster)
     await make_unhealthy(sample, "web-staging", "connection refused " * 10)

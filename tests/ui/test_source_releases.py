@@ -32,6 +32,6 @@ async def test_page_lists_releases_and_offers_rollback_to_those_who_may_deploy(
         assert f"mill git rollback website --to {good}" in page
         assert XSS_PAYLOAD not in page
     page = (await reader.get("/sources/website")).text
-    assert f"Release {good}." in page
+    assert f"Deploy {good}." in page
     assert form not in page
     assert (await admin.get("/sources/missing")).status_code == 404

@@ -19,6 +19,7 @@ from starlette.responses import Response
 
 from reconciler.api.calls import BaseCall, Binding, Route
 from reconciler.api.server.auth_rate_limit import AuthFailureLimiter
+from reconciler.api.server.commit_log_cache import CommitLogCache
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.requests import (
@@ -114,6 +115,7 @@ class ServerContext:
     backup_crypto_slot: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(1))
     auth_failures: AuthFailureLimiter = field(init=False)
     forwarded_requests: ForwardedRequestTracker = field(default_factory=ForwardedRequestTracker)
+    commit_logs: CommitLogCache = field(default_factory=CommitLogCache)
     exec_sessions: set[asyncio.Future[None]] = field(default_factory=set)
     preload_ui: Callable[[], None] | None = None
     """Starts loading the web UI's templates; None if this server has no web UI."""

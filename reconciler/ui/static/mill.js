@@ -26,7 +26,7 @@ const clock = document.getElementById("clock");
 if (clock) setInterval(() => { if (!live.textContent) { clock.textContent = formatTime(); updateRelativeTimes(); } }, 1000);
 
 // The server streams the whole page, and only changed elements are replaced. Elements in use are left untouched.
-const IN_USE = "details[open], input:focus, input:checked";
+const IN_USE = ".action[open], input:focus, input:checked";
 const outline = element => element.cloneNode().outerHTML + [...element.childNodes].map(item => item.nodeType === Node.TEXT_NODE ? item.data : "<>").join("");
 const key = element => element.tagName + element.id + element.className + element.getAttribute("aria-labelledby") + element.dataset.resultOf
   + (element.matches(".action") ? element.querySelector("form").getAttribute("action") : "");
@@ -49,7 +49,7 @@ function patchElement(old, updated) {
 }
 
 const assetTags = page => [...page.querySelectorAll("[rel=stylesheet], script")].map(item => item.outerHTML).join();
-const BUSY = "main details[open], main input:focus, dialog[open]";
+const BUSY = "main .action[open], main input:focus, dialog[open]";
 const main = document.getElementById("main");
 const live = document.getElementById("live");
 const VIEW_OPTIONS = ["previews", "range", "environment"]; // query parameters that live updates must keep
@@ -74,6 +74,7 @@ function listen() {
     if (assetTags(page) !== assetTags(document) && !document.querySelector(BUSY)) return location.reload(); // the node was upgraded
     updateRelativeTimes(page);
     keepFormResult(page);
+    for (const fold of page.querySelectorAll(".fold")) fold.open = document.getElementById(fold.id)?.open ?? fold.open;
     const isSnapshot = main.querySelector("[data-snapshot]"); // search results stay until the next search
     for (const element of [".brand", "#pages", ...isSnapshot ? [] : ["main"]]) patchElement(document.querySelector(element), page.querySelector(element));
     document.title = page.title;
@@ -119,7 +120,7 @@ document.addEventListener("submit", event => { // the second click would be refu
   event.submitter?.setAttribute("aria-busy", "true");
 });
 document.addEventListener("click", event => {
-  for (const open of document.querySelectorAll("details[open]")) if (!open.contains(event.target)) open.open = false;
+  for (const open of document.querySelectorAll(".action[open]")) if (!open.contains(event.target)) open.open = false;
 });
 document.addEventListener("keydown", event => {
   if (event.key === "/" && live && !event.target.closest("input, textarea, select") && !document.querySelector("dialog[open]")) {
@@ -127,7 +128,7 @@ document.addEventListener("keydown", event => {
     if (filter) filter.focus(); else location.assign("/services?q=");
   }
   if (event.key === "Escape") {
-    const open = document.querySelector("details[open]");
+    const open = document.querySelector(".action[open]");
     open?.querySelector("summary").focus();
     open?.removeAttribute("open");
   }

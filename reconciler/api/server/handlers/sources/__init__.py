@@ -1,5 +1,19 @@
 """Handlers for git sources, with their gates, previews and webhooks."""
 
-from reconciler.api.server.handlers.sources import edit, gates, lifecycle, previews, webhooks
+from reconciler.api.server.handlers.sources import (
+    edit,
+    gates,
+    lifecycle,
+    pipelines,
+    previews,
+    webhooks,
+)
 
-CALLS = (*lifecycle.CALLS, *edit.CALLS, *gates.CALLS, *previews.CALLS, *webhooks.CALLS)
+CALLS = (
+    *lifecycle.CALLS,
+    *edit.CALLS,
+    *gates.CALLS,
+    *previews.CALLS,
+    *webhooks.CALLS,
+    *pipelines.CALLS,
+)
