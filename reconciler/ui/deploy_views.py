@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.api.types.rows import DeployRecord
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
-from reconciler.ui.formatting import format_user_name, join_names
+from reconciler.ui.formatting import format_count, format_user_name, join_names
 
 IN_PROGRESS_OUTCOMES = ("running", "rolling_back")
 _COMMIT_PRESERVING_VERBS = {"restart": "restarted", "scale": "scaled"}
@@ -55,12 +56,15 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
     )
     culprit = deploy.failed_for or container_of
     commits = {commit.commit[:7] for commit in change.commits.values()} if change else set()
+    summary = change.summary if change else origin.subject or join_names(names)
+    if deploy.scaled_to is not UNSET:
+        summary += f" to {format_count(deploy.scaled_to, 'replica')}"
     return DeployView(
         record=deploy,
         id=deploy.id,
         started_at=deploy.started_at,
         names=names,
-        summary=change.summary if change else origin.subject or join_names(names),
+        summary=summary,
         author=format_user_name(change.by if change else origin.author or origin.token),
         preview=change.preview if change else "",
         source=origin.source,

@@ -192,6 +192,7 @@ async def test_second_tab_scales_to_its_own_number_and_double_click_acts_once(
             deploys.append(deploy)
     assert len(deploys) == 2
     assert admission_cluster.cluster.nodes[0].state.live_spec("web").replicas == 3
+    assert "Scaled web to 3\u00a0replicas" in (await client.get("/deploys")).text
 
 
 async def test_form_returns_only_to_a_page_of_the_web_ui(cluster: ApiTestCluster) -> None:

@@ -158,6 +158,8 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     failed_for: str | UnsetType = UNSET
     build_failed: bool | UnsetType = UNSET
     watched_requests: int | UnsetType = UNSET
+    scaled_to: int | UnsetType = UNSET
+    """The number of replicas, if the deploy scales a service."""
     watch: WatchResultRow | UnsetType = UNSET
     secrets: tuple[DeployServiceChangeRow, ...] | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET

@@ -41,6 +41,9 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         watch=build_watch_result_row(
             deploy, tuple(c.service for c in deploy.changes if c.watch_ms)
         ),
+        scaled_to=len(deploy.changes[0].slots)
+        if deploy.origin.kind == "scale" and deploy.changes and deploy.changes[0].action == "update"
+        else UNSET,
         warnings=deploy.warnings or UNSET,
         secrets=tuple(
             DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
