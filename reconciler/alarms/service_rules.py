@@ -197,18 +197,18 @@ def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
     worst = max(live, key=lambda alloc: alloc.failed_starts, default=None)
     if worst is not None and needs_fresh_root(worst):
         clauses.append(
-            f"after {FRESH_ROOT_AFTER_STARTS} failed starts, mill gave it a fresh root file "
+            f"after {FRESH_ROOT_AFTER_STARTS} failed starts, it was given a fresh root file "
             "system; a `volume` keeps its files"
         )
     unhealthy = [alloc for alloc in live if alloc.reason.startswith("unhealthy: ")]
     if worst in unhealthy and worst is not None and worst.failed_starts:
         clauses.append(
-            f"mill gave it {get_start_deadline_ms(spec, worst) / 1000:g} s to start; raise its "
+            f"it was given {get_start_deadline_ms(spec, worst) / 1000:g} s to start; raise its "
             "health `deadline` if it needs that"
         )
     elif unhealthy:
         clauses.append(
-            f"mill restarts it after {HANG_TIMEOUT_S / 60:g} unhealthy minutes"
+            f"it is restarted after {HANG_TIMEOUT_S / 60:g} unhealthy minutes"
             + (", one replica at a time" if len(unhealthy) > 1 else "")
             + "; raise its health `timeout` if it is only slow"
         )

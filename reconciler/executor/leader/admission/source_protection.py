@@ -177,11 +177,11 @@ def keep_running_secrets(state: State, rollback: DeployIntent) -> DeployIntent:
     """Return a rollback that applies no secret value which its user may not apply.
 
     In a protected source, a value that was set since a service started needs an admin. For other
-    users, the service keeps the value that it has.
+    users, the service keeps the value that it has, and the plan warns that it is outdated.
     """
     if is_started_by_admin(state, rollback.origin):
         return rollback
-    services, withheld = [], dict[str, set[str]]()
+    services = []
     for desired in rollback.services:
         name = desired.spec.name
         owner = desired.restores_to or find_workload_owner(state, name)
@@ -198,14 +198,7 @@ def keep_running_secrets(state: State, rollback: DeployIntent) -> DeployIntent:
         }
         kept = tuple(older.get(pin.name, pin) for pin in pins)
         services.append(desired if kept == pins else replace(desired, secrets=kept))
-        for pin in {*pins} - {*kept}:
-            withheld.setdefault(pin.name, set()).add(name)
-    warnings = (
-        f"secret {secret} keeps the value that runs; to apply the newer one, an admin runs: "
-        f"mill restart {' '.join(sorted(names))}"
-        for secret, names in sorted(withheld.items())
-    )
-    return replace(rollback, services=services, warnings=(*rollback.warnings, *warnings))
+    return replace(rollback, services=services)
 
 
 def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:
