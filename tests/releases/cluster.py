@@ -53,6 +53,7 @@ from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.node.config import NodeConfig, PeerConfig
 from reconciler.node.node_server import NodeServer
 from reconciler.pki.certificates import TlsIdentity, create_ca, issue_tls_identity, write_identity
+from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
 from reconciler.ui.app import WebUiApp
 from tests.releases.event_loop import StoryEventLoop
 from tests.releases.forge import FORGE_PORT, SOPS_FIXTURE_DIR, Forge
@@ -103,6 +104,12 @@ async def _parse_in_process(
     _parser: object, files: Mapping[str, bytes], variables: Mapping[str, str], _cpu_s: float
 ) -> ManifestReadResult:
     return _read_manifest(msgspec.msgpack.encode((files, variables)))
+
+
+async def _parse_cluster_file_in_process(
+    _pool: object, name: str, data: bytes, _caller: str
+) -> ClusterFileReadResult:
+    return read_cluster_file(name, data)
 
 
 async def _return_nothing(*_: object) -> tuple[()]:
@@ -428,6 +435,9 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "reconciler.api.server.leader_forwarding.create_client_tls_context": lambda _: None,
         "reconciler.executor.leader.admission.manifest_parser_pool.ParserProcess.parse": (
             _parse_in_process
+        ),
+        "reconciler.executor.leader.admission.manifest_parser_pool.ParserPool.parse_cluster_file": (
+            _parse_cluster_file_in_process
         ),
         "reconciler.executor.leader.cluster_backup.SCRYPT_N": 16,
         "reconciler.executor.rpc.peer_client.PeerClient._local_dispatcher": cluster.find_dispatcher,

@@ -386,7 +386,8 @@ def rename(world: StoryWorld) -> None:
     text = world.reader.read("mill cluster export")
     Path("cluster.mill").write_text(text.replace('source "prod"', 'source "production"'))
     result = world.run(world.admin, "mill cluster apply --yes --prune")
-    assert result.code != 0, "a paused source was renamed"
+    is_unavailable = result.code == EXIT_UNAVAILABLE
+    assert is_unavailable or "would remove or rename source prod" in result.stderr, result.text
     world.suggestions.clear()
 
 

@@ -16,7 +16,9 @@ from reconciler.executor.leader.cluster_backup import decrypt_backup, restore_ba
 from reconciler.executor.rpc.messages import StartRequest, decode_request
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.fsm.backup_contents import NO_HISTORY_REASON
 from reconciler.fsm.commands import FinishRestore
+from reconciler.fsm.deploys_in_backups import RELEASE_HISTORY_FORMAT
 from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
@@ -176,7 +178,11 @@ async def test_released_backup_is_restored_completely(
         assert not state.restore.lacks
         for name, source in ledger.state.sources.items():
             was_suspended = released_state.sources[name].status == "suspended"
-            assert (source.status == "suspended") == was_suspended
+            lacks_history = RELEASE_FORMATS[release.name] < RELEASE_HISTORY_FORMAT and bool(
+                source.applied or source.quarantined
+            )
+            assert (source.status == "suspended") == (was_suspended or lacks_history)
+            assert (source.reason == NO_HISTORY_REASON) == lacks_history
     else:
         assert {"tokens", "alarms", "log exports"} <= set(state.restore.lacks)
         assert all(s.redeploy_index for s in state.sources.values() if s.applied), "for alarms"

@@ -15,6 +15,8 @@ a scaling or a single service's rollback is a difference from the live release.
 | What would deploying a commit change? | `changes` |
 | Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |
 | Has any part of a commit been rolled back before? | `rolled_back` |
+| What is lost with a source that is removed? | `source_removal` |
+| How did the last attempt at a commit end? | `commit_deploys` |
 | What should the operator do next? | `next_step` |
 
 The API, alarms, the CLI and the web UI only display these answers. `apply` must not call this

@@ -31,7 +31,7 @@ def list_losses_of_removal(state: State, source: Source, after: State) -> list[s
         marked = [release.commit for release in releases if release.state == "rolled_back"]
         commits = list(dict.fromkeys(commit[:7] for commit in (*marked, *source.quarantined)))[-5:]
         losses.append(
-            f"source {name} loses its releases, so mill git rollback cannot return to them"
+            f"source {name} loses its releases, so no rollback can return to them"
             + (f", and forgets the rollback of {', '.join(commits)}" if commits else "")
         )
     losses += [

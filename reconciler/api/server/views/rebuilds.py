@@ -9,6 +9,7 @@ from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.login_codes import build_login_code
 from reconciler.api.server.responses import format_optional_timestamp, format_rfc3339
 from reconciler.api.types.rebuilds import RebuildItemRow, RebuildResponse
+from reconciler.fsm.backup_contents import NO_HISTORY_REASON
 from reconciler.fsm.cluster_restore import describe_missing_settings, list_restored_tokens
 from reconciler.fsm.state import State
 from reconciler.plan.cluster_rebuild import (
@@ -83,7 +84,11 @@ def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
         yield "create tokens for users and CI: mill token create --name NAME"
     for name, source in sorted(state.sources.items()):
         if source.is_suspended:
-            yield f"source {name} is suspended; to deploy from it again: mill git resume {name}"
+            reason = source.suspension.reason if source.suspension else source.reason
+            why = f" ({reason})" if reason == NO_HISTORY_REASON else ""
+            yield (
+                f"source {name} is suspended{why}; to deploy from it again: mill git resume {name}"
+            )
     if state.absent_nodes:
         yield (
             f"replace {', '.join(state.absent_nodes)}: mill token create --join; a machine that "
