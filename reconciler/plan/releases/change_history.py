@@ -313,7 +313,7 @@ def _change_from_deploy(
         origin, _format_names(names or secrets + exports), removal, preview
     )
     return ClusterChange(
-        index=max(deploy_order(deploy), 0),
+        index=max(deploy_order(deploy), 0) if deploy.id in state.deploys else state.index,
         at_ms=deploy.started_ms,
         kind=kind,
         summary=summary,
