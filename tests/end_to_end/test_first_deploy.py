@@ -98,6 +98,12 @@ service "plain" {
 }
 """)
     assert steps[-1][1].outcome == "deployed", steps[-1]
+    files = [
+        path
+        for node in ("node-1", "node-2", "node-3")
+        for path in (cluster.dev.data_dir / node).glob("mounts/asker-*/resolv.conf")
+    ]
+    assert [path.read_text().splitlines()[0] for path in files] == ["nameserver 169.254.77.53"] * 3
 
 
 async def test_broken_deploy_leaves_the_same_containers_serving(cluster: EndToEndCluster) -> None:
