@@ -13,6 +13,7 @@ from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.plan import backups
+from reconciler.plan.backup_verification import find_verification_problem
 from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
 from reconciler.util.containment import contain
@@ -44,6 +45,20 @@ def evaluate_backup_alarms(
             headline=_describe_backup_problem(overdue),
             line=command,
         )
+    for name, record in () if state.drill else sorted(state.volumes.items()):
+        with contain("volume", name):
+            last = state.backups[name].verification if name in state.backups else None
+            if last and record.node and (failure := find_verification_problem(state, name).failure):
+                yield make_alarm(
+                    AlarmKind.BACKUP,
+                    f"{name}:verify",
+                    "failed",
+                    f"volume {name} may not be restorable: {failure}",
+                    since_ms=last.at_ms,
+                    who=f"the data in {name}, if its disk fails",
+                    headline=f"a backup of volume {name} failed its test",
+                    line=f"mill volume verify {name}",
+                )
     images_without_backup = (
         backups.workloads_whose_image_has_no_backup(state)
         if observed.separate_machines and state.store is None

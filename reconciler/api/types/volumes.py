@@ -145,6 +145,9 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     `held` says why the volume still waits for its data, with the status `waiting`. `total_loss`
     says why the loss of its node would cost all of its data; if it is "", that costs what was
     written since `protected_until`. `preview` is the preview that the volume is deleted with.
+
+    `verification_failure` says why the last test of a backup failed, and `verification_not_run` why
+    the latest attempt at a test could not run.
     """
 
     name: str
@@ -160,6 +163,8 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     fault: str = ""
     last_backup: str | None = None
     tried: bool = False
+    verification_failure: str = ""
+    verification_not_run: str = ""
     scheduled: bool = False
     needs_backup: bool = True
     copies: tuple[VolumeCopyRow, ...] = ()

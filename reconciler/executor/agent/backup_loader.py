@@ -43,6 +43,8 @@ STAGING_DIR, STAGING_TRASH_DIR = ".restoring", ".restoring-away"
 """Inside the volumes directory, so that a rename completes a restore. No volume has these names."""
 DATABASE_STOP_TIMEOUT_S = 300.0
 """The least time that a database gets to stop after a load, which leaves it much to write."""
+_REDIS_END_MARK_BYTES = 40
+"""`redis-cli --rdb -` ends its output with the random hex digits that end the transfer."""
 _MISSING_ROLE_RE = re.compile(r'role ".*" does not exist')
 _MISSING_ROLE_HINT = (
     "pg_dump saves no roles: deploy a `restore_command` that creates the role first, or that runs "
@@ -86,7 +88,6 @@ class BackupLoader:
     async def load_dump(
         self,
         request: VolumeRestoreRequest,
-        tags: tuple[str, ...],
         produce: ChunkProducer,
         staged_dir: Path,
         on_progress: Callable[[str], None],
@@ -191,11 +192,13 @@ class BackupLoader:
         staged_dir: Path,
         on_progress: Callable[[str], None],
     ) -> None:
-        async def write_file() -> None:
+        async def write_file(*, is_redis_log: bool = False) -> None:
             await asyncio.to_thread(shutil.rmtree, staged_dir, ignore_errors=True)
             like = self._volumes_dir / request.like
             await asyncio.to_thread(_create_directory_like, staged_dir, like)
             await _write_stream_to_file(staged_dir / request.file, produce)
+            if is_redis_log:
+                await asyncio.to_thread(_convert_to_redis_log, staged_dir / request.file)
 
         await write_file()
         await self.check_files(request, on_progress)
@@ -203,15 +206,19 @@ class BackupLoader:
             return
         empty = _with_staged_mounts(request.trial, request.into, new=True)
         loaded = _with_staged_mounts(request.trial, request.into)
+        is_redis_log = False
         try:
             await self._test_start(empty, loaded, staged_dir, on_progress)
+            if is_redis_log := await asyncio.to_thread(_has_redis_log, staged_dir / request.file):
+                await write_file(is_redis_log=True)
+                await self._test_start(empty, loaded, staged_dir, on_progress)
         except BackupCheckNotRunError:
             if request.verify and not request.check:
                 raise
             on_progress(f"{empty.service} cannot start without a network, so it was not tested")
         if not request.verify:
             # The service may be an application, and what it did without a network must not stay.
-            await write_file()
+            await write_file(is_redis_log=is_redis_log)
 
     async def _test_start(
         self,
@@ -233,6 +240,23 @@ class BackupLoader:
                 await asyncio.to_thread(shutil.rmtree, staged_dir)
                 async with run_temporary_service_container(self._runtime, empty, has_data=False):
                     raise
+
+
+def _has_redis_log(file: Path) -> bool:
+    """Return True if Redis created an append-only log beside its dump. It has then ignored the
+    dump, and started empty.
+    """
+    return file.suffix == ".rdb" and any(file.parent.glob("appendonly*"))
+
+
+def _convert_to_redis_log(file: Path) -> None:
+    """Make a Redis dump the start of an append-only log, in which nothing else may follow it."""
+    with file.open("r+b") as dump:
+        dump.seek(max(0, dump.seek(0, os.SEEK_END) - _REDIS_END_MARK_BYTES))
+        if re.fullmatch(rb"[0-9a-f]+", mark := dump.read()):
+            dump.truncate(dump.tell() - len(mark))
+            os.fsync(dump.fileno())
+    file.rename(file.with_name("appendonly.aof"))
 
 
 async def _require_data_in_volume(service: str, staged_dir: Path) -> None:

@@ -33,6 +33,7 @@ from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
+from reconciler.plan.backup_verification import find_verification_problem
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
@@ -177,6 +178,7 @@ def _build_volume_row(
     services = tuple(services_using_volumes(state, [record.name]))
     mounts = mounts_by_volume(state).get(record.name, [])
     loss = estimate_loss_of_node(state, record)
+    verification = find_verification_problem(state, record.name)
     return VolumeRow(
         name=record.name,
         node=record.node,
@@ -192,6 +194,8 @@ def _build_volume_row(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
+        verification_failure=verification.failure,
+        verification_not_run=verification.not_run,
         scheduled=any(item.backup and item.backup.schedule for item in mounts),
         needs_backup=needs_backup(record, mounts),
         held=holds.get(record.name, ""),

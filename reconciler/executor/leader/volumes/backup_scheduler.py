@@ -31,6 +31,7 @@ from reconciler.executor.leader.volumes.store_changes import (
     find_due_first_backups,
     is_pruning_postponed,
 )
+from reconciler.executor.leader.volumes.verification_results import is_inconclusive
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
@@ -70,6 +71,7 @@ from reconciler.language.backups import RestoreMethod
 from reconciler.language.dump_scripts import build_dump_command, describe_command
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.backup_verification import VERIFICATION_FORMAT, build_verification_result
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
@@ -337,6 +339,24 @@ class BackupLoop(msgspec.Struct):
         if _get_location(store) != _get_location(self.ledger.state.store):
             report = replace(report, snapshots=None)
         await self.ledger.propose_command(_end_job_command(self.ledger.state, volume, job, report))
+        if job.kind == "verify":
+            await self._record_verification(volume, job, report)
+
+    async def _record_verification(
+        self, volume: str, job: BackupJob, report: BackupJobReport
+    ) -> None:
+        """Record a user's test as an automatic one is, so that it raises or clears the alarm."""
+        state, has_not_run = self.ledger.state, is_inconclusive(report)
+        newest = state.backups[volume].newest_snapshot
+        if newest is None or not state.all_nodes_support_format(VERIFICATION_FORMAT):
+            return
+        if not (has_not_run and job.snapshot):  # the id may only be mistyped
+            snapshot = report.snapshot or newest.id
+            await self.ledger.propose_command(
+                build_verification_result(
+                    state, volume, snapshot, report.error, is_inconclusive=has_not_run
+                )
+            )
 
     async def _run_image_job(self, job: BackupJob) -> BackupJobReport:
         """Back up the images, each from a node that has it, or restore one image to a node."""
@@ -539,7 +559,9 @@ def _end_job_command(
     state: State, volume: str, job: BackupJob, report: BackupJobReport
 ) -> c.EndBackupJob:
     """Return the command that records the result of a job."""
-    was_verified = job.kind == "verify" or (job.kind == "restore" and not report.error)
+    was_verified = (job.kind == "verify" and not is_inconclusive(report)) or (
+        job.kind == "restore" and not report.error
+    )
     command = c.EndBackupJob(
         volume=volume,
         job=job.id,
