@@ -12,6 +12,7 @@ from reconciler.api.calls.metrics import ShowResourceUsage, ShowTimeSeries
 from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.services import ShowManifest, ShowService
 from reconciler.api.calls.tasks import ShowTaskOrRun
+from reconciler.api.plan_display import list_visible_changes
 from reconciler.api.server.handlers.logs import MAX_NAMES
 from reconciler.api.types.alarms import AllocResourceUsage, NodeResourceUsage, TimeSeriesResponse
 from reconciler.api.types.hotfixes import HotfixRow
@@ -160,7 +161,7 @@ async def _fetch_planned_changes(
             plan = await api.call(PlanSourceCommit(origin.source, commit=origin.commit))
     except (ApiResponseError, TimeoutError):
         return []
-    changes = {service.name: service.changes for service in plan.services}
+    changes = {service.name: list_visible_changes(service) for service in plan.services}
     return [(name, change) for name in deploy.names for change in changes.get(name, ())]
 
 

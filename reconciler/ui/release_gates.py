@@ -6,6 +6,7 @@ import re
 
 import msgspec
 
+from reconciler.api.plan_display import keeps_running_version, list_visible_changes
 from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.api.types.sources import SourceRow
@@ -94,7 +95,9 @@ def _list_plan_rows(plan: DeployPlanResponse) -> list[PlanRow]:
 
 def _list_workload_rows(plan: ServicePlan | TaskPlan) -> list[PlanRow]:
     """Return a row for each changed field. A new service or task shows its image instead."""
-    changes = [(change.field, change.old, change.new) for change in plan.changes]
+    if keeps_running_version(plan):
+        return []
+    changes = [(change.field, change.old, change.new) for change in list_visible_changes(plan)]
     if not changes and plan.action == "create" and plan.image:
         changes = [("image", "", plan.image)]
     return [
