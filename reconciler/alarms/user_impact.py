@@ -160,6 +160,7 @@ class _Environments:
         if deploy:
             names = _list_changed_names(deploy)
         elif alarm.kind in (AlarmKind.VOLUME, AlarmKind.BACKUP):
+            subject = subject.removesuffix(":verify")
             names = [
                 spec.name
                 for spec in self._services

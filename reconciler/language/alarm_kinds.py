@@ -149,7 +149,8 @@ class AlarmKind(StrEnum):
     )
     SCHEDULE = "schedule", AlarmTraits("a task missed its scheduled start", _TASK)
     BACKUP = "backup", AlarmTraits(
-        "a backup failed or is overdue, or no backup location is set", "/volumes#{}"
+        "a backup or its test failed, a backup is overdue, or no backup location is set",
+        "/volumes#{}",
     )
     RESTORE = "restore", AlarmTraits(
         "a restored cluster is still paused, or a lost cluster runs beside its replacement",

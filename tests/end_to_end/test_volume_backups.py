@@ -46,6 +46,7 @@ service "db" {
   image   = "REG/shell:v1"
   command = ["sh", "-c", "[ -e /data/rows ] || echo none > /data/rows; exec sleep 9999"]
   health { command = ["test", "-e", "/data/rows"] }
+  stop_timeout = "100ms"
   volume "db" {
     path = "/data"
     size = "100M"
