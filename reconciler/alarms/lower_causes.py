@@ -51,6 +51,13 @@ def link_to_lower_causes(
     return list(by_id.values())
 
 
+def _breaks_traffic(alarm: Alarm) -> bool:
+    """Return True for an alarm that says that traffic between containers fails."""
+    return (alarm.kind, alarm.part) == (AlarmKind.LINK, "mtu") or (
+        alarm.kind == AlarmKind.MACHINE and alarm.part.startswith("tunnel-")
+    )
+
+
 class _CauseFinder:
     """Finds the ids of the alarms that could explain an alarm, the lowest cause first."""
 
@@ -92,6 +99,8 @@ class _CauseFinder:
 
     def _iter_workload_causes(self, alarm: Alarm, spec: Workload) -> Iterator[str]:
         yield from self._iter_machine_causes(spec)
+        if alarm.kind in (AlarmKind.ERRORS, AlarmKind.TASK):
+            yield from (other.id for other in self._alarms.values() if _breaks_traffic(other))
         for dependency in self._iter_dependencies(spec):
             for kind in (AlarmKind.SERVICE, AlarmKind.ERRORS):
                 other = self._alarms.get(f"{kind}:{dependency.name}")

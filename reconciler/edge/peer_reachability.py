@@ -49,8 +49,6 @@ this process is reading, because an unread reply is still a reply.
 """
 MAX_INITIAL_MISSED_PINGS = 60
 """The larger allowance for a peer that has never replied, whose tunnel may still be starting."""
-SILENT_AFTER_PINGS = 20
-"""A peer that has missed this many pings is reported to the leader. Packet loss stays below it."""
 REROUTE_TIMEOUT_S = 1.0
 """How long aborting requests waits for Envoy to drop the dead peers. A GET is retried only once,
 and would otherwise fail if that retry went to another dead peer.
@@ -121,13 +119,6 @@ class PeerReachabilityMonitor:
             address
             for address, missed in self._missed_pings.items()
             if 0 <= missed <= MAX_MISSED_PINGS
-        ]
-
-    @property
-    def silent(self) -> list[str]:
-        """The addresses of the peers that have not replied for seconds."""
-        return [
-            address for address, missed in self._missed_pings.items() if missed > SILENT_AFTER_PINGS
         ]
 
     @property

@@ -537,6 +537,8 @@ class DeployFailure(ImmutableRecord, frozen=True, kw_only=True):
     logs: tuple[str, ...] = ()
     cancelled: bool = False
     outside: bool = False
+    has_cluster_fault: bool = added_in_format(12, False)
+    """A container failed while a link, node or daemon that it needed was failing."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):

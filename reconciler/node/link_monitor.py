@@ -52,12 +52,11 @@ class LinkMonitor:
         )
         if self.pings is None:
             return LinkReport(closed_ports=closed)
-        reached, silent, limits = self.pings.responsive, self.pings.silent, self.pings.size_limits
+        reached, limits = self.pings.responsive, self.pings.size_limits
         overhead = WIREGUARD_OVERHEAD_BYTES if self._ledger.state.keys else VXLAN_OVERHEAD_BYTES
         peers = [(node.name, self._overlay_address(node)) for node in self._list_peers()]
         return LinkReport(
             reached=tuple(name for name, address in peers if address in reached),
-            silent=tuple(name for name, address in peers if address in silent),
             closed_ports=closed,
             size_limits=tuple(
                 PacketSizeLimit(name, limits[address] + overhead, self._devices.get(name, ""))

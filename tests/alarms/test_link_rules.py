@@ -46,7 +46,7 @@ def test_dropped_large_packets_raise_one_alarm_with_the_size_and_the_command() -
 def test_down_node_that_another_node_reaches_is_not_called_lost() -> None:
     cluster = make_three_node_cluster()
     cluster.submit(c.SetNodeStatus("node-3", "down"))
-    blind, seeing = LinkReport(silent=("node-3",)), LinkReport(reached=("node-1", "node-3"))
+    blind, seeing = LinkReport(), LinkReport(reached=("node-1", "node-3"))
     assert alarms_for(cluster, blind, blind, None)["node:node-3"].line == "mill remove node-3"
     alarm = alarms_for(cluster, blind, seeing, None)["node:node-3"]
     assert "node-1 cannot reach its agent" in alarm.what

@@ -28,6 +28,7 @@ _SIGNAL_EXPLANATIONS: dict[int, str] = {
     signal.SIGFPE: "the program crashed",
     signal.SIGSEGV: "the program crashed",
 }
+UNOBSERVED_EXIT_REASON = "exited while its node's agent was not running"
 _SECCOMP_DENIED_RE = re.compile(
     r"(namespace|unshare|io_uring)[^\n]*(operation not permitted|eperm)|no permissions to creat\w+ "
     r"(a )?new namespace",
@@ -83,7 +84,7 @@ def describe_container_exit(report: AllocReport, spec: Workload | None = None) -
     if report.oom and code in (None, SIGKILL_EXIT_CODE):
         return f"was killed: out of memory{limit_note}"
     if code is None:
-        return "exited while its node's agent was not running"
+        return UNOBSERVED_EXIT_REASON
     if 128 < code <= 128 + signal.SIGRTMAX:  # PHP and ssh exit with 255, which is not a signal
         cause = _SIGNAL_EXPLANATIONS.get(code - 128, "")
         return f"was killed by signal {code - 128}{': ' * bool(cause)}{cause}"

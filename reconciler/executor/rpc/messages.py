@@ -418,13 +418,11 @@ class PacketSizeLimit(VersionedStruct, frozen=True):
 class LinkReport(VersionedStruct, frozen=True, kw_only=True):
     """What a node reaches of the others.
 
-    `reached`: the nodes that answer its pings on the container network. `silent`: those that have
-    not for seconds. `closed_ports`: the TCP ports to which it cannot connect. `size_limits`: the
-    links that drop full-size packets.
+    `reached`: the nodes that answer its pings on the container network. `closed_ports`: the TCP
+    ports to which it cannot connect. `size_limits`: the links that drop full-size packets.
     """
 
     reached: tuple[str, ...] = ()
-    silent: tuple[str, ...] = ()
     closed_ports: tuple[tuple[str, int], ...] = ()
     size_limits: tuple[PacketSizeLimit, ...] = ()
 

@@ -351,6 +351,8 @@ def find_unrecorded_deploy_of_previous_leader(
     if deploy.outcome == "deployed":
         return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
     reason = deploy.failure.reason if deploy.failure else deploy.outcome
+    if deploy.failure and deploy.failure.outside:
+        return make_sync_result_command(source, sha, RetryableFailure(reason))
     return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))
 
 

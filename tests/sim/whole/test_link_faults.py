@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs
@@ -20,6 +21,7 @@ from tests.sim.whole import mutants, stories
 from tests.sim.whole.invariants import serving_endpoints
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.test_holds import send
+from tests.sim.whole.test_unknown_runs import MIGRATE, SourceStory
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 
@@ -159,6 +161,49 @@ def test_singleton_or_unhealthy_database_is_replaced_when_its_node_returns(reaso
             containers = recorder.world.all_nodes[alloc.node].containers
             containers.by_alloc[alloc.id].mark_exited(ContainerExit(1, oom=False))
         assert heal_and_find_database(recorder, alloc).id != alloc.id
+
+    stories.run_story(tell)
+
+
+def end_migration(story: SourceStory, exit_code: int) -> None:
+    story.recorder.until(lambda: any(r.status == "running" for r in story.state.runs.values()))
+    run = next(run for run in story.state.runs.values() if run.status == "running")
+    container = story.world.all_nodes[run.node].containers.by_alloc[run.id]
+    container.mark_exited(ContainerExit(exit_code, oom=False))
+    story.recorder.until(
+        lambda: story.source.status != "deploying" and not story.state.active_deploy
+    )
+
+
+@pytest.mark.parametrize("fault", ["tunnel to the database", "node of the database", "idle node"])
+def test_commit_is_blamed_only_if_nothing_that_it_needs_is_failing(fault: str) -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story, leader = SourceStory(recorder), recorder.wait_for_leader()
+        data, idle = list_followers(recorder)
+        volume = Volume(name="data", path="/data", size_bytes=10**9)
+        db = service("db", volumes=(volume,), nodes=(data.name,))
+        first = story.push(db)
+        recorder.until(lambda: story.source.applied == first)
+        commit = story.push(db, tasks=(replace(MIGRATE, nodes=(leader.name,)),))
+        recorder.until(lambda: any(run.status == "running" for run in story.state.runs.values()))
+        if fault == "tunnel to the database":
+            story.world.cut_tunnels.add((leader.name, data.name))
+            wait(recorder, 3)
+        else:
+            victim = idle if fault == "idle node" else data
+            story.world.crash(victim)
+            recorder.until(lambda: story.state.nodes[victim.name].status == "down")
+        end_migration(story, 1)
+        if fault == "idle node":
+            assert (story.source.status, story.source.quarantined) == ("failing", (commit,))
+            return
+        wait(recorder, 6)
+        assert (story.source.status, len(story.state.runs)) == ("waiting", 1)
+        assert data.name in story.source.reason
+        assert "task:migrate" not in list_alarms(recorder)
+        story.world.heal()
+        end_migration(story, 0)
+        assert story.source.applied == commit
 
     stories.run_story(tell)
 

@@ -10,6 +10,7 @@ import pytest
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.rules import evaluate_alarms
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.leader.nodes.cluster_faults import check_fault_has_ended
 from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -85,6 +86,8 @@ class SourceStory:
 
     async def _run_source_controller(self, process: SimProcess) -> None:
         async def start_deploy(source: Source, commit: CommitManifests, _: SyncOptions) -> str:
+            assert process.leadership.agents is not None
+            check_fault_has_ended(process.ledger, process.leadership.agents, "app", commit.sha)
             origin = DeployTrigger(kind="git", source=source.name, commit=commit.sha)
             return await process.deploys.start(
                 DeployRequest(

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
+from reconciler.executor.leader.nodes.cluster_faults import attribute_failure
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replacement
@@ -109,6 +110,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         )
 
     async def _start_rollback(self, failure: DeployFailure) -> None:
+        failure = attribute_failure(
+            self.ctx.ledger, self.ctx.agents, self.ctx.current_deploy_record, failure
+        )
         log.warning(
             "deploy_failed",
             deploy=self.ctx.deploy_id,

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
-from reconciler.executor.leader.alloc_status import describe_container_exit
+from reconciler.executor.leader.alloc_status import UNOBSERVED_EXIT_REASON, describe_container_exit
 from reconciler.executor.leader.container_start_request import (
     image_pull_request_for,
     task_run_start_request,
@@ -600,7 +600,8 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
 def _may_be_retried(state: State, run: TaskRun) -> bool:
     """Return True if a source may deploy the commit again by itself after this run has failed."""
     if run.status != "lost":
-        return run.node_fault
+        # Without an exit code, its machine restarted before the run could end.
+        return run.node_fault or (run.exit_code is None and run.reason == UNOBSERVED_EXIT_REASON)
     # With an older node in the cluster, nothing would make the retry wait for the run's result.
     return state.all_nodes_support_format(UNKNOWN_CONTAINERS_FORMAT)
 

@@ -1,0 +1,151 @@
+"""Decide whether a failed deploy needed a link, node or daemon that was failing.
+
+Its commit is then not blamed, and its source waits for the fault to end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure
+from reconciler.language.spec import Workload, referenced_service_names
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.volumes import start_blocked_reason
+
+CLUSTER_FAULT_FORMAT = 12
+MAX_FAULT_CHARS = 300
+
+
+def attribute_failure(
+    ledger: Ledger, agents: AgentPool, deploy: Deploy, failure: DeployFailure
+) -> DeployFailure:
+    """Return the failure with its likely cause, if the cluster has a fault that explains it."""
+    state = ledger.state
+    nodes = _list_involved_nodes(state, deploy, failure)
+    if failure.outside or failure.cancelled or not nodes:
+        return failure
+    faults = (
+        *_iter_node_faults(state, agents, nodes),
+        *_iter_lasting_faults(ledger, agents, deploy, nodes),
+    )
+    if not faults:
+        return failure
+    return replace(
+        failure,
+        reason=f"{failure.reason}; the likely cause: {faults[0][:MAX_FAULT_CHARS]}",
+        outside=True,
+        has_cluster_fault=state.all_nodes_support_format(CLUSTER_FAULT_FORMAT),
+    )
+
+
+def check_fault_has_ended(ledger: Ledger, agents: AgentPool, source: str, commit: str) -> None:
+    """Raise Conflict while the fault lasts that made the commit's last deploy fail.
+
+    Each attempt would fail too, and might run a migration again.
+    """
+    state = ledger.state
+    attempts = (
+        deploy
+        for deploy in state.deploys.values()
+        if (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
+        == ("git", source, commit)
+    )
+    deploy = max(attempts, key=lambda deploy: deploy.started_ms, default=None)
+    if deploy is None or deploy.failure is None or not deploy.failure.has_cluster_fault:
+        return
+    # The next attempt avoids a node that takes no containers.
+    nodes = [
+        name
+        for name in _list_involved_nodes(state, deploy, deploy.failure)
+        if state.nodes[name].is_schedulable
+    ]
+    for fault in _iter_lasting_faults(ledger, agents, deploy, nodes):
+        raise Conflict(
+            f"{deploy.id} failed during a fault that has not ended: {fault[:MAX_FAULT_CHARS]}",
+            hint=f"the source then retries by itself; to retry now: mill git sync {source} --retry",
+        )
+
+
+def _list_involved_nodes(state: State, deploy: Deploy, failure: DeployFailure) -> list[str]:
+    """Return the nodes on which the failed containers were started. A build or a pull has none."""
+    containers = [
+        *state.allocs_of_deploy(deploy.id),
+        *(run for run in state.runs.values() if run.deploy == deploy.id),
+    ]
+    started = {item.node for item in containers if item.started_ms and item.node in state.nodes}
+    return sorted(started & {failure.node} if failure.node else started)
+
+
+def _iter_node_faults(state: State, agents: AgentPool, nodes: list[str]) -> Iterator[str]:
+    for name in nodes:
+        agent = agents.get_if_connected(name)
+        if agent is None:
+            yield f"the leader cannot reach {name}"
+        elif agent.heartbeat.runtime_error:
+            yield f"containerd is down on {name}"
+        elif state.nodes[name].fault:
+            yield f"{name}: {state.nodes[name].fault}"
+
+
+def _iter_lasting_faults(
+    ledger: Ledger, agents: AgentPool, deploy: Deploy, nodes: list[str]
+) -> Iterator[str]:
+    """Yield the faults that placement does not avoid.
+
+    A program may connect to any service without declaring it, so every node that serves counts.
+    """
+    state = ledger.state
+    serving = {alloc.node for alloc in state.allocations.values() if alloc.live or alloc.is_unknown}
+    peers = sorted(
+        name
+        for name, node in state.nodes.items()
+        if name == ledger.leader or (name in serving and (node.status != "down" or node.reached_by))
+    )
+    for name in nodes:
+        if (agent := agents.get_if_connected(name)) and agent.heartbeat.edge_error:
+            yield f"the edge of {name} cannot apply the routes"
+        for peer in peers:
+            if peer != name:
+                yield from _iter_link_faults(agents, name, peer)
+                yield from _iter_link_faults(agents, peer, name)
+    for name in sorted(_list_needed_services(state, deploy)):
+        spec = state.live_spec(name)
+        if spec is None or not spec.replicas or any(state.active_allocs_of_service(name)):
+            continue
+        is_served = any(
+            alloc.service == name and state.nodes[alloc.node].reached_by
+            for alloc in state.allocations.values()
+            if alloc.is_unknown
+        )
+        if not is_served and (reason := start_blocked_reason(state, spec)[0]):
+            yield f"{name} is down: {reason}"
+
+
+def _iter_link_faults(agents: AgentPool, source: str, target: str) -> Iterator[str]:
+    agent = agents.get_if_connected(source)
+    links = agent.heartbeat.links if agent else None
+    if links is None:
+        return
+    if target not in links.reached:
+        yield f"containers on {source} cannot reach {target}"
+    if any(limit.node == target for limit in links.size_limits):
+        yield f"the network between {source} and {target} drops large packets"
+
+
+def _list_needed_services(state: State, deploy: Deploy) -> set[str]:
+    """Return the services that the deploy's workloads name, and those of the same source."""
+    specs: list[Workload | None] = [
+        *(state.specs.get(change.spec_hash) for change in deploy.changes),
+        *(state.task_specs.get(change.spec_hash) for change in deploy.tasks),
+    ]
+    names = {
+        name for name, service in state.services.items() if service.owner == deploy.origin.source
+    }
+    for spec in filter(None, specs):
+        names.update(getattr(spec, "depends_on", ()), referenced_service_names(spec))
+    return names
