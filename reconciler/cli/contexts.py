@@ -234,6 +234,22 @@ def remove_address_from_context(name: str, address: str) -> bool:
     return False
 
 
+def replace_node_address(data: str, old: str, new: str) -> None:
+    """Update the contexts of this machine's node, whose API has moved to another host:port."""
+    if old == new or not contexts_file_path().exists():
+        return
+    with _edit_contexts() as saved:
+        for name, cluster in saved.clusters.items():
+            if cluster.data == data:
+                addresses = tuple(
+                    address.removesuffix(old) + new
+                    if address.rpartition("//")[2] == old
+                    else address
+                    for address in cluster.addresses
+                )
+                saved.clusters[name] = replace(cluster, addresses=addresses)
+
+
 @contextlib.contextmanager
 def _edit_contexts() -> Iterator[SavedContexts]:
     """Yield the contexts for editing under a file lock, and then save them atomically."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from reconciler.executor.containerd import containers
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.machine.address_change import change_address, check_machine_has_address
 from reconciler.machine.installation import NodeInstallation, acquire_agent_lock_file
 from reconciler.machine.teardown import (
     create_containerd_client,
@@ -75,9 +76,11 @@ def run_agent(
     *,
     recover: bool = False,
     rejoin: bool = False,
+    advertise: str = "",
+    on_address_changed: Callable[[str, str], None] = lambda _old, _new: None,
 ) -> int:
     """Run the node's agent. Return 0 after a requested stop or a removal, or log the reason and
-    return 1.
+    return 1. `advertise` is the node's new IP address, if it has changed.
     """
     set_up_node_process()
     with acquire_agent_lock_file(installation):
@@ -89,6 +92,12 @@ def run_agent(
                     at=str(installation.data_dir),
                     hint="clean up this machine with: mill leave; it can then join again",
                 )
+            if advertise:
+                old = config.local_peer.api_address
+                config = asyncio.run(
+                    change_address(installation, config, advertise, is_recovering=recover)
+                )
+                on_address_changed(old, config.local_peer.api_address)
             if recover:
                 _recover_as_single_voter(config)
             if rejoin:
@@ -96,6 +105,7 @@ def run_agent(
                 log.warning("log_moved_aside", node=config.name, to=", ".join(moved))
             Path(config.run).mkdir(mode=0o700, parents=True, exist_ok=True)
             asyncio.run(_prepare_network(config))
+            check_machine_has_address(config)
         except (MillError, OSError) as error:
             log_node_failure(config, error)
             return 1

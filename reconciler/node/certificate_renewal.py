@@ -11,7 +11,8 @@ import structlog
 from reconciler.errors import MillError, Unavailable
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.pki.certificates import NodeIdentity
+from reconciler.node.config import PeerConfig
+from reconciler.pki.certificates import NodeIdentity, certificate_ip_addresses
 
 if TYPE_CHECKING:
     from reconciler.executor.rpc.grpc_channels import PeerCredentials
@@ -30,13 +31,17 @@ MAX_CHECK_INTERVAL_S = 300.0
 MAX_RETRY_DELAY_S = 60.0
 """The delay between attempts. It is shorter if the certificate is about to expire."""
 MIN_RETRY_DELAY_S = 0.5
+NEW_ADDRESS_RETRY_DELAY_S = 2.0
 
 ReloadCertificate = Callable[[bytes, bytes, bytes], None]
 """A callback that uses a new CA, certificate and key (PEM) for future connections."""
 
 
 class NodeCertificateRenewer:
-    """Renews one node's certificate, and passes each new one to `reload_callbacks` in order."""
+    """Renews one node's certificate, and passes each new one to `reload_callbacks` in order.
+
+    The certificate is also renewed if it is not valid for the address of `local_peer`.
+    """
 
     def __init__(
         self,
@@ -44,13 +49,17 @@ class NodeCertificateRenewer:
         identity: NodeIdentity,
         credentials: PeerCredentials,
         reload_callbacks: tuple[ReloadCertificate, ...],
+        local_peer: PeerConfig | None = None,
     ) -> None:
+        self._local_peer = local_peer
         self._ledger = ledger
         self._identity = identity
         self._credentials = credentials
         self._reload_callbacks = reload_callbacks
 
     async def run(self) -> None:
+        if self._local_peer is not None:
+            await self._renew_for_new_address(self._local_peer)
         while True:
             due_s = self._identity.seconds_until_renewal()
             if due_s > 0 and not self._is_from_the_future():
@@ -77,6 +86,21 @@ class NodeCertificateRenewer:
                 await asyncio.sleep(
                     max(MIN_RETRY_DELAY_S, min(MAX_RETRY_DELAY_S, remaining_s / 20))
                 )
+
+    async def _renew_for_new_address(self, local: PeerConfig) -> None:
+        """Renew once the leader, which signs the address in the state, knows the new one."""
+        while local.host not in certificate_ip_addresses(self._identity.identity.cert_pem):
+            await self._ledger.wait_until(
+                lambda state: (
+                    local.name in state.nodes
+                    and state.nodes[local.name].agent == local.agent_address
+                )
+            )
+            try:
+                await self.renew_now()
+            except (MillError, OSError) as error:
+                log.warning("renewal_failed", reason=str(error))
+            await asyncio.sleep(NEW_ADDRESS_RETRY_DELAY_S)
 
     def _is_from_the_future(self) -> bool:
         """Return True if the certificate is not valid yet, although this node's clock is right."""

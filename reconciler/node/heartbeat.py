@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +20,7 @@ from reconciler.executor.rpc.messages import (
     ClosedRouteReport,
     FailureReport,
     Heartbeat,
+    MachineFault,
     MachineUsage,
     VolumeSpaceReport,
 )
@@ -32,6 +34,7 @@ from reconciler.node.link_monitor import LinkMonitor
 from reconciler.node.log_export_launcher import LogExportLauncher
 from reconciler.node.network_sync import NetworkPolicyController, TunnelController
 from reconciler.node.resources.monitor import ResourceMonitor
+from reconciler.node.restored_disk import check_for_old_volumes
 from reconciler.pki.certificates import NodeIdentity
 from reconciler.raft.async_replica import RaftReplica
 from reconciler.util.bounded_call import BoundedCall
@@ -49,6 +52,7 @@ class _FileReadings(NamedTuple):
     space: VolumeSpaceReport | None
     usage: MachineUsage | None
     cdi_devices: tuple[str, ...]
+    old_volumes: MachineFault | None = None
 
 
 class HeartbeatBuilder(msgspec.Struct, kw_only=True):
@@ -99,7 +103,12 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
 
     def _read_files(self) -> _FileReadings:
         return _FileReadings(
-            self.volumes.report_disk_space(), self.resources.report(), list_device_names()
+            self.volumes.report_disk_space(),
+            self.resources.report(),
+            list_device_names(),
+            check_for_old_volumes(
+                Path(self.config.data) / "log", self.ledger.state, self.config.name
+            ),
         )
 
     def _build_full(self) -> Heartbeat:
@@ -149,7 +158,12 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
             use=files.usage,
             certificate_expires_ms=self.identity_store.expires_ms,
-            faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
+            faults=(
+                *self.host_monitor.faults,
+                *self.firewall_monitor.faults,
+                *self.tunnels.faults,
+                *filter(None, [files.old_volumes]),
+            ),
             advisories=self.optional_features.list_missing(),
             cdi_devices=files.cdi_devices,
             log_exports=self.log_exports.list_reports(),

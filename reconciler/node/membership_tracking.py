@@ -79,16 +79,20 @@ async def persist_node_addresses(ledger: Ledger, config: NodeConfig) -> None:
 
 
 def peer_api_urls(config: NodeConfig) -> tuple[str, ...]:
-    """Return the other nodes' API URLs: the saved ones, or else those from the
-    join configuration.
-    """
-    saved = _load_saved_addresses(config)
-    if saved is None:
-        # Every machine has the same ports.
-        apis = tuple(f"{member.host}:{config.local_peer.api_port}" for member in config.members)
-    else:
-        apis = tuple(address.api for address in saved)
-    return tuple(f"https://{api}" for api in apis)
+    """Return the API URLs of the other nodes that this node knows."""
+    return tuple(f"https://{peer.api}" for peer in list_known_peers(config))
+
+
+def list_known_peers(config: NodeConfig) -> list[SavedNodeAddress]:
+    """Return the other nodes: the saved ones, or else those from the join configuration."""
+    saved, api_port = _load_saved_addresses(config), config.local_peer.api_port
+    if saved is not None:
+        return saved
+    # Every machine has the same ports.
+    return [
+        SavedNodeAddress(member.name, f"{member.host}:{api_port}", f"{member.host}:{member.port}")
+        for member in config.members
+    ]
 
 
 def move_raft_log_aside_for_rejoin(config: NodeConfig) -> list[str]:

@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -80,6 +81,7 @@ from reconciler.executor.leader.builds import BuildOutputReader
 from reconciler.executor.leader.clock_correction import MajorityClock
 from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
+from reconciler.executor.leader.nodes.address_change import CHANGE_ADDRESS_RPC, change_node_address
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
@@ -243,7 +245,10 @@ class NodeServer:
             config, self.ledger, self.logs, self._decrypt_secret, self.clock
         )
         self.containerd_supervisor = ContainerdSupervisor(
-            config.containerd_dir, self._send_heartbeat_now
+            config.containerd_dir,
+            self._send_heartbeat_now,
+            # The nodes of mill dev share their daemon, and cannot pause each other's starts.
+            self._pause_container_starts if config.overlay != "hub" else None,
         )
         self._create_network_controllers(config)
         self.volumes = NodeVolumeManager(
@@ -371,7 +376,11 @@ class NodeServer:
         self.leadership.list_alarms = lambda state: compute_active_alarms(state, backend)
         api = ApiServer(backend, ui=WebUiApp)
         renewal = NodeCertificateRenewer(
-            self.ledger, self.identity_store, self.credentials, self._certificate_reloaders(api)
+            self.ledger,
+            self.identity_store,
+            self.credentials,
+            self._certificate_reloaders(api),
+            self.config.local_peer if self.config.overlay == "vxlan" else None,
         )
         try:
             async with asyncio.TaskGroup() as group:
@@ -696,6 +705,9 @@ class NodeServer:
         assert self.metrics is not None, "made with the runtime"
         await self.metrics.run()
 
+    def _pause_container_starts(self) -> AbstractAsyncContextManager[None]:
+        return self.supervisor.pause_starts() if self.supervisor else nullcontext()
+
     def _send_heartbeat_now(self) -> None:
         """Send a heartbeat at once, because the node's reported status has changed."""
         if self.agent is not None:
@@ -760,6 +772,7 @@ class NodeServer:
         handlers: RpcHandlers = {
             HEALTHY_ALLOCS_RPC: supervisor.list_healthy_allocs,
             **self.ca.rpc_handlers,
+            CHANGE_ADDRESS_RPC: partial(change_node_address, self.ledger),
             BACKUP_JOB_RPC: self._create_backup_jobs(runtime, supervisor).stream_reports,
             **(
                 {METRICS_RPC: self.metrics.collect, COUNT_RESPONSES: self.metrics.count_responses}

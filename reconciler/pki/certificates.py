@@ -205,6 +205,14 @@ def certificate_dns_names(cert_pem: bytes) -> tuple[str, ...]:
     return tuple(names.value.get_values_for_type(x509.DNSName))
 
 
+def certificate_ip_addresses(cert_pem: bytes) -> tuple[str, ...]:
+    """Return the IP addresses for which a node certificate is valid."""
+    names = x509.load_pem_x509_certificate(cert_pem).extensions.get_extension_for_class(
+        x509.SubjectAlternativeName
+    )
+    return tuple(map(str, names.value.get_values_for_type(x509.IPAddress)))
+
+
 def certificate_expiry_time(cert_pem: bytes) -> datetime.datetime:
     """Return the certificate's expiry time in UTC."""
     return x509.load_pem_x509_certificate(cert_pem).not_valid_after_utc

@@ -19,7 +19,11 @@ from pysyncobj.syncobj import _RAFT_STATE
 from reconciler.errors import MillError
 from reconciler.raft import messages, snapshot
 from reconciler.raft.disk import Disk
-from reconciler.raft.disk_and_quorum_recovery import RejoinProtocol, is_rejoining
+from reconciler.raft.disk_and_quorum_recovery import (
+    RejoinProtocol,
+    is_rejoining,
+    mark_log_as_outdated,
+)
 from reconciler.raft.errors import (
     LogFailedError,
     MembershipChangeInProgressError,
@@ -88,7 +92,7 @@ class RaftNode(SyncObjAdapter):
     ) -> None:
         self.journal, self.snapshots = components.journal, components.snapshots
         self.machine, self.listener = components.machine, components.listener
-        self._archive = components.archive
+        self._archive, self._disk = components.archive, components.disk
         self.transport, self._io_poller = components.transport, components.poller
         self.timing = timing
         self.elections, self.reads = PreVoteElectionGuard(self), ReadIndexTracker(self)
@@ -149,6 +153,12 @@ class RaftNode(SyncObjAdapter):
         self.elections.on_leader_message()
         heartbeat = {"type": "append_entries", "term": term, "commit_index": self.commit_index}
         self._onMessage(peer, heartbeat)
+
+    def rejoin_with_outdated_log(self) -> None:
+        """Start to rejoin, because the log lacks entries that this node has acknowledged."""
+        if self.rejoin is None and len(self.members.last_committed.all_members) > 1:
+            mark_log_as_outdated(self._disk)
+            self.rejoin = RejoinProtocol(self, self._disk)
 
     def send_heartbeat(self) -> None:
         self._SyncObj__sendAppendEntries()

@@ -68,6 +68,8 @@ if TYPE_CHECKING:
 
 
 REJOIN_MARKER_FILE = "rejoin"
+OLD_DISK_MARKER_FILE = "old-disk"
+"""Exists once the log was found to lack entries that this node had acknowledged."""
 TERM_REQUEST_INTERVAL_S = 0.3
 
 _log = logging.getLogger(__name__)
@@ -112,6 +114,28 @@ def move_log_aside(disk: Disk) -> list[str]:
             moved.append(disk.full_path_of(f"{name}.damaged-{number}"))
     disk.sync_directory()
     return moved
+
+
+def mark_log_as_outdated(disk: Disk) -> None:
+    """Keep a node whose disk is an older copy from voting until it has caught up. Its entries are
+    valid, but it has forgotten later entries and votes. Raises DiskFailedError.
+    """
+    for name in (REJOIN_MARKER_FILE, OLD_DISK_MARKER_FILE):
+        try:
+            replace_file_atomically(disk, name, (b"1",))
+        except OSError as error:
+            path = disk.full_path_of(name)
+            raise DiskFailedError("cannot write to the Raft log directory", error, path) from error
+
+
+def read_stored_voters(directory: Path) -> tuple[str, ...]:
+    """Return the voters that a stopped node last knew, or () if it has stored no membership."""
+    disk = OsDisk(directory)
+    try:
+        membership = load_membership(disk)
+    finally:
+        disk.close()
+    return tuple(member.name for member in membership.voters) if membership else ()
 
 
 def has_raft_log(directory: Path) -> bool:

@@ -21,6 +21,7 @@ from reconciler.raft.messages import (
     AppendEntries,
     AppendResponse,
     HigherTermNotice,
+    RaftMessage,
     SnapshotChunk,
 )
 from reconciler.raft.pysyncobj_adapter import pysyncobj_monotonic_time
@@ -43,6 +44,22 @@ COMMIT_NOTICE_DELAY_S = 0.002
 LEARNER_BATCH_INTERVAL_S = 0.05
 """The minimum interval between commit notices to learners. No commit waits for a learner, so a
 burst of entries costs each of them one message, one sync and one update of its edge."""
+
+
+_REMINDER_TERM = 0
+"""With this `prev_term`, which no entry after the first has, `prev_index` reminds a follower of the
+last entry that it has acknowledged in this term. Its log cannot end before that, unless its disk
+was replaced by an older copy. An older version takes the message for an ordinary mismatch.
+"""
+
+
+def is_reminder(message: RaftMessage) -> bool:
+    """Return True if a message only names the last entry that its recipient has acknowledged."""
+    return (
+        isinstance(message, AppendEntries)
+        and message.prev_term == _REMINDER_TERM
+        and message.prev_index > 1
+    )
 
 
 class _SnapshotTransfer:
@@ -203,6 +220,8 @@ class LogReplication:
             # Back up once for a whole pipeline of rejections, not once for each.
             self._stale_rejections_until[peer.id] = self.next_number - 1
             self._transfers.pop(peer.id, None)
+            if ack.next_index <= raft.match_index[peer]:
+                self._remind_of_acknowledged_entries(peer)
             probe = max(ack.next_index, raft.match_index[peer] + 1)
             raft.next_index[peer] = probe
             if self._probe_index.get(peer.id) != probe:
@@ -217,6 +236,12 @@ class LogReplication:
         if raft.next_index[peer] <= due_index or peer.id in self._transfers:
             self.send(peer)
 
+    def _remind_of_acknowledged_entries(self, peer: RaftPeer) -> None:
+        raft = self._raft
+        if (matched := raft.match_index.get(peer, 0)) > 1:
+            reminder = AppendEntries(raft.term, 0, 0, matched, _REMINDER_TERM, [])
+            raft.transport.transmit(peer, reminder)
+
     def cancel_snapshot_transfers(self) -> None:
         """Cancel all snapshot transfers, because a newer snapshot replaced the one being sent."""
         self._transfers.clear()
@@ -225,6 +250,7 @@ class LogReplication:
         raft = self._raft
         transfer = self._transfers.get(peer.id)
         if transfer is None:
+            self._remind_of_acknowledged_entries(peer)  # the snapshot would hide a loss
             data = raft.snapshots.read()
             if data is None:
                 raise LogFailedError(
@@ -266,6 +292,11 @@ class LogReplication:
         """Append the leader's entries if the logs match, or reply with the index to retry from."""
         _check_entries(message)
         raft = self._raft
+        if is_reminder(message):
+            # The leader of a later term may have truncated the log.
+            if message.term >= raft.term and raft.journal.last_entry.index < message.prev_index:
+                raft.rejoin_with_outdated_log()
+            return
         if not self._accept_leader(peer, message.term):
             return
         journal = raft.journal

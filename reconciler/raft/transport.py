@@ -42,6 +42,9 @@ _RECEIVE_BYTES = 64 << 10
 _SEND_BYTES = 256 << 10
 _FRAME_LENGTH = struct.Struct("<I")
 
+OUT_OF_TURN_DIAL_S = 10.0
+"""Rare, because two connections that are dialled at the same time replace each other."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -170,7 +173,25 @@ class TlsTransport(PeerTransport):
                     self._dialled_at[name] = now
                     self._dial(member)
                 deadlines.append(self._dialled_at[name] + timing.redial_s)
+            elif self._must_dial_out_of_turn(name):
+                if now - self._dialled_at.setdefault(name, now) >= OUT_OF_TURN_DIAL_S:
+                    self._dialled_at[name] = now
+                    self._dial(member)
+                deadlines.append(self._dialled_at[name] + OUT_OF_TURN_DIAL_S)
         return min(deadlines)
+
+    def _must_dial_out_of_turn(self, name: str) -> bool:
+        """Return True if this node is the only voter, and has no connection to the member.
+
+        The member should dial, but no other node could tell it that this one has a new address.
+        """
+        members = self.raft.members
+        return (
+            not members.voters
+            and members.is_voter
+            and name not in self._dialled
+            and RaftPeer(name) not in self._connected
+        )
 
     def _check_established_connections(self, now: float) -> float:
         """Ping and time out the peers as due, and return the time of the next check."""

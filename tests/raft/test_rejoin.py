@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,39 @@ async def test_rejoining_node_waits_for_term_of_every_other_member(tmp_path: Pat
         )
         await _write_range(cluster, 5, 8)
         assert len(await cluster.wait_for_agreement()) == 8
+
+
+@pytest.mark.parametrize("snapshot_bytes", [8 << 20, 2000], ids=["entries", "snapshot"])
+async def test_node_on_an_older_copy_of_its_disk_rejoins_before_it_votes(
+    tmp_path: Path, snapshot_bytes: int
+) -> None:
+    async with running_cluster(tmp_path, 5, snapshot_bytes=snapshot_bytes) as cluster:
+        await _write_range(cluster, 0, 3)
+        name, absent, *_ = map(cluster.name_of, cluster.followers())
+        rejoin, old_disk = (
+            tmp_path / name / file
+            for file in (
+                disk_and_quorum_recovery.REJOIN_MARKER_FILE,
+                disk_and_quorum_recovery.OLD_DISK_MARKER_FILE,
+            )
+        )
+        await cluster.stop(name)
+        shutil.copytree(tmp_path / name, tmp_path / "copy")
+        await cluster.start(name)
+        await _write_range(cluster, 3, 30)
+        await cluster.wait_for_agreement()
+        assert not old_disk.exists(), "an ordinary start"
+        await cluster.stop(name, absent)
+        await _write_range(cluster, 30, 50)
+        shutil.rmtree(tmp_path / name)
+        (tmp_path / "copy").rename(tmp_path / name)
+        await cluster.start(name)
+        await wait_until(old_disk.exists, "it has noticed")
+        await _write_range(cluster, 50, 52)
+        assert rejoin.exists(), "it may have voted for the absent node"
+        await cluster.start(absent)
+        await wait_until(lambda: not rejoin.exists(), "it has rejoined")
+        assert len(await cluster.wait_for_agreement()) == 52
 
 
 async def _wait_for_election(cluster: ReplicaCluster, timeout_s: float) -> None:

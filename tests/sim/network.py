@@ -10,9 +10,13 @@ from __future__ import annotations
 import hashlib
 import heapq
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from reconciler.raft.messages import decode_raft_message
+from reconciler.raft.replication import is_reminder
 
 ACK_TAG = b"\x05"  # the second byte of an encoded `Ack`
+MAX_REMINDER_BYTES = 16
 BULK_BYTES = 1000  # snapshots and long batches, which are likely to be stale if they arrive late
 
 
@@ -47,6 +51,9 @@ class SimNetwork:
         self, now_s: float, source: str, target: str, epochs: tuple[int, int], data: bytes
     ) -> None:
         """Queue a message for delivery. A message sent into a partition is lost."""
+        if len(data) < MAX_REMINDER_BYTES and is_reminder(decode_raft_message(data)):
+            self._send_reminder(InFlightMessage(now_s, 0, source, target, epochs, data))
+            return
         copies = 1
         if self.unreliable:
             copies = self._rng.choices((0, 1, 2), (4, 90, 6))[0]
@@ -64,6 +71,16 @@ class SimNetwork:
             heapq.heappush(
                 self._in_flight, InFlightMessage(at_s, self._sequence, source, target, epochs, data)
             )
+
+    def _send_reminder(self, message: InFlightMessage) -> None:
+        """Queue a reminder without a draw from `_rng`. It has no effect on an intact disk, so the
+        seeds that are known to detect a mutant stay valid.
+        """
+        self._sequence += 1
+        at_s = max(message.at_s, self._last_at.get((message.source, message.target), 0.0))
+        if self.unreliable:
+            at_s += self._sequence % 8  # late enough to span elections
+        heapq.heappush(self._in_flight, replace(message, at_s=at_s, sequence=self._sequence))
 
     def pop_due(self, now_s: float) -> list[InFlightMessage]:
         """Remove and return the messages that have arrived by now, in order."""

@@ -9,6 +9,7 @@ import re
 import socket
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -383,12 +384,19 @@ def join_existing_cluster(
     is_flag=True,
     help="Restore this node's lost or damaged Raft log from the other nodes",
 )
+@click.option(
+    "--advertise",
+    default="",
+    metavar="IP",
+    help="New IPv4 address of this machine, if it has changed",
+)
 @click.option("--unit", is_flag=True, help="Print the agent's systemd unit and exit")
 @trusted_proxies_option(envvar="MILL_TRUSTED_PROXIES")
 def run_node_agent(
     data: Path,
     recover: bool,
     rejoin: bool,
+    advertise: str,
     unit: bool,
     trusted: tuple[str, ...],
 ) -> int:
@@ -404,10 +412,14 @@ def run_node_agent(
     from reconciler.util.optional_imports import TERMINAL_LIBRARIES, hide_modules
 
     with hide_modules(*TERMINAL_LIBRARIES):
-        from reconciler.machine.installation import NodeInstallation, check_prerequisites
+        from reconciler.machine.installation import (
+            NodeInstallation,
+            check_prerequisites,
+            resolve_advertise_address,
+        )
 
     if unit:
-        reject_options("recover", "rejoin", beside="--unit")
+        reject_options("recover", "rejoin", "advertise", beside="--unit")
         reject_options("trusted", beside="--unit; set MILL_TRUSTED_PROXIES in the unit instead")
         from reconciler.machine.installation import build_agent_command_line, render_systemd_unit
 
@@ -425,6 +437,7 @@ def run_node_agent(
         )
     installation = NodeInstallation(data)
     config = installation.load_config()
+    advertise = advertise and resolve_advertise_address(advertise)
     _leave_private_mounts()
     if recover:
         _confirm_recovery(installation, config)
@@ -434,7 +447,14 @@ def run_node_agent(
         from reconciler.machine.agent_main import run_agent
 
     config = replace(config, trusted_proxies=trusted)
-    return run_agent(installation, config, recover=recover, rejoin=rejoin)
+    return run_agent(
+        installation,
+        config,
+        recover=recover,
+        rejoin=rejoin,
+        advertise=advertise,
+        on_address_changed=partial(contexts.replace_node_address, str(installation.data_dir)),
+    )
 
 
 @click.command("leave", cls=MillCommand)

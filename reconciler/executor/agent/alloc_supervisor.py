@@ -7,7 +7,7 @@ import contextlib
 import os
 import signal
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from itertools import count
 from pathlib import Path
 
@@ -57,6 +57,7 @@ log = structlog.get_logger()
 
 MAX_CONCURRENT_STARTS = max(4, 2 * (os.cpu_count() or 1))
 """More concurrent starts would only compete for the same CPUs and all finish late."""
+PAUSE_STARTS_TIMEOUT_S = 30.0
 ACTOR_RETRY_DELAY_S = 0.5
 LEASE_DURATION_S = 10.0
 """How long the lease lasts after an acknowledged heartbeat was sent (design: Living on)."""
@@ -331,6 +332,18 @@ class AllocSupervisor:
     def list_paused_allocs(self) -> tuple[str, ...]:
         """Return the allocations that the agent has deliberately paused, sorted by ID."""
         return tuple(sorted(filter(self.is_paused, self._pause_counts)))
+
+    @contextlib.asynccontextmanager
+    async def pause_starts(self) -> AsyncIterator[None]:
+        """Let no container start during the block. Wait for the starts in progress, unless they
+        hang.
+        """
+        async with contextlib.AsyncExitStack() as slots:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PAUSE_STARTS_TIMEOUT_S):
+                    for _ in range(MAX_CONCURRENT_STARTS):
+                        await slots.enter_async_context(self._start_slots)
+            yield
 
     def is_wanted(self, alloc: str) -> bool:
         """Return True if this node has the allocation, and has not been asked to stop it."""

@@ -23,6 +23,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from itertools import pairwise
 from pathlib import Path
 
@@ -423,6 +424,7 @@ def _unmount_below(directory: Path) -> None:
 
 HEALTH_CHECK_INTERVAL_S, UNHEALTHY_CHECK_INTERVAL_S = 30.0, 10.0
 """How often to check that a running daemon still responds. An exit is noticed at once."""
+UPGRADE_CHECK_INTERVAL_S = 6.0
 RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
 
 
@@ -430,10 +432,17 @@ class ContainerdSupervisor:
     """A supervisor that restarts containerd whenever it exits.
 
     `error` is the reason why containers cannot be started, or "" if the daemon is healthy.
-    `on_change` is called when `error` changes.
+    `on_change` is called when `error` changes. With `pause_starts`, the daemon is also replaced
+    after a package upgrade, because the new shim may not work with it.
     """
 
-    def __init__(self, directory: Path, on_change: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        on_change: Callable[[], None] = lambda: None,
+        pause_starts: Callable[[], AbstractAsyncContextManager[None]] | None = None,
+    ) -> None:
+        self._pause_starts = pause_starts
         self._directory = directory
         self._on_change = on_change
         self.error = ""
@@ -455,23 +464,44 @@ class ContainerdSupervisor:
                 self._set_error(str(error))
                 await asyncio.sleep(delay_s)
                 delay_s = min(delay_s * 2, MAX_RETRY_DELAY_S)
+            else:
+                self.outdated_reason = ""
 
     async def _watch(self, pid: int) -> None:
         """Check periodically that the daemon responds, until it exits."""
         exited = asyncio.ensure_future(wait_for_exit(pid))
+        program = _identify_program()
         try:
             while not exited.done():
+                if self._pause_starts is not None and (current := _identify_program()) != program:
+                    program = current
+                    async with self._pause_starts():
+                        await self._replace_outdated_daemon()
+                    if await asyncio.to_thread(find_daemon_pid, self._directory) != pid:
+                        return
                 if await asyncio.to_thread(is_daemon_responding, self._directory):
                     self._set_error("")
                 elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
                     self._set_error(f"it is not responding (process {pid})")
                 interval_s = UNHEALTHY_CHECK_INTERVAL_S if self.error else HEALTH_CHECK_INTERVAL_S
                 await wait_for_first_completed(
-                    asyncio.shield(exited), sleep_until_next_tick(interval_s)
+                    asyncio.shield(exited),
+                    sleep_until_next_tick(interval_s),
+                    *([_wait_for_upgrade(program)] if self._pause_starts else []),
                 )
             exited.result()
         finally:
             exited.cancel()
+
+    async def _replace_outdated_daemon(self) -> None:
+        """Restart the daemon from the new program. If it does not start, `run` keeps trying."""
+        log.info("containerd_upgraded", at=str(self._directory))
+        try:
+            self.outdated_reason = await asyncio.to_thread(stop_daemon_if_outdated, self._directory)
+            await asyncio.to_thread(start_daemon, self._directory)
+        except (MillError, OSError, subprocess.SubprocessError) as error:
+            self.outdated_reason = str(error)
+        self._on_change()
 
     def _set_error(self, error: str) -> None:
         if error != self.error:
@@ -481,6 +511,19 @@ class ContainerdSupervisor:
             else:
                 log.info("containerd_up", at=str(self._directory))
             self._on_change()
+
+
+def _identify_program() -> tuple[int, int] | None:
+    """Return a value that changes when the installed containerd is replaced; None without one."""
+    with contextlib.suppress(OSError):
+        status = os.stat(shutil.which("containerd") or "")
+        return status.st_ino, status.st_mtime_ns
+    return None
+
+
+async def _wait_for_upgrade(program: tuple[int, int] | None) -> None:
+    while _identify_program() == program:
+        await sleep_until_next_tick(UPGRADE_CHECK_INTERVAL_S)
 
 
 # -- limits that containers inherit from the daemon: OOM score, open files, capabilities -----------

@@ -1,8 +1,11 @@
 """The supervisor restarts containerd when it exits, and reports it as down in the meantime."""
 
 import asyncio
+import contextlib
 import os
+import shutil
 import signal
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -48,6 +51,40 @@ async def test_daemon_start_failure_is_reported_until_it_recovers(tmp_path: Path
         blocking_file.unlink()
         await wait_until(lambda: supervisor.error == "", "it runs")
         assert daemon.find_daemon_pid(daemon_dir) is not None
+    finally:
+        supervisor_task.cancel()
+        await asyncio.gather(supervisor_task, return_exceptions=True)
+        daemon.purge_daemon(daemon_dir)
+
+
+async def test_upgraded_daemon_is_replaced_while_starts_are_paused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, program = shutil.which("containerd") or "", tmp_path / "containerd"
+    daemon_dir, pids = tmp_path / "daemon", []
+    shutil.copy(original, program)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(daemon, "UPGRADE_CHECK_INTERVAL_S", 0.05)
+
+    @contextlib.asynccontextmanager
+    async def pause_starts() -> AsyncIterator[None]:
+        pids.append(daemon.find_daemon_pid(daemon_dir))
+        yield
+        pids.append(daemon.find_daemon_pid(daemon_dir))
+
+    supervisor = ContainerdSupervisor(daemon_dir, pause_starts=pause_starts)
+    supervisor.error = "not checked yet"
+    first = daemon.start_daemon(daemon_dir)
+    supervisor_task = asyncio.create_task(supervisor.run())
+    try:
+        await wait_until(lambda: not supervisor.error, "it is watched")
+        upgraded = Path(shutil.copy(original, tmp_path / "new"))
+        os.truncate(upgraded, upgraded.stat().st_size + 1)
+        upgraded.replace(program)  # as dpkg does
+        await wait_until(lambda: len(pids) == 2, "it is replaced")
+        assert pids[0] == first
+        assert program.samefile(f"/proc/{pids[1]}/exe")
+        assert supervisor.outdated_reason == ""
     finally:
         supervisor_task.cancel()
         await asyncio.gather(supervisor_task, return_exceptions=True)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.fsm.state import State
+from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.spec import Workload, referenced_service_names
 from reconciler.ledger.replicated_state import Ledger
@@ -73,7 +73,7 @@ def check_fault_has_ended(ledger: Ledger, agents: AgentPool, source: str, commit
 
 def _list_involved_nodes(state: State, deploy: Deploy, failure: DeployFailure) -> list[str]:
     """Return the nodes on which the failed containers were started. A build or a pull has none."""
-    containers = [
+    containers: list[AllocOrRun] = [
         *state.allocs_of_deploy(deploy.id),
         *(run for run in state.runs.values() if run.deploy == deploy.id),
     ]

@@ -36,8 +36,8 @@ def build_witness_update(state: State, agents: AgentPool, node: Node) -> c.SetNo
     witnesses = _list_witnesses(agents, node.name)
     if bool(witnesses) == bool(node.reached_by):
         return None
-    command = c.SetNodeWitnesses(node.name, witnesses)
-    return command if state.all_nodes_support_format(command.__since__) else None
+    is_supported = state.all_nodes_support_format(UNKNOWN_CONTAINERS_FORMAT)
+    return c.SetNodeWitnesses(node.name, witnesses) if is_supported else None
 
 
 def _list_witnesses(agents: AgentPool, node: str) -> tuple[str, ...]:
