@@ -529,6 +529,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "version": _MACHINE,
         "fault": _MACHINE,
         "cdi_devices": _MACHINE,
+        "reached_by": _MACHINE,
     },
     VolumeRecord: {
         "name": None,

@@ -20,6 +20,7 @@ from reconciler.errors import MillError
 from reconciler.raft import messages, snapshot
 from reconciler.raft.disk import Disk
 from reconciler.raft.disk_and_quorum_recovery import (
+    LogPosition,
     RejoinProtocol,
     is_rejoining,
     mark_log_as_outdated,
@@ -154,11 +155,16 @@ class RaftNode(SyncObjAdapter):
         heartbeat = {"type": "append_entries", "term": term, "commit_index": self.commit_index}
         self._onMessage(peer, heartbeat)
 
-    def rejoin_with_outdated_log(self) -> None:
-        """Start to rejoin, because the log lacks entries that this node has acknowledged."""
+    def rejoin_with_outdated_log(self, missing: LogPosition) -> bool:
+        """Start to rejoin, because a leader of that term has named an entry that the log lacks.
+
+        Return True if this node now abstains from elections.
+        """
         if self.rejoin is None and len(self.members.last_committed.all_members) > 1:
             mark_log_as_outdated(self._disk)
             self.rejoin = RejoinProtocol(self, self._disk)
+            self.rejoin.reminder = missing
+        return self.rejoin is not None
 
     def send_heartbeat(self) -> None:
         self._SyncObj__sendAppendEntries()
@@ -422,6 +428,7 @@ class RaftNode(SyncObjAdapter):
         self.match_index.clear()
         for peer in self.members.followers:  # pysyncobj only knows the voters
             self.replication.add_follower(peer)
+        self.replication.remember_previous_leader()
         super()._SyncObj__onBecomeLeader()
         self.last_response_times.update(
             {peer: pysyncobj_monotonic_time() for peer in self.members.followers}

@@ -20,6 +20,11 @@ it no longer has. So it abstains until it has caught up:
 3. Once an entry of the current leader's term is committed and stored here, so are all earlier ones
    (Raft, 5.4.2), and the node is a voter again.
 
+A node whose disk is an older copy does the same, once a leader has reminded it of an entry that it
+lacks. If no member has a later term than that leader, no election is needed: the node stays in that
+term with its vote used, the leader discards its acknowledgements, and step 3 also waits for the
+entry of the reminder, which is the last one that the leader had counted.
+
 A marker file exists from before the old files are moved aside until step 3, so a crash in between
 restarts at step 1. The node waits while another member is unreachable or has also lost its disk (a
 member that will not return can be removed). Replace one disk at a time: if a majority is lost, so
@@ -177,6 +182,8 @@ class RejoinProtocol:
         )  # ignore responses meant for a previous process
         self._responses: dict[str, TermResponse] = {}
         self._term_adopted = False  # the highest term is known and the next one was entered
+        self.reminder: LogPosition | None = None
+        """The term of the leader whose reminder started this, and the last entry that it named."""
         self._requested_at = float("-inf")
         _log.warning("log_rejoins path=%s", disk.full_path_of(REJOIN_MARKER_FILE))
 
@@ -217,6 +224,8 @@ class RejoinProtocol:
         entry = raft.journal.get_entry(raft.commit_index)
         if entry is None or entry.term != raft.term:
             return False
+        if self.reminder and self.reminder.term == raft.term and entry.index < self.reminder.index:
+            return False
         raft.journal.sync()
         try:
             self._disk.remove(REJOIN_MARKER_FILE)
@@ -238,9 +247,11 @@ class RejoinProtocol:
     def _try_adopt_term(self) -> None:
         raft = self._raft
         if self._responses.keys() >= self._required_responders():
-            raft.adopt_term_without_voting(
-                max(raft.term, *(item.term for item in self._responses.values())) + 1
-            )
+            highest = max(raft.term, *(item.term for item in self._responses.values()))
+            if self.reminder is not None and self.reminder.term >= highest:
+                raft.adopt_term_without_voting(self.reminder.term)
+            else:
+                raft.adopt_term_without_voting(highest + 1)
             self._term_adopted = True
 
     def _required_responders(self) -> set[str]:

@@ -58,7 +58,8 @@ class AppendResponse(_Message, frozen=True, tag=5):
     """A follower's response to message `number`, sent once the data is durable.
 
     `success`: the log matches the leader's below `next_index`. `reset`: the logs do not match;
-    resume from `next_index`. If neither is set, a snapshot chunk was received.
+    resume from `next_index`. If neither is set, a snapshot chunk was received or, with `number` 0,
+    the follower has lost entries that it had acknowledged.
     """
 
     number: NonNegativeInt

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from reconciler.raft import snapshot
+from reconciler.raft.disk_and_quorum_recovery import LogPosition
 from reconciler.raft.errors import LogCorruptError, LogFailedError, NotLeaderError
 from reconciler.raft.messages import (
     MAX_BATCH_BYTES,
@@ -48,8 +49,9 @@ burst of entries costs each of them one message, one sync and one update of its 
 
 _REMINDER_TERM = 0
 """With this `prev_term`, which no entry after the first has, `prev_index` reminds a follower of the
-last entry that it has acknowledged in this term. Its log cannot end before that, unless its disk
-was replaced by an older copy. An older version takes the message for an ordinary mismatch.
+last entry that it has acknowledged in this term, or committed as the previous leader. Its log
+cannot end before that, unless its disk was replaced by an older copy. An older version takes the
+message for an ordinary mismatch.
 """
 
 
@@ -90,6 +92,9 @@ class LogReplication:
         self._first_valid_number: dict[
             str, int
         ] = {}  # peer -> lower numbers predate its (re)addition
+        self._last_leader = "", 0
+        """The leader that this node last followed, and an index that it had committed."""
+        self._inherited_index: dict[str, int] = {}  # the same, for this node's term as leader
         self._incoming_snapshot = bytearray()
         self._incoming_from: tuple[str, int, int, int] | None = None  # peer, term, index, size
 
@@ -108,6 +113,11 @@ class LogReplication:
         self._learners_due_at = float("-inf")
         self._probe_index.pop(peer.id, None)
         self._transfers.pop(peer.id, None)
+        self._inherited_index.pop(peer.id, None)
+
+    def remember_previous_leader(self) -> None:
+        """Note at the start of a term as leader what the previous leader must still have."""
+        self._inherited_index, self._last_leader = dict([self._last_leader]), ("", 0)
 
     def send_entries_to_voters(self) -> None:
         """Send every voter a heartbeat with the entries it lacks."""
@@ -201,6 +211,9 @@ class LogReplication:
         raft = self._raft
         if not raft.is_raft_leader or ack.term != raft.term or peer not in raft.next_index:
             return
+        if not (ack.number or ack.success or ack.reset):  # it has lost entries, and is rejoining
+            self.add_follower(peer)
+            return
         if ack.number < self._first_valid_number.get(peer.id, 0):
             return
         raft.last_response_times[peer] = pysyncobj_monotonic_time()
@@ -220,7 +233,7 @@ class LogReplication:
             # Back up once for a whole pipeline of rejections, not once for each.
             self._stale_rejections_until[peer.id] = self.next_number - 1
             self._transfers.pop(peer.id, None)
-            if ack.next_index <= raft.match_index[peer]:
+            if ack.next_index <= self._find_durable_index(peer):
                 self._remind_of_acknowledged_entries(peer)
             probe = max(ack.next_index, raft.match_index[peer] + 1)
             raft.next_index[peer] = probe
@@ -236,9 +249,13 @@ class LogReplication:
         if raft.next_index[peer] <= due_index or peer.id in self._transfers:
             self.send(peer)
 
+    def _find_durable_index(self, peer: RaftPeer) -> int:
+        """Return the last index that a follower is known to have stored."""
+        return max(self._raft.match_index.get(peer, 0), self._inherited_index.get(peer.id, 0))
+
     def _remind_of_acknowledged_entries(self, peer: RaftPeer) -> None:
         raft = self._raft
-        if (matched := raft.match_index.get(peer, 0)) > 1:
+        if (matched := self._find_durable_index(peer)) > 1:
             reminder = AppendEntries(raft.term, 0, 0, matched, _REMINDER_TERM, [])
             raft.transport.transmit(peer, reminder)
 
@@ -293,12 +310,11 @@ class LogReplication:
         _check_entries(message)
         raft = self._raft
         if is_reminder(message):
-            # The leader of a later term may have truncated the log.
-            if message.term >= raft.term and raft.journal.last_entry.index < message.prev_index:
-                raft.rejoin_with_outdated_log()
+            self._on_reminder(peer, message)
             return
         if not self._accept_leader(peer, message.term):
             return
+        self._last_leader = peer.id, message.commit
         journal = raft.journal
         start = message.prev_index
         if start >= journal.first_index and not journal.has_entry(start, message.prev_term):
@@ -316,6 +332,16 @@ class LogReplication:
                 peer,
                 AppendResponse(raft.term, message.number, matched + 1, success=True, reset=False),
             )
+
+    def _on_reminder(self, peer: RaftPeer, reminder: AppendEntries) -> None:
+        """Rejoin if the log has become shorter, and then ask the leader to send it again."""
+        raft = self._raft
+        if (
+            reminder.term >= raft.term  # the leader of a later term may have truncated the log
+            and raft.journal.last_entry.index < reminder.prev_index
+            and raft.rejoin_with_outdated_log(LogPosition(reminder.prev_index, reminder.term))
+        ):
+            self._defer_ack(peer, AppendResponse(reminder.term, 0, 0, success=False, reset=False))
 
     def on_snapshot_chunk(self, peer: RaftPeer, chunk: SnapshotChunk) -> None:
         """Add a chunk to the incoming snapshot. Once it is complete, verify and install it."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 from collections.abc import Callable
@@ -22,7 +21,7 @@ class BoundedCall(Generic[T]):
 
     def __init__(self, function: Callable[[], T]) -> None:
         self._function = function
-        self._requests: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._requests = threading.Semaphore(0)
         self._idle = threading.Event()
         self._idle.set()
         self._called_at = 0.0
@@ -41,7 +40,7 @@ class BoundedCall(Generic[T]):
         if self._idle.is_set():
             self._idle.clear()
             self._called_at = time.monotonic()
-            self._requests.put(None)
+            self._requests.release()
             self._idle.wait(MAX_WAIT_S)
         started_at, result, error = self._outcome
         if time.monotonic() - started_at > MAX_RESULT_AGE_S:
@@ -52,7 +51,7 @@ class BoundedCall(Generic[T]):
 
     def _serve(self) -> None:
         while True:
-            self._requests.get()
+            self._requests.acquire()
             started_at = time.monotonic()
             try:
                 self._outcome = started_at, self._function(), None

@@ -113,6 +113,22 @@ async def test_node_on_an_older_copy_of_its_disk_rejoins_before_it_votes(
         assert len(await cluster.wait_for_agreement()) == 52
 
 
+async def test_next_leader_notices_that_the_previous_one_has_an_older_disk(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, 3) as cluster:
+        await _write_range(cluster, 0, 3)
+        name = cluster.name_of(await cluster.wait_for_leader())
+        shutil.copytree(tmp_path / name, tmp_path / "copy")
+        await _write_range(cluster, 3, 10)
+        await cluster.wait_for_agreement()
+        await cluster.stop(name)
+        await _write_range(cluster, 10, 12)
+        shutil.rmtree(tmp_path / name)
+        (tmp_path / "copy").rename(tmp_path / name)
+        await cluster.start(name)
+        assert len(await cluster.wait_for_agreement()) == 12
+        assert (tmp_path / name / disk_and_quorum_recovery.OLD_DISK_MARKER_FILE).exists()
+
+
 async def _wait_for_election(cluster: ReplicaCluster, timeout_s: float) -> None:
     async with asyncio.timeout(timeout_s):
         await cluster.wait_for_leader()

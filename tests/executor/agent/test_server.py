@@ -167,6 +167,18 @@ async def test_heartbeats_are_less_frequent_in_large_cluster_unless_they_renew_a
         assert server._interval_after(heartbeat) == interval_s
 
 
+async def test_node_whose_containerd_hangs_stays_ready_under_a_new_leader(tmp_path: Path) -> None:
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    async with virtual_time_world(tmp_path, 2) as w:
+        await w.unlead()
+        w.nodes["node-2"].images.list_images = hang
+        w.lead()
+        await w.links.wait_until(lambda: w.links.get_if_connected("node-2") is not None)
+        assert w.ledger.state.nodes["node-2"].status == "ready"
+
+
 async def test_session_with_older_term_is_rejected(tmp_path: Path) -> None:
     async with world(tmp_path, 1) as w:
         await w.unlead()

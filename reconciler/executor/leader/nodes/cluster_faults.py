@@ -15,6 +15,7 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.spec import Workload, referenced_service_names
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.volumes import start_blocked_reason
 
 CLUSTER_FAULT_FORMAT = 12
@@ -49,13 +50,7 @@ def check_fault_has_ended(ledger: Ledger, agents: AgentPool, source: str, commit
     Each attempt would fail too, and might run a migration again.
     """
     state = ledger.state
-    attempts = (
-        deploy
-        for deploy in state.deploys.values()
-        if (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
-        == ("git", source, commit)
-    )
-    deploy = max(attempts, key=lambda deploy: deploy.started_ms, default=None)
+    deploy = find_last_git_deploy(state, source, commit)
     if deploy is None or deploy.failure is None or not deploy.failure.has_cluster_fault:
         return
     # The next attempt avoids a node that takes no containers.
