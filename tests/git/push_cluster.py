@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -79,7 +80,7 @@ class RepositoryHost:
         unused: Any = None
         self.agent_server = AgentServer(
             self.repositories.node_name,
-            unused,
+            SimpleNamespace(),  # the supervisor, which only gets a callback
             unused,
             unused,
             lambda: 0,

@@ -137,6 +137,8 @@ class SourceRepositories:
                         return head
                     case BranchOrPathMissing(_, head) | CommitRejected(_, head):
                         return head
+                    case RepositoryUnreachable():
+                        return ""
         return ""
 
     async def read_commit(

@@ -164,8 +164,9 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             _format_command_to_restore_variables(source, live.variables),
         )
     situation = f"source {name} is {_describe_hold_and_outcome(state, source)}"
-    source = replace(source, head=find_branch_head(source))  # the commit that a resume releases
-    is_new = source.head not in (source.applied, source.hold.replaced)
+    # A resume releases the head of the branch, whichever commit the gates have selected.
+    hold, source = source.hold, replace(source, head=find_branch_head(source))
+    is_new = source.head not in (source.applied, hold.replaced)
     if (undone := find_undone_hold(state, source)) and not is_new:
         cause = "a migration may be the cause; " if _has_migration(state, name) else ""
         return NextStep(
@@ -176,7 +177,7 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     if source.head and not is_head_rolled_back(state, source):
         advice = _advise_on_head(source, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")
-    if history.live is not None and history.live.commit == source.head and source.hold.commit:
+    if history.live is not None and history.live.commit == source.head and hold.commit:
         return NextStep(
             situation,
             "change the source's settings back, or correct them and resume the source",
