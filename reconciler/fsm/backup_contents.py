@@ -540,6 +540,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "filled": None,
         "folder": _VOLUME_DATA,
         "made_ms": _VOLUME_DATA,
+        "first_start": _VOLUME_DATA,
         "move": _VOLUME_DATA,
         "copies": _VOLUME_DATA,
         "fault": _VOLUME_DATA,

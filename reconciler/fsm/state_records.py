@@ -1234,6 +1234,11 @@ class VolumeRecovery(ImmutableRecord, frozen=True, kw_only=True):
     by: str = ""
 
 
+FIRST_START_FORMAT = 12
+FirstStart = Literal["", "pending", "started", "interrupted"]
+"""How far a service's first start on a new volume is; "" once it has succeeded, or if unknown."""
+
+
 class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     """A persistent volume. `node` and `folder` (its directory) are "" if it has no data: it was
     deleted or lost, and has not been placed or restored since.
@@ -1259,6 +1264,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     environment: str = added_in_format(8, "")
     project: str = added_in_format(8, "")
     recovery: VolumeRecovery | None = added_in_format(10, None)
+    first_start: FirstStart = added_in_format(12, "")
 
     @property
     def is_held(self) -> bool:
