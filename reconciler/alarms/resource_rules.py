@@ -23,6 +23,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_size
+from reconciler.plan.first_starts import is_volume_in_deploy
 
 MIN_DISK_FREE_BYTES = 1 << 30
 """The minimum for a node's own disk: enough for an image or two, and the log with its archive."""
@@ -214,8 +215,9 @@ def _advise_on_volume(state: State, volume: str, file_system: FileSystemUsage) -
                     f"mill exec {service} -- rm {example}; list the volume's contents",
                     f"mill exec {service} -- du -ah -d 1 {shlex.quote(mount.path)}",
                 )
+    deletion = f"; no service uses {volume}, so mill volume delete may free it"
     return _Advice(
-        f"enlarge the file system; no service uses {volume}, so mill volume delete may free it",
+        "enlarge the file system" + ("" if is_volume_in_deploy(state, volume) else deletion),
         f"mill volume show {volume}",
     )
 

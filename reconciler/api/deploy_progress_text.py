@@ -133,9 +133,10 @@ class DeployProgressFormatter:
                 f"    {sanitize_line(line)}" for line in step.logs if line not in self._build_lines
             ]
         lines.append("  rolling back...")
-        final_state = (
-            "previous revisions restored" if self._stopped_old_instances else "nothing changed"
-        )
+        remains = ["previous revisions restored"] if self._stopped_old_instances else []
+        if step.volumes:
+            remains.append(f"new volumes remain: {sanitize_line(', '.join(step.volumes))}")
+        final_state = "; ".join(remains) or "nothing changed"
         elapsed = self._format_elapsed(step)
         match step.outcome:
             case "rollback_failed":

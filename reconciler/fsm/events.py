@@ -156,7 +156,10 @@ class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag=
 
 
 class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="failed"):
-    """The terminal event of a failed deploy, with its outcome. Times are in seconds."""
+    """The terminal event of a failed deploy, with its outcome. Times are in seconds.
+
+    `volumes`: the new volumes that keep what the deploy's containers wrote.
+    """
 
     elapsed: float
     outcome: str
@@ -166,6 +169,7 @@ class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="fa
     reason: str
     logs: tuple[str, ...]
     success: bool = False
+    volumes: tuple[str, ...] = added_in_format(12, ())
 
 
 NOTES: dict[str, str] = {
@@ -245,6 +249,7 @@ NOTES: dict[str, str] = {
     "volume_moved": "a volume was moved; the old copy is kept for an hour",
     "volume_stays": "a move failed and the volume stays on its node; `message`: the reason",
     "volume_deleted": "a user deleted a volume and its data",
+    "volume_incomplete": "a service started again on a volume whose first start was interrupted",
     "volume_kept": "data that a container left behind was recovered as a volume",
     "volume_forgotten": "a volume was marked as lost, and starts empty unless it is restored",
     "volume_empty": "a held volume starts empty, because the store has no backup of it",

@@ -51,6 +51,7 @@ from reconciler.plan.diff import (
     diff_services,
 )
 from reconciler.plan.dump_warnings import warn_about_incomplete_dumps
+from reconciler.plan.first_starts import list_warnings_about_reuse
 from reconciler.plan.log_exports import build_log_export_plan, diff_log_exports
 from reconciler.plan.placement import (
     MAX_SHORTAGES,
@@ -279,6 +280,7 @@ def make_deploy_plan(
         (
             *warnings,
             *database_upgrade_warnings(diffs, state),
+            *list_warnings_about_reuse(state, after.values()),
             *(warning for change_diff in diffs for warning in change_diff.warnings),
             *(warning for task_diff in task_diffs for warning in task_diff.warnings),
             *broken_dependency_warnings(specs, state, removed),

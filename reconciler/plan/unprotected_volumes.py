@@ -22,6 +22,7 @@ from reconciler.plan.backups import (
     find_backup_location,
     find_volumes_to_back_up_in_new_store,
 )
+from reconciler.plan.first_starts import is_volume_in_deploy
 
 _OPT_OUT_HINT = "or write backup = false in the volume block if it needs none"
 
@@ -142,7 +143,7 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
             )
         elif mounts:
             yield UnprotectedVolume(name, f"run mill volume backup {name}, {_OPT_OUT_HINT}")
-        elif record.filled:
+        elif record.filled and not is_volume_in_deploy(state, name):
             yield UnprotectedVolume(
                 name,
                 f"nothing uses it: run mill volume backup {name}, or mill volume delete {name}",

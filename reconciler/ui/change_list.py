@@ -40,7 +40,7 @@ def build_change_view(change: ChangeRow, *, is_reverted: bool = False) -> Change
     if is_reverted:
         effect = "rolled back after the traffic switch"
     elif change.deploy and change.status == "failed":
-        effect = "rolled back, nothing changed"
+        effect = "rolled back before the traffic switch"
     elif change.status == "running":
         effect = "in progress"
     elif change.kind in ("secret", "restore") and change.services:

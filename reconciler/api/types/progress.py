@@ -33,6 +33,7 @@ class ProgressEventData(msgspec.Struct, frozen=True, kw_only=True):
     logs: tuple[str, ...] = ()
     left: int | None = None
     volume: str = ""
+    volumes: tuple[str, ...] = ()
     snapshot: str = ""
     task: str = ""
     run: str = ""

@@ -44,6 +44,7 @@ from reconciler.language.spec import (
     Volume,
     Workload,
 )
+from reconciler.plan.first_starts import get_health_deadline_ms
 from reconciler.plan.restart_policy import get_start_deadline_ms, needs_fresh_root
 from reconciler.versioned_structs import copy_shared_fields
 
@@ -65,7 +66,8 @@ def alloc_start_request(state: State, alloc: Allocation, term: int) -> StartRequ
     if spec is None or not _are_volumes_local(state, alloc, spec):
         return None
     probe = msgspec.structs.replace(
-        build_health_probe(spec), deadline_ms=get_start_deadline_ms(spec, alloc)
+        build_health_probe(spec),
+        deadline_ms=max(get_start_deadline_ms(spec, alloc), get_health_deadline_ms(state, spec)),
     )
     request = _base_start_request(state, alloc, spec, term, probe, spec.stop_timeout_ms)
     is_exclusive = spec.forbids_concurrent_containers or (

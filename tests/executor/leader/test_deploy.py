@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.executor.agent.alloc_supervisor import MAX_CONCURRENT_STARTS
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
@@ -234,9 +235,9 @@ async def test_removed_allocation_without_deploy_stops_after_in_flight_requests(
         assert web.deploy == ""
         w.nodes[web.node].busy = (web.address,)
         await w.has_ended(await w.deploy(remove=("web",)))
-        assert not w.ledger.state.specs
         await w.has_ended(await w.deploy(service("api")))
         assert web.id in w.containers()
+        assert build_dns_zone(w.ledger.state).containers[web.id].kept_names == ("web",)
         w.nodes[web.node].busy = ()
         await w.until(lambda s: s.allocations[web.id].status == "stopped")
 

@@ -25,6 +25,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange
 from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_canonical_spec
 from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.first_starts import get_health_deadline_ms
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.resource_reservations import (
@@ -97,6 +98,11 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
     budget_ms = (
         plan.time_limit_ms(manifest.request.pull_budget_ms if manifest else DEFAULT_PULL_BUDGET_MS)
         + min(len({spec.image for spec in unbuilt}), MAX_BUDGETED_BUILDS) * BUILD_BUDGET_MS
+        + sum(
+            get_health_deadline_ms(state, spec) - spec.health.deadline_ms
+            for change in changes
+            if change.slots and (spec := specs[change.service])
+        )
     )
     start = StartDeploy(
         changes=changes,

@@ -27,6 +27,7 @@ from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.rollback import list_migration_warnings
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
@@ -58,7 +59,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         ):
             await self._run_until_commit_or_failure()
         if self.ctx.current_deploy_record.outcome == "rolling_back":
-            await self._warn_about_migrations()
+            await self._warn_about_lasting_effects()
             await self._finish_rollback()
         elif self.ctx.current_deploy_record.outcome == "running":
             await self._finish()
@@ -153,14 +154,15 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             for command in review_built_deploy(state, deploy):
                 await self.ctx.try_propose_command(command)
 
-    async def _warn_about_migrations(self) -> None:
-        """Name the tasks that a failed deploy has already run."""
+    async def _warn_about_lasting_effects(self) -> None:
+        """Name the tasks that a failed deploy has run, and the volumes it leaves unfinished."""
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
         ran = {
             run.name for run in state.runs.values() if run.deploy == deploy.id and run.has_succeeded
         }
         tasks = tuple(change for change in deploy.tasks if change.task in ran)
-        for text in list_migration_warnings([replace(deploy, tasks=tasks)]):
+        migrations = list_migration_warnings([replace(deploy, tasks=tasks)])
+        for text in (*migrations, *list_warnings_about_rollback(state, deploy)):
             if text not in deploy.warnings:  # a previous leader may have recorded it
                 await self.ctx.try_propose_command(
                     c.WarnDeploy(deploy.id, text, keep=state.all_nodes_support_format(8))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 import msgspec
 
 from reconciler.executor.leader.alloc_status import (
+    AllocCondition,
     alloc_condition_from_report,
     describe_container_exit,
     is_planned_exit,
@@ -29,6 +30,7 @@ from reconciler.executor.leader.deploy.stage_context import (
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_first_starts import list_unproven_volumes
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -40,6 +42,11 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.plan.deploy_plan import add_pre_deploy_task_dependencies, build_dependency_graph
+from reconciler.plan.first_starts import (
+    describe_slow_first_start,
+    get_health_deadline_ms,
+    list_warnings_about_reuse,
+)
 from reconciler.plan.volumes import (
     VolumeTransferBetweenServices,
     find_volume_transfers_between_services,
@@ -288,9 +295,9 @@ class ContainerStartStage(msgspec.Struct):
     ) -> None:
         """Start an allocation and record its status changes until the deploy commits or fails."""
         marked_healthy = False
-        deadline = _StartupDeadline(
-            self.ctx, self._stalls, self.ctx.get_service_spec(change).health.deadline_ms / 1000
-        )
+        spec = self.ctx.get_service_spec(change)
+        deadline_s = get_health_deadline_ms(self.ctx.ledger.state, spec) / 1000
+        deadline = _StartupDeadline(self.ctx, self._stalls, deadline_s)
         while True:
             await self._wait_for_progress_batch(first.id)
             next_report = self.ctx.agents.event_for_next_report_about(first.id)
@@ -333,7 +340,7 @@ class ContainerStartStage(msgspec.Struct):
                 )
                 continue
             if report is not None:
-                await self._warn_about_report(change, report)
+                await self._warn_about_report(change, report, deadline.running_s)
                 if await self._retry_early_exit(change, alloc, report):
                     marked_healthy = False
                     replicas.mark_failed(alloc.slot)
@@ -373,13 +380,17 @@ class ContainerStartStage(msgspec.Struct):
             next_report = self.ctx.agents.event_for_next_report_about(alloc_id)
             await wait_for_first_completed(batch.wait(), next_report.wait())
 
-    async def _warn_about_report(self, change: ServiceChange, report: AllocReport) -> None:
-        """Warn once per deploy about a wait for a dependency, and about data outside any volume,
-        which planning misses if the image was just built.
+    async def _warn_about_report(
+        self, change: ServiceChange, report: AllocReport, run_s: float
+    ) -> None:
+        """Warn once per deploy about a wait for a dependency, a slow or repeated first start, and
+        data outside any volume, which planning misses if the image was just built.
         """
-        state = self.ctx.ledger.state
+        state, spec = self.ctx.ledger.state, self.ctx.get_service_spec(change)
         texts = [
-            *unpersisted_data_warnings(self.ctx.get_service_spec(change), report.volumes, state)
+            *unpersisted_data_warnings(spec, report.volumes, state),
+            *list_warnings_about_reuse(state, [spec]),
+            *describe_slow_first_start(state, spec, run_s),
         ]
         if report.phase == "starting" and report.detail:
             texts.append(f"{change.service} is {report.detail}")
@@ -458,6 +469,9 @@ class ContainerStartStage(msgspec.Struct):
             if report.phase == "error" and report.node_fault:
                 raise NodeFaultError(alloc, report.error)
             spec = self.ctx.ledger.state.spec_of_alloc(alloc)
+            if report.phase == "exited" and list_unproven_volumes(self.ctx.ledger.state, spec):
+                # It may have written to a new volume, even if it was never seen running.
+                await self._advance_status(alloc, "up")
             raise self._alloc_failure_error(
                 alloc,
                 report,
@@ -469,6 +483,9 @@ class ContainerStartStage(msgspec.Struct):
             raise self._alloc_failure_error(
                 alloc, report, f"{label} became unhealthy: {report.detail}"
             )
+        await self._advance_status(alloc, current)
+
+    async def _advance_status(self, alloc: Allocation, current: AllocCondition) -> None:
         while (next_status := next_alloc_status(alloc.status, current)) is not None:
             if next_status == "healthy" and not await self._confirm_health(alloc):
                 return
@@ -560,6 +577,13 @@ class _StartupDeadline(msgspec.Struct):
     _running_since: float | None = None
     _passed: bool = False
     _stalled_before_s: float = 0.0
+
+    @property
+    def running_s(self) -> float:
+        """The age of a container that has not been healthy yet, or else 0."""
+        if self._passed or self._running_since is None:
+            return 0.0
+        return self.ctx.ledger.clock.monotonic() - self._running_since
 
     def mark_healthy(self) -> None:
         """Record that the allocation has become healthy, which lifts the deadline."""

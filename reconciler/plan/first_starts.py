@@ -1,0 +1,75 @@
+"""Give a service time to initialize a new volume, and warn if that was interrupted. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from reconciler.fsm.apply_first_starts import list_unproven_volumes, may_be_incomplete
+from reconciler.fsm.apply_volumes import deploy_using_volumes
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, persistent_volumes
+from reconciler.language.spec import ServiceSpec
+
+FIRST_START_FACTOR = 10
+"""A multiple, so that a service with a short `deadline` still fails quickly."""
+MAX_FIRST_START_MS = 30 * 60_000
+"""The limit on the extension. A longer `deadline` applies as it is."""
+
+
+def get_health_deadline_ms(state: State, spec: ServiceSpec) -> int:
+    """Return the time that a service's next start has to become healthy, given its volumes."""
+    records = [state.volumes.get(v.name) for v in persistent_volumes(spec) if not v.read_only]
+    deadline_ms = spec.health.deadline_ms
+    if any(record is None or record.first_start or not record.node for record in records):
+        return max(deadline_ms, min(FIRST_START_FACTOR * deadline_ms, MAX_FIRST_START_MS))
+    return deadline_ms
+
+
+def is_volume_in_deploy(state: State, name: str) -> bool:
+    """Return True if a service or task of a running deploy mounts a volume, even a new one."""
+    return bool(deploy_using_volumes(state, [name])) or any(
+        volume.name == name
+        for deploy in state.running_deploys()
+        for change in deploy.tasks
+        for volume in persistent_volumes(state.task_specs.get(change.spec_hash))
+    )
+
+
+def describe_slow_first_start(state: State, spec: ServiceSpec, run_s: float) -> list[str]:
+    """Return a warning if a service has passed its usual deadline, but gets more time."""
+    records = list_unproven_volumes(state, spec)
+    usual_ms, extended_ms = spec.health.deadline_ms, get_health_deadline_ms(state, spec)
+    if not records or not usual_ms <= 1000 * run_s < extended_ms:
+        return []
+    return [
+        f"{spec.name} is not healthy after {usual_ms / 1000:g} s. Its volume {records[0].name} is "
+        f"new, so it gets {extended_ms / 1000:g} s; see its progress with: mill logs {spec.name}"
+    ]
+
+
+def list_warnings_about_reuse(state: State, specs: Iterable[ServiceSpec | None]) -> list[str]:
+    """Warn about each volume of these services whose first start was interrupted.
+
+    The advice deletes nothing, because a deploy is about to use the volume.
+    """
+    return [
+        f"volume {record.name} may be incomplete: its first start was interrupted, and a database "
+        "does not initialize a directory twice. Check its data even if the service is healthy; to "
+        "start empty, give the volume a new name"
+        for spec in specs
+        for record in list_unproven_volumes(state, spec)
+        if may_be_incomplete(state, record)
+    ]
+
+
+def list_warnings_about_rollback(state: State, deploy: Deploy) -> list[str]:
+    """Warn about each volume whose first start a deploy's rollback interrupts."""
+    return [
+        f"volume {record.name} may be incomplete: {change.service} was stopped before it finished "
+        "a first start on it. If the volume holds nothing that you need, delete it before the next "
+        f"deploy: mill volume delete {record.name}"
+        for change in deploy.changes
+        if any(alloc.started_ms for alloc in state.allocs_of_deploy(deploy.id, change.service))
+        for record in list_unproven_volumes(state, state.specs.get(change.spec_hash))
+        if may_be_incomplete(state, record)
+    ]
