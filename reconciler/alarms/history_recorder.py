@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterable
 
 import msgspec
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.user_impact import rank_alarm_groups
+from reconciler.errors import Unavailable
 from reconciler.fsm.alarm_episodes import AlarmEpisode
 from reconciler.fsm.commands import RecordAlarmEpisodes
 from reconciler.fsm.state import State
@@ -76,4 +78,5 @@ class AlarmHistoryRecorder(msgspec.Struct):
                 )
             )
         if episodes:
-            await self.ledger.propose_command(RecordAlarmEpisodes(tuple(episodes)))
+            with contextlib.suppress(Unavailable):  # The next pass proposes them again.
+                await self.ledger.propose_command(RecordAlarmEpisodes(tuple(episodes)))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import cast
 
+from msgspec.structs import replace
+
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.fsm import commands as c
@@ -16,7 +18,7 @@ from reconciler.fsm.state_records import (
     Source,
 )
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
-from tests.cli.test_deploy_history import FIRST_MANIFEST, deploy_manifest
+from tests.cli.test_deploy_history import FIRST_MANIFEST, SECOND_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
 from tests.ui.sample_cluster import SampleCluster
 
@@ -72,7 +74,7 @@ async def test_restarted_service_keeps_its_commit(cluster: ApiTestCluster) -> No
     assert "restarted by dev" in page
 
 
-async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> None:
+async def deploy_preview(cluster: ApiTestCluster) -> None:
     for command in (
         c.SetSecret("token", b"n" * 12, b"s"),
         c.PutSource(Source(name="app", url="/srv/app")),
@@ -88,6 +90,10 @@ async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> N
         FIRST_MANIFEST,
         DeployTrigger(kind="git", source="app-fix", commit="a" * 40, subject="Try a fix"),
     )
+
+
+async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> None:
+    await deploy_preview(cluster)
     browser = await sign_in(cluster)
     for path in ("/", "/deploys", "/events"):
         page = (await browser.get(path)).text
@@ -99,6 +105,22 @@ async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> N
             assert line, "the first live update lacks the preview"
             if "Try a fix" in line:
                 break
+
+
+async def test_volume_of_preview_offers_no_backup_and_its_name_can_become_productions(
+    cluster: ApiTestCluster,
+) -> None:
+    await deploy_preview(cluster)
+    machine, _, _ = cluster.log.nodes["node-1"]
+    volume = replace(machine.state.volumes["data"], preview="app-fix")
+    machine.state = replace(machine.state, volumes={"data": volume})
+    browser = await sign_in(cluster)
+    page = (await browser.get("/volumes")).text
+    assert "is deleted with it" in page
+    assert ("all data" in page, "/volumes/data/backup" in page) == (False, False)
+    assert "<span>preview</span>" in (await browser.get("/")).text
+    await deploy_manifest(cluster, SECOND_MANIFEST, DeployTrigger())
+    assert "<span>preview</span>" not in (await browser.get("/")).text
 
 
 async def test_restore_warns_of_newer_secret_in_dialog_and_progress(

@@ -56,6 +56,16 @@ async def test_waiting_commit_is_shown_with_its_gates_and_plan(cluster: ApiTestC
     assert "/approve/" not in read_only_page
 
 
+async def test_approval_of_suspended_source_does_not_promise_a_deploy(
+    cluster: ApiTestCluster,
+) -> None:
+    await add_source(cluster, gates=GATES)
+    await hold_at_gates(cluster, FIRST)
+    await cluster.nodes[0].ledger.propose_command(c.SuspendSource("prod", "ada"))
+    page = (await (await sign_in(cluster)).get("/sources")).text
+    assert "nothing is deployed until it is resumed" in page
+
+
 async def test_plan_that_fails_is_explained(cluster: ApiTestCluster) -> None:
     await add_source(cluster, gates=GATES)
     await hold_at_gates(cluster, FIRST)
