@@ -718,6 +718,8 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     owner: str = added_in_format(1, "")
     only_lines: bool = added_in_format(10, False)
     only_find: bool = added_in_format(10, False)
+    is_background: bool = added_in_format(12, False)
+    """Cancel the job as soon as its caller stops listening."""
 
 
 class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):

@@ -84,13 +84,14 @@ class BackupTestNode:
         self.store.mkdir()
         self.state_dir = directory / "home"
         self.location, self.key = str(self.store), ""
+        self.runtime = MemoryRuntime()
         self.containers = FakeVolumeContainers()
         self.containers.may_finish.set()
         self.start()
 
     def start(self) -> None:
         """Simulate the start of a new agent process."""
-        restoring = VolumeRestorer(MemoryRuntime(), self.containers, self.volumes)
+        restoring = VolumeRestorer(self.runtime, self.containers, self.volumes)
         restoring.clear_staging()
 
         async def dump_cluster(password: str) -> bytes:

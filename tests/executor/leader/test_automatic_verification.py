@@ -1,0 +1,155 @@
+"""Automatic tests of backups, with a real ledger, agent and restic, and in-memory containers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.volume_rules import evaluate_backup_alarms
+from reconciler.executor.leader.volumes import automatic_verification
+from reconciler.executor.leader.volumes.automatic_verification import AutomaticVerificationLoop
+from reconciler.executor.rpc.messages import Heartbeat, MachineUsage, VolumeSpaceReport
+from reconciler.language.spec import VERIFY_NEVER_MS
+from reconciler.plan.backup_verification import find_backup_to_verify, find_verification_problem
+from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
+
+__all__ = ["backup_harness"]
+GB = 10**9
+
+
+class Site:
+    """A cluster whose leader verifies backups. The node's free space and memory can be changed."""
+
+    def __init__(self, harness: BackupHarness) -> None:
+        self.harness, self.runtime = harness, harness.node.runtime
+        self.disk_free_bytes, self.memory_free_bytes, self.used_bytes = 500 * GB, 8 * GB, 1000
+
+    def find_heartbeat(self, _node: str) -> Heartbeat:
+        used = ((self.harness.cluster.ledger.state.volumes["db"].folder, self.used_bytes),)
+        return Heartbeat(
+            at_ms=0,
+            space=VolumeSpaceReport(folder="/", free_bytes=self.disk_free_bytes, used=used),
+            use=MachineUsage(
+                disk_bytes=1000 * GB,
+                disk_free_bytes=self.disk_free_bytes,
+                memory_bytes=16 * GB,
+                memory_free_bytes=self.memory_free_bytes,
+            ),
+        )
+
+    async def back_up(self) -> str:
+        step = await self.harness.run_job("backup")
+        assert step.phase == "done", step.reason
+        return step.snapshot
+
+    async def until_tested(self, snapshot: str) -> str:
+        """Wait for the result of a backup's test, and return its error."""
+        backups = await self.harness.until(
+            lambda backups: backups.verification and backups.verification.snapshot == snapshot
+        )
+        return backups.verification.error
+
+    async def deploy(self, **settings: object) -> None:
+        spec = self.harness.cluster.ledger.state.live_spec("db")
+        volume = replace(spec.volumes[0], backup=replace(spec.volumes[0].backup, **settings))
+        spec = replace(spec, volumes=(volume,))
+        deploy = await self.harness.cluster.deploy(spec, scale=True)
+        assert (await self.harness.cluster.has_ended(deploy)).outcome == "deployed"
+
+    def is_due(self, days_later: int = 0) -> bool:
+        now_ms = self.harness.cluster.clock.wall_ms() + days_later * DAY_MS
+        return find_backup_to_verify(self.harness.cluster.ledger.state, "db", now_ms) is not None
+
+    def list_alarms(self) -> list[str]:
+        state = self.harness.cluster.ledger.state
+        alarms = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms)
+        return [alarm.id for alarm in alarms]
+
+
+@pytest.fixture
+async def site(
+    backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Site]:
+    monkeypatch.setattr(automatic_verification, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(automatic_verification, "QUIET_PERIOD_S", 0.0)
+    backup_harness.start_leader()
+    site = Site(backup_harness)
+    loop = AutomaticVerificationLoop(
+        backup_harness.cluster.ledger,
+        backup_harness.operations.jobs,
+        site.find_heartbeat,
+        lambda: os.urandom(4).hex(),
+    )
+    task = asyncio.create_task(loop.run())
+    yield site
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_failed_test_raises_alarm_and_later_tests_follow_changes_and_time(site: Site) -> None:
+    site.runtime.failing_starts["db"] = 1  # on the data, but not on an empty volume
+    assert "does not start on the restored data" in await site.until_tested(await site.back_up())
+    assert site.list_alarms() == ["backup:db:verify"]
+    assert not site.is_due()
+
+    assert await site.until_tested(await site.back_up()) == ""
+    assert site.list_alarms() == []
+    await site.back_up()
+    assert [site.is_due(days) for days in (0, 29, 31)] == [False, False, True]
+
+    await site.deploy(verify_ms=7 * DAY_MS)
+    assert not site.is_due(), "no backup has the new settings yet"
+    assert await site.until_tested(await site.back_up()) == ""
+    assert [site.is_due(days) for days in (6, 8)] == [False, True]
+    await site.deploy(verify_ms=VERIFY_NEVER_MS)
+    assert not site.is_due(400)
+
+
+async def test_test_that_cannot_run_is_shown_without_an_alarm(site: Site) -> None:
+    async def until_reason(words: str) -> None:
+        await site.harness.until(lambda backups: words in backups.not_verified_reason)
+
+    site.used_bytes, site.disk_free_bytes, site.memory_free_bytes = 11 * GB, 25 * GB, GB // 10
+    await site.back_up()
+    await until_reason("larger than 10 GB")
+    site.used_bytes = 5 * GB
+    await until_reason("no disk space")
+    site.disk_free_bytes = 500 * GB
+    await until_reason("no memory")
+    assert site.runtime.started == []
+
+    site.runtime.failing_starts["db"] = 2
+    site.memory_free_bytes = 8 * GB
+    await until_reason("with an empty volume and no network")
+    state = site.harness.cluster.ledger.state
+    assert (site.list_alarms(), state.backups["db"].snapshots[0].verified_ms) == ([], 0)
+
+    assert (await site.harness.run_job("verify")).phase == "done"
+    await site.harness.until(lambda backups: backups.verification)
+    assert find_verification_problem(site.harness.cluster.ledger.state, "db") == ("", "")
+
+
+async def test_running_test_yields_to_a_command_and_a_lost_backup_fails(site: Site) -> None:
+    site.runtime.start_s = 10 * TIMEOUT_S
+    await site.back_up()
+    async with asyncio.timeout(TIMEOUT_S):
+        while not site.runtime.starting:
+            await asyncio.sleep(0.01)
+    staging = site.harness.node.volumes / ".restoring"
+    assert list(staging.iterdir())
+
+    site.memory_free_bytes = GB // 5  # enough to go on, but not to start again
+    snapshot = await site.back_up()
+    await site.harness.until(lambda backups: backups.not_verified_reason)
+    assert list(staging.iterdir()) == []
+    assert site.harness.cluster.ledger.state.backups["db"].verification is None
+
+    (path,) = (site.harness.node.store / "volumes/db/snapshots").glob(f"{snapshot}*")
+    path.unlink()
+    site.memory_free_bytes = 8 * GB
+    assert "not found" in await site.until_tested(snapshot)
