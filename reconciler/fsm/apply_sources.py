@@ -583,8 +583,9 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
         previews.tls_secret,
     )
     if has_new_address and state.all_nodes_support_format(PREVIEW_REDEPLOY_FORMAT):
+        # Without a head, the next poll reads the commit again.
         outdated = {
-            preview: replace(state.sources[preview], redeploy_index=state.index)
+            preview: replace(state.sources[preview], redeploy_index=state.index, head="")
             for preview, record in state.previewed.items()
             if record.of == name and preview in state.sources
         }

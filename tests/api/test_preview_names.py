@@ -15,11 +15,7 @@ from reconciler.executor.leader.previews import preview_namespace
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
-from reconciler.git.sources.preview_decisions import (
-    RefWithHeadCommit,
-    list_outdated_previews,
-    plan_previews,
-)
+from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.spec import Volume
 from reconciler.plan.preview_names import plan_volume_release
 from tests.api.admission_cluster import (
@@ -171,15 +167,6 @@ async def test_volume_that_an_older_version_let_production_use_outlives_the_prev
     await shop.ledger.propose_command(release)
     await remove_preview(shop.ledger, shop.deploys.start, "shop-v2")
     assert shop.ledger.state.volumes["data-v2"].folder == state.volumes["data-v2"].folder
-
-
-async def test_preview_is_due_for_a_deploy_after_its_domain_changes(shop: Shop) -> None:
-    for settings, due in (
-        (PreviewSettings(host="p.test", most=9), []),
-        (PreviewSettings(host="q.test"), ["shop-v2"]),
-    ):
-        await shop.ledger.propose_command(c.SetPreviews("shop", settings))
-        assert list_outdated_previews(shop.ledger.state, "shop", {}) == due
 
 
 async def test_new_source_evicts_the_preview_that_has_its_name(shop: Shop) -> None:

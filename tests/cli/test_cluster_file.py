@@ -393,6 +393,14 @@ async def test_plan_of_a_commit_shows_all_of_its_problems(offline: CliRunner) ->
     assert (result.code, result.err.count("not found")) == (2, 2), result.err
 
 
+async def test_plan_says_that_a_renamed_source_gets_another_age_key(connect) -> None:
+    async with connect() as admin:
+        await admin.apply(FILE)
+        await admin.check("git", "key", "prod")
+        result = await admin.apply(FILE.replace('source "prod"', 'source "production"'))
+        assert "source prod has an age key that no other source gets" in result.out
+
+
 async def test_stale_plan_is_refused(connect) -> None:
     async with connect() as admin:
         api = admin.cluster.client(1)

@@ -11,6 +11,7 @@ import pytest
 
 from reconciler.errors import Conflict
 from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.reader.repository_poller import RepositoryPoller
@@ -122,3 +123,17 @@ async def test_preview_is_removed_by_user_or_with_its_source(
     await idle_leader.ledger.propose_command(c.RemoveSource("app"))
     await idle_leader.wait_until(lambda s: not s.previewed and not s.sources)
     assert controller.get_waiting_branches_and_error("app") == ((), "")
+
+
+async def test_running_preview_is_deployed_again_for_a_new_host(
+    leader: LeaderHarness, controller: PreviewController, repository: GitWorkTree
+) -> None:
+    def count_deploys(state: State) -> int:
+        return sum(deploy.origin.source == "app-a" for deploy in state.deploys.values())
+
+    git(repository.directory, "checkout", "-q", "-b", "a")
+    head = repository.commit({"api.mill": "ok"})
+    await leader.wait_until(lambda s: "app-a" in s.sources and s.sources["app-a"].applied == head)
+    before = count_deploys(leader.ledger.state)
+    await leader.ledger.propose_command(c.SetPreviews("app", PreviewSettings(host="q.example.com")))
+    await leader.wait_until(lambda s: count_deploys(s) > before)

@@ -285,14 +285,11 @@ def reject_unapproved_commit(state: State, source: Source, poll_result: PollResu
 
 
 def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -> Sequence[str]:
-    """Return the names of the previews whose refs or settings have changed since their deploy."""
+    """Return the names of the previews whose refs have moved since they were last polled."""
     return [
         name
         for name, preview in sorted(state.previewed.items())
         if preview.of == source
         and name in state.sources
-        and (
-            refs.get(preview.ref, "") not in ("", state.sources[name].head)
-            or state.sources[name].redeploy_index
-        )
+        and refs.get(preview.ref, "") not in ("", state.sources[name].head)
     ]

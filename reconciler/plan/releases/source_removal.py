@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reconciler.fsm.apply_sources import secrets_generated_for_source
+from reconciler.fsm.secret_encryption import age_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.plan.releases.history import find_release_history
@@ -47,6 +48,11 @@ def list_losses_of_removal(state: State, source: Source, after: State) -> list[s
     ]
     if secrets := secrets_generated_for_source(state, name):
         losses.append(f"source {name} loses its generated secrets: {', '.join(secrets)}")
+    if age_key_secret_name(name) in state.secrets:
+        losses.append(
+            f"source {name} has an age key that no other source gets; encrypt its SOPS files "
+            "again for the source that replaces it"
+        )
     repository = after.repositories.get(hosted_repository_name(source.url))
     if repository is not None and repository.unfollowed_ms:
         losses.append(f"repository {repository.name} is deleted after a week")
