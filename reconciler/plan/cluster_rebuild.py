@@ -221,6 +221,8 @@ def _assess_images(state: State) -> Iterator[RebuildItem]:
     backups = state.backups.get(IMAGES_BACKUP_KEY, VolumeBackups())
     is_stuck = backups.job is None and backups.last is not None and backups.last.kind == "restore"
     error = backups.last.error if is_stuck and backups.last else ""
+    if backups.last and state.store and backups.last.ended_ms < state.store.at_ms:
+        error = ""  # the next attempt uses the new key
     missing = missing_image_hints(state)
     digests = {name: task.digest for name, task in state.tasks.items()}
     digests |= {name: live.digest for name in state.services if (live := state.live_revision(name))}
@@ -364,6 +366,8 @@ def _assess_backup(state: State, restore: ClusterRestore) -> Iterator[RebuildIte
         return
     last = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).last
     if not restore.finished_ms or last is None or last.since_ms < restore.finished_ms:
+        yield RebuildItem("backup", state.cluster, "pending")
+    elif last.error and last.ended_ms < state.store.at_ms:  # it is repeated with the new key
         yield RebuildItem("backup", state.cluster, "pending")
     elif last.error:
         yield RebuildItem("backup", state.cluster, "failed", last.error, "mill volume store")

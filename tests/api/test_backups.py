@@ -145,3 +145,15 @@ async def test_client_creates_and_restores_a_backup(
             await client.restore(data, PASSPHRASE)
     async with Client([empty_cluster.nodes[0].url], TOKENS["admin"]) as client:
         assert (await client.restore(data, PASSPHRASE)).services == ("api", "web")
+
+
+async def test_container_that_a_backup_has_paused_is_shown_as_paused(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    await complete_deploy(cluster, "service api")
+    paused = min(cluster.nodes[0].state.allocations)
+    cluster.nodes[0].health.paused = (paused,)
+    rows = (await api.get("/v1/services/api")).json()["allocations"]
+    assert [(row["id"], row["status"]) for row in rows if row.get("paused")] == [
+        (paused, "healthy")
+    ]

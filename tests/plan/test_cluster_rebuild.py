@@ -75,6 +75,11 @@ def test_rebuild_is_complete_only_once_the_new_cluster_is_backed_up() -> None:
     start(cluster, "web")
     cluster.submit(c.FinishRestore())
     assert not is_complete(assess_rebuild(cluster.state, cluster.state.time_ms))
+    cluster.submit(c.BeginBackupJob(job="a", kind="backup", volume="", node="node-1"))
+    cluster.submit(c.EndBackupJob(volume="", job="a", error="the key may only read"))
+    assert assess_rebuild(cluster.state, cluster.state.time_ms)[-1].status == "failed"
+    cluster.submit(c.SetBackupStore(cluster.state.store))
+    assert assess_rebuild(cluster.state, cluster.state.time_ms)[-1].status == "pending"
     cluster.submit(c.BeginBackupJob(job="b", kind="backup", volume="", node="node-1"))
     cluster.submit(c.EndBackupJob(volume="", job="b"))
     assert is_complete(assess_rebuild(cluster.state, cluster.state.time_ms))

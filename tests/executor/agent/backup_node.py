@@ -85,6 +85,7 @@ class BackupTestNode:
         self.state_dir = directory / "home"
         self.location, self.key = str(self.store), ""
         self.runtime = MemoryRuntime()
+        self.export_cluster = lambda password: b"all of the cluster under " + password.encode()
         self.containers = FakeVolumeContainers()
         self.containers.may_finish.set()
         self.start()
@@ -95,7 +96,7 @@ class BackupTestNode:
         restoring.clear_staging()
 
         async def dump_cluster(password: str) -> bytes:
-            return b"all of the cluster under " + password.encode()
+            return self.export_cluster(password)
 
         no_images = ImageBackups(
             cast("Any", None), self.state_dir / "blobs", self.state_dir / "images"

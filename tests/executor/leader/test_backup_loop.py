@@ -13,16 +13,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from reconciler.alarms.restore_rules import evaluate_rival_alarms
 from reconciler.errors import Conflict
+from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.requests import BackupJobProgress
-from reconciler.executor.rpc.messages import VolumeBackupRequest
+from reconciler.executor.rpc.messages import ClusterBackupRequest, VolumeBackupRequest
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import volume_data_lineage_id
+from reconciler.fsm.apply_backups import cluster_backup_lineage_id, volume_data_lineage_id
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.secret_encryption import encrypt_secret_value
@@ -34,6 +36,7 @@ from reconciler.fsm.state_records import (
     BackupStore,
     Deploy,
     EncryptedText,
+    Source,
     VolumeBackups,
 )
 from reconciler.language.spec import Volume, VolumeBackupSpec
@@ -44,6 +47,7 @@ from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
 from tests.executor.stores import init_repository
 from tests.executor.world import ExecutorCluster, slow_start_service, world
+from tests.support.wait import wait_until
 
 TIMEOUT_S = 120.0
 DAY_MS = 24 * 3600 * 1000
@@ -471,3 +475,48 @@ async def test_lost_volume_stays_held_if_only_the_previous_store_has_its_backup(
     *_, failed = await collect_steps(recovery.restore_lost("db", True, "one", "dan"))
     assert f"only in the previous store {node.store}" in failed.reason
     assert ledger.state.volumes["db"].is_held
+
+
+async def test_cluster_backup_that_was_chosen_by_its_id_resumes_no_source(
+    backup_harness: BackupHarness,
+) -> None:
+    ledger = backup_harness.cluster.ledger
+    await ledger.propose_command(c.PutSource(Source(name="prod", url="file:///app")))
+    backup_harness.node.export_cluster = lambda password: create_backup(
+        ledger.state, backup_node.KEY, password, os.urandom
+    )
+    backup_harness.start_leader()
+    async with asyncio.timeout(TIMEOUT_S):
+        state = await ledger.wait_until(lambda s: bool(s.backups.get("", VolumeBackups()).last))
+    for at, resumed in (("", ("prod",)), (state.backups[""].snapshots[0].id, ())):
+        backup, _ = await backup_harness.operations.fetch_cluster_backup(state.store, at)
+        assert backup.contents.running_sources == resumed
+
+
+async def test_cluster_that_was_replaced_raises_an_alarm_for_a_day(
+    backup_harness: BackupHarness,
+) -> None:
+    node, ledger = backup_harness.node, backup_harness.cluster.ledger
+    original, place = cluster_backup_lineage_id(ledger.state), node.backup_location("cluster")
+    await node.run_job(
+        ClusterBackupRequest(term=1, job="other", place=place, line="new", replaces=original)
+    )
+    await ledger.propose_command(c.BeginBackupJob(job="a", kind="backup", volume="", node="node-1"))
+    await ledger.propose_command(c.EndBackupJob(volume="", job="a"))
+    backup_harness.cluster.clock.step_ms += 60_000
+    backup_harness.start_leader()
+    async with asyncio.timeout(TIMEOUT_S):
+        state = await ledger.wait_until(lambda state: bool(state.backups[""].rivals))
+    (alarm,) = evaluate_rival_alarms(state, state.time_ms)
+    assert (alarm.subject, "to replace it" in alarm.what) == ("new", True)
+    assert list(evaluate_rival_alarms(state, state.time_ms + 2 * DAY_MS)) == []
+
+
+async def test_leader_learns_which_containers_are_paused(backup_harness: BackupHarness) -> None:
+    cluster = backup_harness.cluster
+    (alloc,) = cluster.ledger.state.allocations
+    agent = cluster.links.get("node-1")
+    with cluster.nodes["node-1"].supervisor.mark_paused([alloc]):
+        await wait_until(lambda: agent.heartbeat.paused, timeout_s=TIMEOUT_S)
+        assert agent.heartbeat.paused == (alloc,)
+    await wait_until(lambda: not agent.heartbeat.paused, timeout_s=TIMEOUT_S)

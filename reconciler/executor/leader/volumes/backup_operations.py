@@ -147,7 +147,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
             )
             if is_dry_run:
                 await self.ledger.propose_command(c.SetBackupStore(store))
-                return generated, ()
+                return generated, tuple(warn_about_change_of_store(self.ledger.state))
             report = await self._initialize_store(store, has_password=bool(password))
             store = replace(store, returned_ms=self._find_return_time_ms(location, report))
             await self.ledger.propose_command(c.SetBackupStore(store))

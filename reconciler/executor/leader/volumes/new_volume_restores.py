@@ -115,8 +115,7 @@ async def _restore_held_volume(
         return is_idle or not is_volume_held(state, name)
 
     warning = f"volume {name} is held, so this deploy restores it before {volume.workload} starts"
-    if warning not in ctx.current_deploy_record.warnings:
-        await ctx.try_propose_command(c.WarnDeploy(ctx.deploy_id, warning, keep=True))
+    await ctx.try_propose_command(c.WarnDeploy(ctx.deploy_id, warning))
     # A restore that is already running may still succeed with the live version.
     while is_volume_held(await ledger.wait_until(is_settled), name):
         settings = volume.backup

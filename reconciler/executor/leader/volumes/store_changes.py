@@ -35,7 +35,7 @@ def warn_about_change_of_store(state: State) -> Iterator[str]:
     automatic = find_volumes_to_back_up_in_new_store(state)
     if automatic:
         yield (
-            f"this store has no recorded backup of {', '.join(automatic)}: one is made now; "
+            f"this store has no recorded backup of {', '.join(automatic)}: one is made next; "
             "keep the previous store until `mill volume list` shows it"
         )
     if others := [
