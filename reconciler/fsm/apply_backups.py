@@ -276,6 +276,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
             error="",
             snapshot=command.backup.id if command.backup else "",
             taken_ms=command.backup.at_ms if command.backup else 0,
+            is_rebuild=record.recovery.is_rebuild and record.is_held,
         )
         record = replace(record, recovery=recovery)
     allocations = _stop_allocs_using_volume(state, record.name)

@@ -1232,6 +1232,8 @@ class VolumeRecovery(ImmutableRecord, frozen=True, kw_only=True):
     taken_ms: int = 0
     request: str = ""
     by: str = ""
+    is_rebuild: bool = added_in_format(12, False)
+    """The rebuild of the cluster brings this data back, and so repeats the migrations it lacks."""
 
 
 FIRST_START_FORMAT = 12

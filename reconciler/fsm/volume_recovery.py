@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from reconciler.fsm.apply_backups import NEW_VOLUME_RESTORE_FORMAT, restore_lineages
+from reconciler.fsm.apply_tasks import TASK_SUCCESS_FORMAT
 from reconciler.fsm.apply_volumes import keep_volume_directory_as_old_copy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -114,6 +115,7 @@ def hold_restored_volumes(
                 since_ms=state.time_ms,
                 node=before.node,
                 had_data=before.filled and not is_disposable,
+                is_rebuild=is_automatic and state.all_nodes_support_format(TASK_SUCCESS_FORMAT),
             ),
         )
     return replace(state, volumes=volumes, backups=all_backups)

@@ -120,7 +120,7 @@ def list_migrations_to_repeat(state: State) -> list[TaskSpec]:
         and any(
             (record := state.volumes.get(volume.name))
             and record.recovery
-            and record.recovery.status == "restored"
+            and record.recovery.is_rebuild
             and 0 < record.recovery.taken_ms < task.succeeded_ms
             for service in spec.depends_on
             for volume in persistent_volumes(state.live_spec(service))
@@ -365,9 +365,13 @@ def _assess_backup(state: State, restore: ClusterRestore) -> Iterator[RebuildIte
     if state.store is None or not restore_conflict_reason(state):
         return
     last = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).last
-    if not restore.finished_ms or last is None or last.since_ms < restore.finished_ms:
-        yield RebuildItem("backup", state.cluster, "pending")
-    elif last.error and last.ended_ms < state.store.at_ms:  # it is repeated with the new key
+    has_old_key = last is not None and bool(last.error) and last.ended_ms < state.store.at_ms
+    if (
+        not restore.finished_ms
+        or last is None
+        or last.since_ms < restore.finished_ms
+        or has_old_key
+    ):
         yield RebuildItem("backup", state.cluster, "pending")
     elif last.error:
         yield RebuildItem("backup", state.cluster, "failed", last.error, "mill volume store")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reconciler.fsm.apply_backups import find_volume_copy
+from reconciler.fsm.apply_tasks import runs_of_workload
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
@@ -52,6 +53,20 @@ def warn_about_migrations_newer_than_data(
         f"the restored data may have an older schema than the running code, and a restore does not "
         f"run task {name}; if that task migrates this data, run: mill run {name}"
         for name in find_migrations_newer_than(state, volume, taken_ms)
+        if is_seeded or not _will_rebuild_run(state, volume, name, taken_ms)
+    )
+
+
+def _will_rebuild_run(state: State, volume: str, name: str, taken_ms: int) -> bool:
+    """Return True if a rebuild runs the task for this volume, so that a user must not do so too."""
+    task, record = state.tasks[name], state.volumes.get(volume)
+    return (
+        bool(record and record.recovery and record.recovery.is_rebuild)
+        and 0 < taken_ms < task.succeeded_ms
+        and not any(run.has_ended for run in runs_of_workload(state, name))
+        and not set(services_using_volumes(state, [volume])).isdisjoint(
+            state.task_specs[task.spec_hash].depends_on
+        )
     )
 
 

@@ -29,6 +29,7 @@ from reconciler.language.spec import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
+from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import PlanningCluster, make_service
 from tests.plan.test_cluster_rebuild import start, statuses
@@ -130,6 +131,20 @@ def test_task_that_does_not_depend_on_the_volume_or_has_no_known_success_is_left
         "mill run unknown",
         "mill run unrelated",
     ]
+
+
+def test_later_restore_by_a_user_runs_no_migration_but_warns() -> None:
+    old = running(database("db"))
+    add_task(old, "schema", "db")
+    back_up(old)
+    run_task(old, "schema")
+    cluster = rebuild(old)
+    assert statuses(cluster)["task schema"] == "pending"
+    assert warn_about_migrations_newer_than_data(cluster.state, "db") == ()
+    cluster.submit(c.BeginBackupJob(job="u", kind="restore", volume="db", node="node-1"))
+    cluster.submit(c.ActivateRestoredVolume("db", "u", backup=old.state.backups["db"].snapshots[0]))
+    assert "task schema" not in statuses(cluster)
+    assert "mill run schema" in warn_about_migrations_newer_than_data(cluster.state, "db")[0]
 
 
 def with_secret(spec: ServiceSpec, key: str, secret: str) -> ServiceSpec:
