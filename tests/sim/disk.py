@@ -130,6 +130,10 @@ class SimDisk:
         file = self._names.get(name)
         return None if file is None else bytes(file.current)
 
+    def read_all(self) -> dict[str, bytes]:
+        """Return a snapshot of the disk."""
+        return {name: bytes(file.current) for name, file in self._names.items()}
+
     def read_uncached(self, name: str) -> bytes | None:
         if name in self._names:
             self._names[name].evict_clean_pages()

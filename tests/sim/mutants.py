@@ -117,6 +117,11 @@ def install_older_snapshot(replace: PatchFunction) -> None:
     replace(LogReplication, "_is_snapshot_redundant", lambda replication, received: False)
 
 
+def vote_with_an_old_disk(replace: PatchFunction) -> None:
+    """Let a node whose log has become shorter catch up without rejoining."""
+    replace(RaftNode, "rejoin_with_outdated_log", lambda raft, missing: True)
+
+
 def commit_on_chunk(replace: PatchFunction) -> None:
     """Make a snapshot chunk commit whatever is in the follower's log."""
     on_chunk = LogReplication.on_snapshot_chunk
@@ -313,6 +318,7 @@ SCENARIO_BY_MUTANT: dict[Callable[[PatchFunction], None], str] = {
     trust_the_name: "lost_names",
     install_older_snapshot: "membership",
     read_without_majority: "stale_reads",
+    vote_with_an_old_disk: "old_disks",
 }
 """Every mutant, mapped to the scenario that detects it."""
 

@@ -9,7 +9,10 @@ from __future__ import annotations
 import random
 from typing import Protocol
 
+from reconciler.raft.disk import replace_file_atomically
+from reconciler.raft.pysyncobj_adapter import RaftPeer
 from reconciler.raft.settings_and_members import RaftTimings
+from tests.sim.disk import SimDisk
 from tests.sim.world import SimNode, SimRaftCluster
 
 
@@ -188,6 +191,73 @@ class StaleReads:
             cluster.network.cut.clear()
 
 
+class OldDisks:
+    """A follower returns with an older copy of its disk, and lacks entries that only it and the
+    leader had. The leader crashes just after the follower has noticed.
+    """
+
+    PERIOD = 400
+
+    def __init__(self, cluster: SimRaftCluster) -> None:
+        self._cluster, self._rng = cluster, cluster.rng
+        self._leader: SimNode | None = None
+        self._victim = self._other = next(iter(cluster.nodes.values()))
+        self._copy: dict[str, bytes] = {}
+        self._crash_at = -1
+
+    @staticmethod
+    def create_cluster(rng: random.Random) -> SimRaftCluster:
+        return SimRaftCluster(rng, 3, unreliable=False, slow_s=0.0)
+
+    def step(self, number: int) -> None:
+        cluster, phase, leader = self._cluster, number % self.PERIOD, self._leader
+        for node in cluster.live:
+            if node.leads and self._rng.random() < 0.4:
+                cluster.propose(node)
+        if phase == 0:
+            cluster.heal()
+        elif phase == 150:
+            self._choose_nodes()
+        elif leader is None or not leader.leads:
+            self._leader = None
+        elif phase == 200:
+            self._restore_copy()
+        elif number == self._crash_at:
+            cluster.crash(leader)
+        elif phase > 200 and self._crash_at < number and self._has_noticed(leader):
+            self._crash_at = number + self._rng.choice((1, 1, 5, 30))
+            if self._crash_at == number + 1:
+                cluster.cut(leader.name, self._victim.name)
+
+    def _has_noticed(self, leader: SimNode) -> bool:
+        """Return True once the leader has learned that the victim's log has become shorter."""
+        assert leader.raft is not None
+        return leader.raft.match_index[RaftPeer(self._victim.name)] == 0
+
+    def _choose_nodes(self) -> None:
+        cluster = self._cluster
+        leaders = [] if cluster.rejoining else [node for node in cluster.live if node.leads]
+        self._leader = leaders[0] if len(leaders) == 1 else None
+        if self._leader is not None:
+            followers = [node for node in cluster.nodes.values() if node is not self._leader]
+            self._victim, self._other = self._rng.sample(followers, 2)
+            self._copy = self._victim.disk.read_all()
+            cluster.cut(self._leader.name, self._other.name)
+
+    def _restore_copy(self) -> None:
+        """Replace the disk. Until its node has noticed, nothing keeps it from voting, so the other
+        follower is frozen meanwhile.
+        """
+        cluster, node = self._cluster, self._victim
+        cluster.crash(node)
+        node.journals = [*node.journals[-1:], *node.journals[-1:]]
+        node.disk = SimDisk(node.name, self._rng)
+        for name, data in self._copy.items():
+            replace_file_atomically(node.disk, name, (data,))
+        self._other.paused_until_s = cluster.now_s + 0.3
+        cluster.restart(node)
+
+
 def _term(node: SimNode) -> int:
     return node.term
 
@@ -197,4 +267,5 @@ SCENARIOS: dict[str, type[FaultScenario]] = {
     "rivals": RivalCandidates,
     "lost_names": LostSnapshotName,
     "stale_reads": StaleReads,
+    "old_disks": OldDisks,
 }

@@ -63,6 +63,7 @@ SIMULATIONS = (
             "rivals",
             "lost-names",
             "stale-reads",
+            "old-disks",
         ),
     ),
 )

@@ -69,7 +69,7 @@ def test_membership_seeds_really_change_membership() -> None:
     assert sum(run_cached(seed, membership=True).changes for seed in range(0, 10, 2)) > 10
 
 
-@pytest.mark.parametrize("kind", ["stale_acks", "rivals", "lost_names", "stale_reads"])
+@pytest.mark.parametrize("kind", ["stale_acks", "rivals", "lost_names", "stale_reads", "old_disks"])
 @pytest.mark.parametrize("seed", sample_points(range(3), 3))
 def test_targeted_scenarios_violate_no_invariant(kind: str, seed: int) -> None:
     assert run.run(seed, **{kind: True}).acked > 0
@@ -114,6 +114,7 @@ def test_seed_replays_same_messages_in_another_process() -> None:
         (mutants.change_again_at_once, 2),
         (mutants.count_learners, 2),
         (mutants.stand_without_a_vote, 0),
+        (mutants.vote_with_an_old_disk, 0),
     ],
     ids=lambda param: getattr(param, "__name__", ""),
 )

@@ -52,8 +52,8 @@ def test_soak_does_not_exceed_seed_goal(tmp_path: Path) -> None:
 def test_seeds_of_other_code_are_not_repeated_and_do_not_count(tmp_path: Path) -> None:
     state = tmp_path / "seeds.json"
     SoakHistory(state, "old").add(soak.SIMULATIONS[0].name, 0, 500, [])
-    batches = next_batches(SoakHistory(state, "new"), 200)
-    assert sum(end - first for _, first, end in batches) == 200
+    batches = next_batches(SoakHistory(state, "new"), 210)
+    assert sum(end - first for _, first, end in batches) == 210
     assert [first for number, first, _ in batches if number == 0] == [500, 510, 520]
 
 
@@ -75,6 +75,6 @@ def test_failing_seed_prints_replay_command_and_exits_with_1(
 
 
 def test_code_hash_covers_both_simulations() -> None:
-    assert len(SIMULATIONS) == 9
+    assert len(SIMULATIONS) == 10
     assert code_hash(ROOT) == code_hash(ROOT)
     assert code_hash(ROOT / "reconciler") != code_hash(ROOT / "tests")

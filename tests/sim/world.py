@@ -462,11 +462,12 @@ class SimRaftCluster:
             node.leads,
             raft.members.current_membership.get(source.name) is None,
         )
-        peer, was_intact = RaftPeer(source.name), raft.rejoin is None
+        peer, could_vote = RaftPeer(source.name), raft.rejoin is None
         self._run_on_node(
             node, lambda: raft.transport.receive(peer, messages.decode_raft_message(message.data))
         )
-        if not stale and raft.rejoin is not None and was_intact and not node.disk.ignores_sync:
+        is_intact = len(node.journals) < 2 and not node.disk.ignores_sync
+        if not stale and could_vote and raft.rejoin is not None and is_intact:
             raise InvariantViolationError(f"{node.name} takes its intact disk for an older copy")
         if was_leader and is_non_member and node.raft is not None and not node.leads:
             raise InvariantViolationError(f"{source.name}, no member any more, deposes {node.name}")
