@@ -21,8 +21,13 @@ def get_health_deadline_ms(state: State, spec: ServiceSpec) -> int:
     records = [state.volumes.get(v.name) for v in persistent_volumes(spec) if not v.read_only]
     deadline_ms = spec.health.deadline_ms
     if any(record is None or record.first_start or not record.node for record in records):
-        return max(deadline_ms, min(FIRST_START_FACTOR * deadline_ms, MAX_FIRST_START_MS))
+        return extend_deadline_for_first_start_ms(deadline_ms)
     return deadline_ms
+
+
+def extend_deadline_for_first_start_ms(deadline_ms: int) -> int:
+    """Return the health deadline of a start on a new volume."""
+    return max(deadline_ms, min(FIRST_START_FACTOR * deadline_ms, MAX_FIRST_START_MS))
 
 
 def is_volume_in_deploy(state: State, name: str) -> bool:

@@ -44,7 +44,10 @@ service "files" {
 
 service "db" {
   image   = "REG/shell:v1"
-  command = ["sh", "-c", "[ -e /data/rows ] || echo none > /data/rows; exec sleep 9999"]
+  command = [
+    "sh", "-c",
+    "[ -e /data/rows ] || echo none > /data/rows; grep poison /data/rows || exec sleep 9999",
+  ]
   health { command = ["test", "-e", "/data/rows"] }
   stop_timeout = "100ms"
   volume "db" {
@@ -124,8 +127,14 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         await push_with_skopeo(old_cluster, web_image, tmp_path / "image")
         assert (await old_cluster.deploy(STACK))[-1][0] == "done"
         (list_volume_dirs(old_cluster, "files")[0] / "photo").write_bytes(b"of a cat")
-        (list_volume_dirs(old_cluster, "db")[0] / "rows").write_text("alice\n")
         store_info = await client.set_store(SetBackupStoreRequest(location=str(store)))
+        rows = list_volume_dirs(old_cluster, "db")[0] / "rows"
+        rows.write_text("poison\n")  # it loads, but the service does not start on it
+        await run_volume_job(client, "backup", "db")
+        *_, refusal = [step async for step in client.run_volume_backup_job("db", "restore")]
+        assert "db does not start on the restored data" in refusal.reason
+        assert list_volume_dirs(old_cluster, "db") == [rows.parent]
+        rows.write_text("alice\n")
         snapshots = {
             volume: (await run_volume_job(client, "backup", volume)).snapshot
             for volume in ("files", "db")

@@ -38,6 +38,7 @@ from reconciler.executor.agent.temporary_instances import (
 from reconciler.executor.containerd.client import ContainerRuntimeError
 from reconciler.executor.rpc.messages import StartRequest, VolumeRestoreRequest
 from reconciler.language import dump_scripts
+from reconciler.plan.first_starts import extend_deadline_for_first_start_ms
 
 STAGING_DIR, STAGING_TRASH_DIR = ".restoring", ".restoring-away"
 """Inside the volumes directory, so that a rename completes a restore. No volume has these names."""
@@ -104,6 +105,8 @@ class BackupLoader:
             )
         empty = _with_staged_mounts(request.trial, request.into, new=True)
         loaded = _with_staged_mounts(request.trial, request.into)
+        deadline_ms = extend_deadline_for_first_start_ms(empty.probe.deadline_ms)
+        empty = replace(empty, probe=replace(empty.probe, deadline_ms=deadline_ms))
         grace_s = loaded.stop_timeout_ms / 1000
         with self._claim_container(empty.alloc):
             on_progress(f"starting a temporary {empty.service} instance")
