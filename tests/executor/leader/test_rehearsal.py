@@ -240,3 +240,14 @@ async def test_rehearsal_runs_in_subprocess_and_leaves_no_files(
     assert result[-1].worlds
     assert not any(result[0].worlds)
     assert not list(tmp_path.iterdir())
+
+
+async def test_time_limit_of_a_deploy_covers_the_first_start_on_a_new_volume(
+    rehearsal_harness: RehearsalHarness,
+) -> None:
+    with_new_volume = db_manifest(OLD).replace('volume "data"', 'volume "new"')
+    old, new = [
+        (await rehearsal_harness.admit(text)).start.budget_ms
+        for text in (db_manifest(NEW), with_new_volume)
+    ]
+    assert new - old == 9 * 60_000
