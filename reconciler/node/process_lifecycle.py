@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import structlog
 from structlog.typing import EventDict
@@ -20,6 +20,7 @@ from structlog.typing import EventDict
 from reconciler.errors import MillError
 from reconciler.node import failed_start_tracking
 from reconciler.node.config import NodeConfig, load_node_config
+from reconciler.node.log_messages import LogMessageFormatter, add_log_message
 from reconciler.node.membership_tracking import check_raft_log_exists
 from reconciler.node.node_server import NodeServer, ShutdownHooks
 from reconciler.util.aligned_timers import sleep_until_next_tick
@@ -104,19 +105,25 @@ def _exit_out_of_memory() -> None:
     os._exit(1)
 
 
-def configure_logging_to_stream(stream: object) -> None:
+def configure_logging_to_stream(stream: TextIO) -> None:
     """Write logs to a text stream as `key=value` lines."""
     logging.setLogRecordFactory(_MemoryCheckingLogRecord)
+    raft_handler = logging.StreamHandler(stream)
+    raft_handler.setLevel(logging.WARNING)
+    raft_handler.setFormatter(LogMessageFormatter())
+    logging.getLogger("reconciler.raft").handlers = [raft_handler]
     structlog.configure(
         processors=[
             _memory_error_processor,
             structlog.processors.add_log_level,
+            add_log_message,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
-            structlog.processors.LogfmtRenderer(key_order=["timestamp", "level", "event"]),
+            structlog.processors.LogfmtRenderer(
+                key_order=["timestamp", "level", "event", "message"], drop_missing=True
+            ),
         ],
-        # a text file
-        logger_factory=structlog.PrintLoggerFactory(stream),  # type: ignore[arg-type]
+        logger_factory=structlog.PrintLoggerFactory(stream),
     )
 
 
