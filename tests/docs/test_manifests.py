@@ -135,7 +135,7 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
         template += '\nservice "auth" {{ image = "a"; port = 1 }}'
     if attribute == "dump":
         template = template.replace(' command = ["pg_dump"];', "")
-    if attribute == "trailing_slash":
+    if attribute == "trailing_slash" and value == "true":
         value += "; strip_prefix = true"
     if attribute == "aliases":
         template += '\nproject = "shop"'

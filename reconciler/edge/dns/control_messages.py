@@ -57,8 +57,6 @@ class DnsContainerRecord(msgspec.Struct, frozen=True, gc=False, array_like=True)
     `namespace`: its project, environment or preview. `hostname`: "" if it is the container's ID.
     `service`: "" for a task run. `own_names`: the names of its service, while they lead to the
     container itself. `vip`: the service's address, if the host name is one of the service's names.
-    `kept_names`: the names of its service, if that was removed or scaled to zero. They lead other
-    stopping containers to this one.
     """
 
     address: str
@@ -69,7 +67,13 @@ class DnsContainerRecord(msgspec.Struct, frozen=True, gc=False, array_like=True)
     role: ContainerRole = "starting"
     own_names: tuple[str, ...] = ()
     vip: str = ""
-    kept_names: tuple[str, ...] = ()
+
+    @property
+    def kept_names(self) -> tuple[str, ...]:
+        """The names of a service that was removed or scaled to zero. They lead all stopping
+        containers to this one.
+        """
+        return self.own_names if self.role == "stopping" else ()
 
 
 class DnsZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

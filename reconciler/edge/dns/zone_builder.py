@@ -167,6 +167,7 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
     if spec is None:
         return None
     role = _find_role(state, alloc)
+    is_ending = role == "stopping" and not is_meant_to_run(state, spec.name)
     return dns.DnsContainerRecord(
         alloc.address,
         spec.dns_namespace,
@@ -174,9 +175,8 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
         spec.fixed_hostname.lower(),
         alloc.service,
         role,
-        spec.dns_names if role in ("starting", "standby") else (),
+        spec.dns_names if is_ending or role in ("starting", "standby") else (),
         _find_address_of_service_hostname(state, spec),
-        spec.dns_names if role == "stopping" and not is_meant_to_run(state, spec.name) else (),
     )
 
 
