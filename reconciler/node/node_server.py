@@ -813,6 +813,7 @@ class NodeServer:
             backend_path=Path(self.config.run) / "agent.sock",
         )
         self.agent, self.supervisor = agent, supervisor
+        supervisor.on_pause_change = agent.send_heartbeat
         self.credentials.local = LocalRpcDispatcher(
             self.config.name, handlers, agent.explain_stale_leader_rejection
         )
