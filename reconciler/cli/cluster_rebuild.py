@@ -26,6 +26,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.secret_files import read_secret_file
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -106,8 +107,6 @@ def build_rebuild_request(
     drill: bool,
 ) -> RebuildRequest:
     """Read the credentials, and return the request for these options."""
-    from reconciler.cli.commands.volumes import read_secret_file
-
     if password_file is None and not sys.stdin.isatty():
         raise click.UsageError("--password-file is required")
     if str(key_file) == str(password_file) == "-":

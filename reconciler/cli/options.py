@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from reconciler.errors import Malformed
+from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:
     from click.parser import _OptionParser
@@ -93,7 +93,7 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             metavar="NAME",
             expose_value=False,
             callback=_store_setting,
-            shell_complete=_complete_contexts,
+            shell_complete=complete_context_names,
         ),
         _global_option("--why", "Reason to record in the audit log", hidden, metavar="TEXT"),
         _global_option(
@@ -311,10 +311,16 @@ def _set_output_format(context: click.Context, _param: click.Parameter, value: s
         context.ensure_object(CliSettings).json = value == "json"
 
 
-def _complete_contexts(context: click.Context, param: click.Parameter, prefix: str) -> list[str]:
-    from reconciler.cli.commands.completion import complete_context_names
+def complete_context_names(
+    _context: click.Context, _param: click.Parameter, prefix: str
+) -> list[str]:
+    """Return the names of the saved contexts that start with the prefix."""
+    from reconciler.cli import contexts
 
-    return complete_context_names(context, param, prefix)
+    try:
+        return sorted(name for name in contexts.load_contexts().clusters if name.startswith(prefix))
+    except MillError:
+        return []
 
 
 def _global_option(

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.sse import ProgressEventData
-from reconciler.cli.commands.volumes import format_backup_job_step, read_secret_file
+from reconciler.cli.commands.volumes import format_backup_job_step
+from reconciler.cli.secret_files import read_secret_file
 from reconciler.errors import Malformed, NotFound
 
 

@@ -55,16 +55,6 @@ def complete_node_names(context: click.Context, _param: click.Parameter, prefix:
     return [row.name for row in response.nodes if row.name.startswith(prefix)] if response else []
 
 
-def complete_context_names(
-    _context: click.Context, _param: click.Parameter, prefix: str
-) -> list[str]:
-    """Return the names of the saved contexts that start with the prefix."""
-    try:
-        return sorted(name for name in contexts.load_contexts().clusters if name.startswith(prefix))
-    except MillError:
-        return []
-
-
 def _try_read(context: click.Context, call: Call[R]) -> R | None:
     """Send a read for shell completion.
 

@@ -10,9 +10,14 @@ import click
 from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import send_call
-from reconciler.cli.commands.completion import complete_context_names
 from reconciler.cli.commands.tokens import format_token_options
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    MillGroup,
+    complete_context_names,
+    pass_settings,
+)
 from reconciler.cli.output import print_result, print_success, print_table, sanitize_line, warn
 from reconciler.errors import Conflict, NotFound
 
