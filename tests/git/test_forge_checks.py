@@ -220,7 +220,7 @@ async def test_statuses_decide_if_the_forge_lacks_a_newer_endpoint(
     assert await read(forge, "test", "lint") == {"test": "passed", "lint": "failed"}
 
 
-async def test_push_is_found_behind_many_scheduled_runs(forge: FakeForge) -> None:
+async def test_ci_run_of_a_push_is_found_among_many_scheduled_runs(forge: FakeForge) -> None:
     forge.page_size = 2
     nightly = [actions_record(99 - n, "CI", "success") | {"event": "schedule"} for n in range(60)]
     push = actions_record(1, "CI", "failure") | {"path": ".github/workflows/ci.yml@refs/heads/main"}

@@ -773,7 +773,8 @@ class BaseImageResolver:
                     host = ImageRef.parse(image).registry
                     raise ImagePullError(
                         image,
-                        f"{error.reason}, and registry_auth has not been sent to {host} before",
+                        f"{error.reason}, and the secret in registry_auth is not allowed "
+                        f"for {host}",
                         final=error.final,
                         hint=f"ask an admin to run: mill secret set NAME --registry {host}",
                     ) from error

@@ -108,7 +108,7 @@ class RunningImageReplicator(ReplicationLoopBase, kw_only=True):
     def state_that_triggers_replication(self, state: State) -> object:
         """Return the deploy records, so that a change to them triggers a new replication pass.
 
-        Only deploys change the running images urgently.
+        A deploy may start a new image, which needs its second copy at once.
         """
         return state.deploys
 

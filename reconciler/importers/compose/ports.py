@@ -66,8 +66,17 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
     """Infer the ports that an imported service listens on, and set its `port` to the most likely
     one.
 
-    The evidence includes published ports, proxy labels, image defaults and the addresses that other
-    services use.
+    The port receives the service's routes and its default health check, so the evidence is ranked
+    by how surely it names the main server:
+
+    1. The port of a public URL or a proxy label, then the first published HTTP port, preferably one
+       that is not bound to loopback. The stack sends its visitors there.
+    2. The port of a known image's server, if the service certainly runs that server or uses no
+       other port. It precedes the next group, which may include a port for metrics or management.
+    3. Ports that the stack publishes, exposes, connects to or checks.
+    4. `PORT`, the Dockerfile's last `EXPOSE`, and the port of the server. A worker shares these
+       with the application, so they do not count for a likely worker that no service refers to.
+    5. Ports that are published only for UDP.
     """
     published = _parse_published_ports(service)
     http_ports = [

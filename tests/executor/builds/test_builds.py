@@ -477,7 +477,7 @@ async def test_private_base_image_is_pulled_with_service_registry_auth(
                 output += step.lines
             results.append(last)
     assert "cannot pull the base image" in results[0].error
-    assert f"registry_auth has not been sent to {host} before" in results[1].error
+    assert f"the secret in registry_auth is not allowed for {host}" in results[1].error
     assert f"mill secret set NAME --registry {host}" in results[1].error
     assert results[2].digest, results[2].error
     assert results[2].asked == (host,)
