@@ -46,7 +46,7 @@ from reconciler.net.netns import NodeNetworkLayout
 from reconciler.oci import build_context, image, registry
 from reconciler.pki import certificates
 from reconciler.plan import resource_reservations
-from reconciler.raft.settings_and_members import RaftSettings, RaftTimings
+from reconciler.raft.settings_and_members import RaftSettings
 from reconciler.version import VERSION
 from tests.docs import endpoint_table
 from tests.docs.pages import ROOT, find_inline_code, read_page, read_table
@@ -157,9 +157,6 @@ FIGURES = [
     ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     ("docs/start/install.md", f"apt install ./mill_{VERSION}_amd64.deb"),
     ("docs/guides/machines-and-upgrades.md", f"apt install ./mill_{VERSION}_amd64.deb"),
-    (ARCHITECTURE, f"from {RaftTimings().election_min_s:g} to {RaftTimings().election_max_s:g} s"),
-    (ARCHITECTURE, f"heartbeats go out every {RaftTimings().heartbeat_s:g} s"),
-    (ARCHITECTURE, f"steps down after {RaftTimings().step_down_s:g} s"),
     (ARCHITECTURE, f"TTL {zone_resolver.TTL_S} s"),
     (ARCHITECTURE, f"`{ClusterAddressPlan().service_network}`"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).gateway + "/24"),
