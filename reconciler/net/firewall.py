@@ -83,17 +83,6 @@ class BlockingFirewall(NamedTuple):
     fix_command: str
 
 
-async def find_firewall_blocking_forwarding(uplink: str, device: str) -> BlockingFirewall | None:
-    """Check whether this machine's firewall drops traffic between containers and an external
-    network.
-
-    The containers are behind the interface `uplink`, and the network is behind `device`. Return the
-    firewall that definitely drops it, or None. Raises `NetworkSetupError` if the rules cannot be
-    read.
-    """
-    return evaluate_rules_for_forwarded_traffic(*await dump_rules(), uplink, device)
-
-
 async def find_firewall_blocking_inbound_ports(
     device: str, source: str, destination: str, ports: Iterable[tuple[str, range]]
 ) -> BlockingFirewall | None:

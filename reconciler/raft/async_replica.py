@@ -99,9 +99,7 @@ class RaftReplica:
         self._status = RaftStatus(Membership(settings.members))
         self._on_applied: list[Callable[[int], None]] = []
         self._on_leadership: list[Callable[[bool, int], None]] = []
-        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._on_closed: list[Callable[[str], None]] = []
-        self._on_membership: list[Callable[[Membership], None]] = []
         self._engine: RaftThread | None = None
         self._reopener: RaftLogReopener | None = None
         self._reopen_task: asyncio.Task[None] | None = None
@@ -177,12 +175,6 @@ class RaftReplica:
         """
         self._on_closed.append(callback)
 
-    def add_membership_callback(self, callback: Callable[[Membership], None]) -> None:
-        """Register `callback(membership)`, called in the event loop after each change. A change may
-        be reverted.
-        """
-        self._on_membership.append(callback)
-
     def reload_tls_certificate(self) -> None:
         """Reload the certificate files for new connections. Raises LogFailedError."""
         if self._engine is not None:
@@ -217,8 +209,6 @@ class RaftReplica:
             await self._reopen_task
         if self._engine is not None:
             await asyncio.to_thread(self._engine.stop)
-        for _, waiter in self._waiters:
-            waiter.cancel()
         if not self.fatal.done():
             self.fatal.cancel()
 
@@ -332,25 +322,6 @@ class RaftReplica:
         await self.read_index(timeout_s)
         return self.term
 
-    async def wait_applied(self, index: int, timeout_s: float) -> None:
-        """Wait until `index` is applied on this node. Raises NoQuorumError after `timeout_s`."""
-        if self._stopping:
-            raise NotLeaderError
-        if self.applied_index >= index:
-            return
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.append((index, waiter))
-        try:
-            await _await_with_timeout(timeout_s, waiter)
-        except TimeoutError as error:
-            raise NoQuorumError(
-                f"Raft log entry {index} was not applied within {timeout_s:g} s; this node is at "
-                "index "
-                f"{self.applied_index}"
-            ) from error
-        finally:
-            self._waiters = [item for item in self._waiters if item[1] is not waiter]
-
     async def read_replay_input_for_index(self, index: int) -> SnapshotAndEntriesToReplay:
         """Return the snapshot and the later commands that produce the state at `index`.
 
@@ -384,7 +355,7 @@ class RaftReplica:
 
     def _start_engine(self, engine: RaftThread) -> None:
         self._engine, self._reopener = engine, None
-        self._update_status(engine.status())
+        self._status = engine.status()
         engine.start()
 
     def _close_and_reopen(self, error: MillError, loop: asyncio.AbstractEventLoop) -> None:
@@ -416,27 +387,18 @@ class RaftReplica:
         for on_closed in tuple(self._on_closed):
             on_closed(reason)
 
-    def _update_status(self, status: RaftStatus) -> None:
-        previous, self._status = self._status, status
-        if status.membership != previous.membership:
-            for on_membership in tuple(self._on_membership):
-                on_membership(status.membership)
-
     def _deliver(self, update: RaftResultBatch) -> None:
         """Process an update from the Raft thread in the event loop. Callers rely on the order of
         the steps.
         """
         applied_changed = update.status.applied_index != self._status.applied_index
-        self._update_status(update.status)
+        self._status = update.status
         for complete in update.completions:
             complete()
         for leading, term in update.leadership_changes:
             for on_leadership in tuple(self._on_leadership):
                 on_leadership(leading, term)
         if applied_changed:
-            for index, waiter in self._waiters:
-                if index <= self.applied_index and not waiter.done():
-                    waiter.set_result(None)
             for on_applied in tuple(self._on_applied):
                 on_applied(self.applied_index)
         if update.fatal is None or self.fatal.done():

@@ -15,7 +15,8 @@ import pytest
 from reconciler.net import netns as namespace
 from reconciler.net.firewall import (
     BlockingFirewall,
-    find_firewall_blocking_forwarding,
+    dump_rules,
+    evaluate_rules_for_forwarded_traffic,
     find_firewall_blocking_inbound_ports,
 )
 
@@ -137,9 +138,11 @@ def machine() -> Iterator[str]:
 
 def find_forwarding_blocker(machine: str, program: str, rules: str) -> BlockingFirewall | None:
     """Load the rules and return the firewall that drops outbound container traffic, if any."""
-    return run_with_rules(
-        machine, program, rules, lambda: find_firewall_blocking_forwarding("mmillup", "eth0")
-    )
+
+    async def evaluate() -> BlockingFirewall | None:
+        return evaluate_rules_for_forwarded_traffic(*await dump_rules(), "mmillup", "eth0")
+
+    return run_with_rules(machine, program, rules, evaluate)
 
 
 def find_tunnel_blocker(machine: str, program: str, rules: str) -> BlockingFirewall | None:

@@ -14,6 +14,7 @@ from reconciler.raft.consensus import RaftNode
 from reconciler.raft.pysyncobj_adapter import RaftPeer
 from reconciler.raft.settings_and_members import AddLearner, RaftTimings
 from reconciler.raft.transport import PING
+from tests.raft.applied import wait_applied
 from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until
 
@@ -102,5 +103,5 @@ async def test_learners_get_entries_in_batches_and_follow_a_new_leader(
     await cluster.stop(cluster.name_of(await cluster.wait_for_leader()))
     leader = await cluster.wait_for_leader()
     index, _ = await leader.propose(b"after")
-    await asyncio.gather(*(cluster.replicas[name].wait_applied(index, 30) for name in LEARNERS))
+    await asyncio.gather(*(wait_applied(cluster.replicas[name], index, 30) for name in LEARNERS))
     assert {cluster.replicas[name].leader for name in LEARNERS} == {cluster.name_of(leader)}

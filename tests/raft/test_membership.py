@@ -16,7 +16,6 @@ from reconciler.raft.async_replica import (
     LeadershipTransferError,
     LearnerNotCaughtUpError,
     LogFailedError,
-    Membership,
     MembershipChangeInProgressError,
     NoQuorumError,
     NotLeaderError,
@@ -328,16 +327,18 @@ async def test_transfer_to_unreachable_voter_fails(tmp_path: Path) -> None:
         await write_once(cluster, b"goes on")
 
 
-async def test_membership_callback_reports_each_change(tmp_path: Path) -> None:
+async def test_promoted_member_learns_its_role_and_keeps_it_at_a_new_address(
+    tmp_path: Path,
+) -> None:
     cluster = make_cluster(tmp_path, 2, 1)
     try:
-        seen: list[Membership] = []
         await cluster.start()
-        cluster.replicas["node-2"].add_membership_callback(seen.append)
         await change_with_retry(cluster, AddLearner(cluster.members[1]))
         await change_with_retry(cluster, PromoteLearner("node-2"))
-        await wait_until(lambda: seen and seen[-1].is_voter("node-2"), "node-2 votes, it is told")
-        assert [item.index for item in seen] == sorted(item.index for item in seen)
+        await wait_until(
+            lambda: cluster.replicas["node-2"].membership.is_voter("node-2"),
+            "node-2 knows it votes",
+        )
         moved = replace(cluster.members[1], host="127.0.0.2")
         leader = await cluster.wait_for_leader()
         await change_with_retry(cluster, AddLearner(moved))

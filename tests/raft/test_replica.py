@@ -21,6 +21,7 @@ from reconciler.raft.async_replica import (
 )
 from reconciler.raft.messages import MAX_COMMAND_BYTES
 from reconciler.raft.settings_and_members import RaftTimings
+from tests.raft.applied import wait_applied
 from tests.raft.cluster import ReplicaCluster, running_cluster
 from tests.raft.member import RecordingMachine
 from tests.support.wait import wait_until
@@ -81,7 +82,7 @@ async def test_follower_learns_of_commit_before_next_heartbeat(tmp_path: Path) -
         for _ in range(20):
             index, _ = await leader.propose(b"x")
             started = loop.time()
-            await asyncio.gather(*(item.wait_applied(index, 10.0) for item in followers))
+            await asyncio.gather(*(wait_applied(item, index, 10.0) for item in followers))
             waits.append(loop.time() - started)
         assert sorted(waits)[10] < 0.3 * slow.heartbeat_s
 
@@ -185,7 +186,7 @@ async def test_empty_follower_catches_up_by_snapshot_while_cluster_serves(tmp_pa
         applied_indexes: list[int] = []
         follower.add_applied_callback(applied_indexes.append)
         index, _ = await leader.propose(b"served")
-        await follower.wait_applied(index, 30.0)
+        await wait_applied(follower, index, 30.0)
         assert (tmp_path / absent / snapshot.SNAPSHOT_FILE).exists()
         assert applied_indexes
         assert len(await cluster.wait_for_agreement()) == 20 * 32 + 1

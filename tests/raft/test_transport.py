@@ -24,6 +24,7 @@ from reconciler.raft.socket_poller import EpollPoller
 from reconciler.raft.transport import TlsTransport
 from reconciler.util.asyncio_helpers import completes_within
 from tests.pki.flood import tls_client_hello
+from tests.raft.applied import wait_applied
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import TIMEOUT_S, ReplicaCluster, running_cluster
 from tests.support.wait import wait_until
@@ -191,7 +192,7 @@ async def test_hundreds_of_idle_connections_do_not_disrupt_leader(target: Transp
         # A member that was down can still connect.
         await target.cluster.start("node-3")
         index, _ = await target.leader.propose(b"and you?")
-        await target.cluster.replicas["node-3"].wait_applied(index, 30.0)
+        await wait_applied(target.cluster.replicas["node-3"], index, 30.0)
 
 
 def test_handshakes_per_tick_are_limited_by_time_budget(

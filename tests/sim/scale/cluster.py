@@ -24,7 +24,7 @@ import msgspec
 from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
-from reconciler.executor.leader.admission.deploy_operations import DeployOperations, ignore_progress
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.control_loops import LeaderLoops
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
@@ -69,6 +69,7 @@ from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.raft.snapshot import SnapshotStore
 from reconciler.util.clock import FakeClock
 from reconciler.util.containment import SupervisedLoop
+from tests.sim.progress import ignore_progress
 from tests.sim.scale.meter import CostMeter
 from tests.sim.whole.process import SimManifestReader, digest_of, registration_of
 from tests.sim.whole.replica import SimReplica

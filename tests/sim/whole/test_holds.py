@@ -12,12 +12,12 @@ import pytest
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
-from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.raft import pysyncobj_adapter
+from tests.sim.progress import ignore_progress
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
 from tests.sim.whole.stories import StoryRecorder

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from reconciler.executor.agent import alloc_supervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.leader.admission.change_requests import ScaleRequest
-from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
 from reconciler.executor.requests import DeployTrigger
 from reconciler.fsm import commands as c
@@ -24,6 +23,7 @@ from reconciler.language.spec import ServiceSpec
 from reconciler.node import local_restarts
 from reconciler.node.restart_records import RestartRecordSyncer
 from tests.sim.invariants import InvariantViolationError
+from tests.sim.progress import ignore_progress
 from tests.sim.whole import leaderless, stories
 from tests.sim.whole.invariants import serving_endpoints
 from tests.sim.whole.leaderless import DB, cut_off, reboot

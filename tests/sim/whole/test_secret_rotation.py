@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
-from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm import commands as c
@@ -20,6 +19,7 @@ from reconciler.fsm.secret_encryption import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.spec import EnvVar, SecretRef, ServiceSpec
+from tests.sim.progress import ignore_progress
 from tests.sim.whole import stories
 from tests.sim.whole.process import CLUSTER_KEY, decrypt_secret
 from tests.sim.whole.test_holds import send

@@ -17,12 +17,12 @@ from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     ScaleRequest,
 )
-from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec, TaskSpec, Volume
 from tests.sim.invariants import InvariantViolationError
+from tests.sim.progress import ignore_progress
 from tests.sim.whole.containers import TAG_DONE, TAG_EXITS, TAG_MISSING, TAG_OK, TAG_UNHEALTHY
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.world import SimCluster, SimClusterNode

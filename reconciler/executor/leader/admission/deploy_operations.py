@@ -35,7 +35,6 @@ from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
 from reconciler.executor.requests import (
     DeployQueued,
     DeployRequest,
-    PreDeployMessage,
     encode_idempotency_key_for_storage,
     find_matching_idempotency_key,
 )
@@ -67,10 +66,6 @@ PREEMPTION_TIMEOUT_S = 60.0
 """How long a preempted deploy may take to finish before the waiting client is told about it."""
 MAX_ADMISSION_ATTEMPTS = 3
 """Admission is retried, because the state may change between planning and proposing."""
-
-
-def ignore_progress(_message: PreDeployMessage) -> None:
-    """Discard a progress message. Used by callers that queue without reporting progress."""
 
 
 class ConflictingDeployRunningError(Conflict):
