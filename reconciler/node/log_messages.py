@@ -59,7 +59,7 @@ LOG_MESSAGES = {
     "envoy_refused": "Envoy rejected a configuration update",
     "exec_not_cleared": "cannot clean up after an exec session",
     "forwarded_stream_broke": "a stream from the leader was interrupted; its client must reconnect",
-    "forwarding_switched_on": "IP forwarding was off on this machine, and mill turned it on",
+    "forwarding_switched_on": "IP forwarding was off on this machine, and the agent turned it on",
     "git_failed": "unexpected error in a request to a hosted git repository",
     "git_reader_died": (
         "the process that reads a git repository ended, probably at its memory or CPU time limit"
@@ -131,7 +131,7 @@ LOG_MESSAGES = {
     "peers_not_reached": "cannot set up the routes to containers on other nodes",
     "peers_not_watched": "cannot ping the other nodes to detect unreachable ones; retrying",
     "port_taken": "another program on this machine uses a port that the ingress needs",
-    "ports_not_closed": "cannot close the firewall ports that mill opened",
+    "ports_not_closed": "cannot close the firewall ports that were opened for this node",
     "preview_end_broke": "unexpected error while removing a preview",
     "previews_broke": "unexpected error while updating a source's previews",
     "previews_not_followed": "cannot update a source's previews from its branches; retrying",
