@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -76,7 +77,7 @@ class ImageNode:
         images = self.images
         self.server = AgentServer(
             images.node_name,
-            unused,
+            SimpleNamespace(),  # the supervisor, which only gets a callback
             unused,
             unused,
             lambda: 0,

@@ -131,6 +131,7 @@ class World:
     """The cluster, the repository and the facts. It is also the controller's ledger and clock."""
 
     is_leader = True
+    agents = None
 
     def __init__(
         self, state: State, commits: tuple[Commit, ...], facts: Mapping[str, Facts]

@@ -116,6 +116,8 @@ async def test_revert_ends_a_hold_only_if_it_builds_the_running_image(
         "push change; rollback-service prod; resume prod; fail-watch prod; rollback prod; "
         "hotfix prod; push revert",
         "push change; rollback-service prod; rollback prod; push revert; fail-watch prod",
+        f"{HELD_BEHIND_GATES}; push fix; fail-watch prod; resume prod; push bug; "
+        "pass-watch staging; approve prod; rollback-to prod",
     ],
 )
 async def test_order_from_a_deeper_search_keeps_the_promises(events: str) -> None:
