@@ -38,7 +38,7 @@ def normalize_mirror_url(url: str) -> str:
     if "@" in url:
         raise Unprocessable(
             "invalid mirror URL: it must not contain a user or a password",
-            hint="use a mirror that allows anonymous pulls; mill never logs in to a mirror",
+            hint="use a mirror that allows anonymous pulls; a mirror never gets credentials",
         )
     invalid = f"invalid mirror URL {url[:200]!r}"
     try:
