@@ -17,7 +17,6 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.envoy.path_matching import HEALTH_PATH
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import UiSettings
@@ -25,6 +24,7 @@ from reconciler.language.spec import Route
 from reconciler.pki.certificates import certificate_fingerprint, create_ca, issue_tls_identity
 from reconciler.util.asyncio_helpers import completes_within
 from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_address
+from tests.edge.dns.lookups import build_dns_zone
 from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction, start_web_service
 from tests.edge.states import (
     FakeLedger,

@@ -7,7 +7,6 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.edge.routing_table import allocation_endpoint, build_edge_routing_table
 from reconciler.fsm.state import State
@@ -19,6 +18,7 @@ from reconciler.language.spec import (
     ServiceSpec,
     TrafficSplitShare,
 )
+from tests.edge.dns.lookups import build_dns_zone
 from tests.edge.states import (
     service_spec,
     with_alloc,

@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.edge.dns import control_messages as dns
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,
@@ -21,6 +20,7 @@ from reconciler.edge.routing_table import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AllocStatus
 from reconciler.language.spec import Route, TrafficSplitShare
+from tests.edge.dns.lookups import build_dns_zone
 from tests.edge.states import (
     service_spec,
     with_alloc,

@@ -17,7 +17,6 @@ import httpx
 import pytest
 import urllib3
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import ZoneResolver
 from reconciler.executor.agent.health_probes import _encode_request
 from reconciler.fsm.state import State
@@ -31,6 +30,7 @@ from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.service_nat import ServiceNat, build_service_nat_rules
 from reconciler.oci.image import ImageRef
 from reconciler.plan.tasks import load_time_zone, next_due_time_ms
+from tests.edge.dns.lookups import build_dns_zone
 from tests.edge.states import with_live_service
 from tests.language.manifests import read_texts
 from tests.support.accepted_values import PRINTABLE, generate_accepted_services, quote, random_text

@@ -10,12 +10,12 @@ import dns.rcode
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import ZoneResolver
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.fsm import commands as c
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.util.containment import FailureTracker, SupervisedLoop
+from tests.edge.dns.lookups import build_dns_zone
 from tests.failures.rows import ROOT
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger

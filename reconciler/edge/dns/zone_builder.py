@@ -25,16 +25,6 @@ _STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
 """Statuses in which an allocation has a container or is about to have one."""
 
 
-def build_dns_zone(state: State) -> dns.DnsZone:
-    """Compute the cluster's internal `.mill` DNS zone from `state`."""
-    allocs: dict[str, dict[str, Allocation]] = {}
-    for alloc in state.allocations.values():
-        allocs.setdefault(alloc.service, {})[alloc.id] = alloc
-    builder = IncrementalDnsZone()
-    builder.update(state, state.services, state.allocations.values(), (), allocs)
-    return builder.zone
-
-
 class IncrementalDnsZone:
     """The zone of the latest state. An update recomputes only the affected records.
 

@@ -4,9 +4,21 @@ from __future__ import annotations
 
 import dns.message
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
+from reconciler.edge.dns.control_messages import DnsZone
+from reconciler.edge.dns.zone_builder import IncrementalDnsZone
 from reconciler.edge.dns.zone_resolver import ZoneResolver
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation
+
+
+def build_dns_zone(state: State) -> DnsZone:
+    """Compute the cluster's internal `.mill` DNS zone from `state`."""
+    allocs: dict[str, dict[str, Allocation]] = {}
+    for alloc in state.allocations.values():
+        allocs.setdefault(alloc.service, {})[alloc.id] = alloc
+    builder = IncrementalDnsZone()
+    builder.update(state, state.services, state.allocations.values(), (), allocs)
+    return builder.zone
 
 
 def list_addresses(wire: bytes) -> list[str]:

@@ -12,12 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.dns.control_messages import convert_zone_for_older_process
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import ZoneResolver
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AllocStatus
 from reconciler.language.spec import ProjectAlias
-from tests.edge.dns.lookups import list_addresses, resolve_in_state
+from tests.edge.dns.lookups import build_dns_zone, list_addresses, resolve_in_state
 from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.executor.agent.alloc_supervisor import MAX_CONCURRENT_STARTS
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure
 from reconciler.language.spec import HealthCheckSpec
+from tests.edge.dns.lookups import build_dns_zone
 from tests.executor.world import service, virtual_time_world, world
 
 
