@@ -90,8 +90,8 @@ def _packet_size_alarms(observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
         "mtu",
         f"{name}: the network to {format_name_list(others)} drops packets larger than about "
         f"{size} bytes, so large responses hang",
-        "lower the MTU on each of these machines, also in its network configuration; mill adopts "
-        "it within 30 s",
+        "lower the MTU on each of these machines, also in its network configuration; the tunnels "
+        "adopt it within 30 s",
         line,
     )
 

@@ -7,16 +7,14 @@ import errno
 import socket
 from pathlib import Path
 
-import grpc
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.leader.nodes.address_change import CHANGE_ADDRESS_RPC, ChangeAddressRequest
-from reconciler.executor.leader.nodes.ca import RPC_TIMEOUT_S, host_of_address
+from reconciler.executor.leader.nodes.address_change import request_address_change
+from reconciler.executor.leader.nodes.ca import host_of_address
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
-from reconciler.executor.rpc.peer_client import call_unary
 from reconciler.machine.installation import NodeInstallation
 from reconciler.node.config import NodeConfig
 from reconciler.node.membership_tracking import SavedNodeAddress, list_known_peers
@@ -73,14 +71,7 @@ async def _tell_leader(config: NodeConfig, peers: list[SavedNodeAddress], host: 
 
     async def tell(peer: SavedNodeAddress) -> str:
         address = f"{host_of_address(peer.api)}:{config.local_peer.agent_port}"
-        try:
-            async with credentials.create_channel(address, peer.name) as channel:
-                request = ChangeAddressRequest(host)
-                await call_unary(channel, CHANGE_ADDRESS_RPC, request, RPC_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
-            return f"{peer.name}: {'it must be upgraded' if is_old else error.details()}"
-        return ""
+        return await request_address_change(credentials, peer.name, address, host)
 
     log.info("address_change_requested", node=config.name, new=host)
     deadline = asyncio.get_running_loop().time() + LEADER_WAIT_S

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address
 
+import grpc
 import msgspec
 
 from reconciler.errors import Conflict, Malformed, Unavailable
-from reconciler.executor.leader.nodes.ca import EmptyRequest, UnknownNodeError, host_of_address
-from reconciler.executor.rpc.peer_client import RpcMethod
+from reconciler.executor.leader.nodes.ca import (
+    RPC_TIMEOUT_S,
+    EmptyRequest,
+    UnknownNodeError,
+    host_of_address,
+)
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.peer_client import RpcMethod, call_unary
 from reconciler.fsm.commands import RegisterNode
 from reconciler.fsm.state_records import Node
 from reconciler.ledger.replicated_state import Ledger
@@ -23,6 +30,20 @@ class ChangeAddressRequest(msgspec.Struct, frozen=True):
 CHANGE_ADDRESS_RPC = RpcMethod(
     "ChangeAddress", ChangeAddressRequest, EmptyRequest, streaming=False, pass_caller=True
 )
+
+
+async def request_address_change(
+    credentials: PeerCredentials, peer: str, peer_address: str, new_host: str
+) -> str:
+    """Ask `peer` to record this node's new address. Return its error, or "" if it did."""
+    try:
+        async with credentials.create_channel(peer_address, peer) as channel:
+            request = ChangeAddressRequest(new_host)
+            await call_unary(channel, CHANGE_ADDRESS_RPC, request, RPC_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
+        return f"{peer}: {'it must be upgraded' if is_old else error.details()}"
+    return ""
 
 
 async def change_node_address(
