@@ -17,6 +17,7 @@ from reconciler.api.calls import plans as plan_calls
 from reconciler.api.calls import rehearsals as rehearsal_calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
+from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.handlers.deploys.manifest_requests import (
@@ -46,10 +47,8 @@ from reconciler.executor.leader.rehearsal.simulation_report import RehearsalRepo
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
-from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.fsm.state_records import Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
-from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.repository_url import validate_branch_name
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import (
@@ -59,10 +58,6 @@ from reconciler.plan.plan_json import (
     SecretPlan,
     ServicePlan,
     TaskPlan,
-)
-from reconciler.plan.releases.changes import (
-    is_commit_on_source_branch,
-    list_rollbacks_replaced_by_next_commit,
 )
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.rollback_targets import (
@@ -181,25 +176,6 @@ async def plan_source_commit(
         index=ctx.local_cluster_state.index,
         review=build_release_review(source, live, fetched, view, history),
         **msgspec.structs.asdict(view),
-    )
-
-
-def build_commit_plan_request(
-    state: State, source: Source, fetched: CommitManifests
-) -> DeployRequest:
-    """Return the request that plans a commit of a source, without its credentials."""
-    return DeployRequest(
-        files=fetched.files,
-        variables=dict(source.variables),
-        prune=True,
-        owner=source.name,
-        is_untrusted=True,
-        may_decrypt=is_commit_on_source_branch(state, source, fetched.sha),
-        discards=list_rollbacks_replaced_by_next_commit(source),
-        privileged=source.privileged,
-        origin=DeployTrigger(
-            kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
-        ),
     )
 
 

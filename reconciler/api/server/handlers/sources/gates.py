@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
+from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.server.gate_permissions import list_unknown_approver_warnings
-from reconciler.api.server.handlers.deploys.plans import build_commit_plan_request
 from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
