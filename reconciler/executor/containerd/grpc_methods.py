@@ -56,6 +56,7 @@ VERSION = ContainerdMethod(
 NAMESPACE_CREATE = ContainerdMethod(
     _NAMESPACES, "Create", namespaces.CreateNamespaceRequest, namespaces.CreateNamespaceResponse
 )
+NAMESPACE_DELETE = ContainerdMethod(_NAMESPACES, "Delete", namespaces.DeleteNamespaceRequest, Empty)
 
 LEASE_CREATE = ContainerdMethod(_LEASES, "Create", leases.CreateRequest, leases.CreateResponse)
 LEASE_DELETE = ContainerdMethod(_LEASES, "Delete", leases.DeleteRequest, Empty)
@@ -65,8 +66,14 @@ LEASE_LIST = ContainerdMethod(_LEASES, "List", leases.ListRequest, leases.ListRe
 
 CONTENT_INFO = ContainerdMethod(_CONTENT, "Info", content.InfoRequest, content.InfoResponse)
 CONTENT_UPDATE = ContainerdMethod(_CONTENT, "Update", content.UpdateRequest, content.UpdateResponse)
+CONTENT_LIST = ContainerdMethod(
+    _CONTENT, "List", content.ListContentRequest, content.ListContentResponse
+)
 CONTENT_READ = ContainerdMethod(
     _CONTENT, "Read", content.ReadContentRequest, content.ReadContentResponse
+)
+CONTENT_INGESTS = ContainerdMethod(
+    _CONTENT, "ListStatuses", content.ListStatusesRequest, content.ListStatusesResponse
 )
 CONTENT_WRITE = ContainerdMethod(
     _CONTENT, "Write", content.WriteContentRequest, content.WriteContentResponse

@@ -5,13 +5,11 @@ import random
 from pathlib import Path
 
 import pytest
-from google.protobuf.empty_pb2 import Empty
 
-from reconciler.executor.containerd import daemon, pull
+from reconciler.executor.containerd import daemon, grpc_methods, pull
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.generated import content_pb2
 from reconciler.executor.containerd.generated.namespaces_pb2 import DeleteNamespaceRequest
-from reconciler.executor.containerd.grpc_methods import ContainerdMethod
 from reconciler.executor.containerd.pull import list_snapshots
 from reconciler.oci.registry import RawManifest, resolve_image_digest
 from reconciler.oci.registry_session import ImagePullError
@@ -29,20 +27,6 @@ from tests.images.compile import HOST_ARCH
 from tests.images.fake_registry import serve_fake_registry
 from tests.images.registry import PASSWORD, USER, local_registry
 
-CONTENT_SERVICE = "containerd.services.content.v1.Content"
-NAMESPACE_DELETE = ContainerdMethod(
-    "containerd.services.namespaces.v1.Namespaces", "Delete", DeleteNamespaceRequest, Empty
-)
-CONTENT_LIST = ContainerdMethod(
-    CONTENT_SERVICE, "List", content_pb2.ListContentRequest, content_pb2.ListContentResponse
-)
-CONTENT_INGESTS = ContainerdMethod(
-    CONTENT_SERVICE,
-    "ListStatuses",
-    content_pb2.ListStatusesRequest,
-    content_pb2.ListStatusesResponse,
-)
-
 pytestmark = pytest.mark.containers
 
 
@@ -54,7 +38,7 @@ def big_image(seed: bytes) -> tuple[BuiltTestImage, str]:
 
 
 async def list_blob_digests(client: ContainerdClient) -> set[str]:
-    responses = client.call_streaming(CONTENT_LIST, content_pb2.ListContentRequest())
+    responses = client.call_streaming(grpc_methods.CONTENT_LIST, content_pb2.ListContentRequest())
     return {info.digest async for response in responses for info in response.info}
 
 
@@ -127,7 +111,7 @@ async def test_nodes_that_share_a_daemon_download_an_image_once(
         assert await list_snapshots(other) == []
         assert await pull.find_pulled_image(client, name, test_image.digest)
         # containerd allows this only for an empty namespace.
-        await other.call(NAMESPACE_DELETE, DeleteNamespaceRequest(name="test-other"))
+        await other.call(grpc_methods.NAMESPACE_DELETE, DeleteNamespaceRequest(name="test-other"))
 
 
 async def test_pull_of_an_index_selects_this_machines_manifest(client: ContainerdClient) -> None:
@@ -231,7 +215,7 @@ async def test_tampered_blob_is_rejected_and_not_stored(client: ContainerdClient
         with pytest.raises(ImagePullError, match=layer_digest):
             await pull.pull_image(client, name, None, None, ignore_progress)
         assert layer_digest not in await list_blob_digests(client)
-        ingests = await client.call(CONTENT_INGESTS, content_pb2.ListStatusesRequest())
+        ingests = await client.call(grpc_methods.CONTENT_INGESTS, content_pb2.ListStatusesRequest())
         assert not ingests.statuses
         registry.tampered = set()
         assert not (await pull.pull_image(client, name, None, None, ignore_progress)).cached
