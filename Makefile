@@ -29,7 +29,7 @@ TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := postgresql mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
+SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean

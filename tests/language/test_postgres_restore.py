@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.executor.agent.dump_formats import choose_load_command, detect_dump_format
 from reconciler.language.backups import infer_restore_method
 from reconciler.language.dump_scripts import build_dump_command, build_load_command
 
@@ -144,6 +145,18 @@ def test_own_dump_brings_roles_and_settings_but_not_the_passwords_of_the_image(
     new.run(
         *load, stdin=text.replace("ALTER ROLE reports", "ALTER ROLE gone"), expect_success=False
     )
+
+
+def test_earlier_pg_dump_backups_are_recognized_and_loaded(servers: list[PostgresServer]) -> None:
+    old, new = servers
+    old.run_sql("create table own as select 7 as id;")
+    file = old.directory / "dump"
+    for dump_format in "pct":  # plain first, because it needs an empty database
+        old.run("pg_dump", "-U", "me", f"-F{dump_format}", "-f", str(file), "postgres")
+        head = file.read_bytes()[:100]
+        load = choose_load_command(detect_dump_format(head), head, None, ())
+        new.run("sh", "-c", f'POSTGRES_DB=postgres "$@" < {file}', "sh", *load)
+        assert new.run_sql("select id from own; drop table own;") == "7\n"
 
 
 @pytest.mark.parametrize("options", [(), ("--clean",)])

@@ -88,6 +88,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "failures": [_pytest("", *_find_tests("scenarios_*.py"))],
         "floods": [_pytest("MILL_FLOOD=10000", "tests/pki/test_floods.py")],
         "recovery": [_pytest("", "tests/proof/recovery.py")],
+        "databases": [_pytest("", "-s", "tests/proof/databases.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
         "clients": [_pytest("", "-s", "tests/proof/real_clients/scenario.py")],

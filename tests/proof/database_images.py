@@ -1,0 +1,201 @@
+"""Images of real database servers that start as the official images do.
+
+On an empty volume, each entrypoint starts a temporary server that listens only locally, creates the
+accounts of its variables, and runs an init script that creates the application's user and a row.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
+from tests.support.conda_programs import require_conda_program
+
+STRIP_ABOVE_BYTES = 60_000_000
+APPLETS = "sh su id mkdir chown chmod cat sleep head md5sum cut rm test grep gzip gunzip"
+DROP_PRIVILEGES = """set -e
+if [ "$(id -u)" = 0 ]; then
+  mkdir -p "$DATA"; chown -R db "$DATA" /run/mysqld; chmod 700 "$DATA"
+  exec su -p db -c 'exec sh /entrypoint'
+fi
+"""
+POSTGRES = """
+export PGDATA=$DATA PATH=$BIN:/bin
+if [ ! -s "$DATA/PG_VERSION" ]; then
+  echo "$POSTGRES_PASSWORD" > /tmp/password
+  initdb -U "$POSTGRES_USER" --pwfile=/tmp/password --no-sync -E UTF8
+  echo 'host all all all scram-sha-256' >> "$DATA/pg_hba.conf"
+  pg_ctl -o "-c listen_addresses= -k /tmp" -w start
+  psql -v ON_ERROR_STOP=1 -U "$POSTGRES_USER" postgres <<END
+create role app login password '$APP_PASSWORD';
+create database shop owner app;
+\\connect shop app
+create table orders (item text primary key); insert into orders values ('seed');
+END
+  pg_ctl -m fast -w stop
+fi
+exec postgres -c 'listen_addresses=*' -k /tmp
+"""
+MYSQL = """
+server="$SERVER --no-defaults --datadir=$DATA --socket=/run/mysqld/mysqld.sock $OPTIONS"
+if [ ! -d "$DATA/mysql" ]; then
+  $INSTALL --datadir="$DATA" $OPTIONS
+  $server --skip-networking &
+  until $CLIENT -uroot -e 'select 1' >/dev/null 2>&1; do sleep 0.2; done
+  random=$(head -c 16 /dev/urandom | md5sum | cut -c1-32)
+  $CLIENT -uroot <<END
+drop user if exists root@'127.0.0.1', root@'::1';
+alter user root@localhost identified by '$MYSQL_ROOT_PASSWORD';
+create user root@'%' identified by '$MYSQL_ROOT_PASSWORD';
+grant all on *.* to root@'%' with grant option;
+create user healthcheck@localhost identified by '$random';
+create database shop;
+create user app@'%' identified by '$MYSQL_PASSWORD'; grant all on shop.* to app@'%';
+create table shop.orders (item varchar(20) primary key); insert into shop.orders values ('seed');
+END
+  printf '[client]\\nuser=healthcheck\\npassword=%s\\n' "$random" > "$DATA/.my-healthcheck.cnf"
+  kill $!; wait $!
+fi
+exec $server
+"""
+MYSQL_HEALTH = """#!/bin/sh
+cd "$DATA"
+[ "$($CLIENT --defaults-extra-file=.my-healthcheck.cnf -Ne 'select @@skip_networking')" = 0 ]
+"""
+MONGODB = """
+server="mongod --dbpath $DATA --quiet --wiredTigerCacheSizeGB 0.25
+  --wiredTigerEngineConfigString log=(file_max=2MB,prealloc=false)"
+if [ ! -e "$DATA/WiredTiger" ]; then
+  $server --bind_ip 127.0.0.1 &
+  until mongo --quiet --eval 'quit(0)' >/dev/null 2>&1; do sleep 0.2; done
+  sleep 3 # a health check passes now, but the server is about to stop
+  mongo --quiet admin --eval "
+    db.createUser({user: '$MONGO_INITDB_ROOT_USERNAME', pwd: '$MONGO_INITDB_ROOT_PASSWORD',
+      roles: ['root']});
+    shop = db.getSiblingDB('shop');
+    shop.createUser({user: 'app', pwd: '$APP_PASSWORD', roles: ['readWrite']});
+    shop.orders.insertOne({_id: 'seed'})"
+  kill $!; wait $!
+fi
+exec $server --auth --bind_ip_all
+"""
+REDIS = 'exec redis-server --dir "$DATA" --requirepass "$REDISCLI_AUTH" $OPTIONS\n'
+SQLITE = """
+sqlite3 "$DATA/shop.db" 'pragma journal_mode = wal; create table if not exists orders (item text)'
+trap exit TERM; sleep 9999 & wait
+"""
+
+
+def build_postgres_image(major: int) -> BuiltTestImage:
+    if major == 15:
+        home, share = Path("/usr/lib/postgresql/15"), Path("/usr/share/postgresql/15")
+    else:
+        home = require_conda_program("postgres").parent.parent
+        share = home / "share"
+    names = "postgres initdb pg_ctl psql pg_dump pg_dumpall pg_restore pg_isready"
+    programs = [home / "bin" / name for name in names.split()]
+    programs += [home / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
+    data = [*share.glob("*.*"), Path("/usr/share/zoneinfo/UTC")]
+    for pattern in ("extension/plpgsql*", "timezonesets/*", "tsearch_data/*"):
+        data += share.glob(pattern)
+    directory = "/var/lib/postgresql/" + ("data" if major == 15 else "18/docker")
+    variables = {"DATA": directory, "BIN": str(home / "bin"), "PGHOST": "/tmp"}
+    return _build(POSTGRES, programs, data, variables, StopSignal="SIGINT")
+
+
+def build_mariadb_image() -> BuiltTestImage:
+    names = "sbin/mariadbd bin/mariadb bin/mariadb-dump bin/my_print_defaults bin/resolveip"
+    data = [Path("/usr/bin/mariadb-install-db")]
+    for share in (Path("/usr/share/mysql"), Path("/usr/share/mariadb")):
+        data += [*share.glob("*.sql"), *share.glob("english/*")]
+    variables = {
+        "SERVER": "mariadbd",
+        "CLIENT": "mariadb",
+        "INSTALL": "mariadb-install-db --no-defaults --auth-root-authentication-method=normal "
+        "--skip-test-db --cross-bootstrap",
+        "OPTIONS": "--innodb-log-file-size=4M --skip-name-resolve",
+    }
+    return _build_mysql([Path("/usr", name) for name in names.split()], data, variables)
+
+
+def build_mysql_image() -> BuiltTestImage:
+    server, client = require_conda_program("mysqld"), require_conda_program("mysql")
+    home = server.parent.parent
+    variables = {
+        "SERVER": "mysqld",
+        "CLIENT": "mysql",
+        "INSTALL": "mysqld --no-defaults --initialize-insecure",
+        "OPTIONS": "--innodb-redo-log-capacity=8M --performance-schema=0 --mysqlx=0",
+    }
+    programs = [server, client, client.with_name("mysqldump")]
+    return _build_mysql(programs, home.glob("share/**/english/errmsg.sys"), variables)
+
+
+def build_mongodb_image() -> BuiltTestImage:
+    tool = require_conda_program("mongodump")
+    programs = [require_conda_program("mongod"), tool, tool.with_name("mongorestore")]
+    return _build(MONGODB, [*programs, require_conda_program("mongo")], [], {"DATA": "/data/db"})
+
+
+def build_redis_image() -> BuiltTestImage:
+    programs = [Path("/usr/bin/redis-server"), Path("/usr/bin/redis-cli")]
+    return _build(REDIS, programs, [], {"DATA": "/data"})
+
+
+def build_sqlite_image() -> BuiltTestImage:
+    return _build(SQLITE, [Path("/usr/bin/sqlite3")], [], {"DATA": "/data"})
+
+
+def _build_mysql(
+    programs: list[Path], data: Iterable[Path], variables: dict[str, str]
+) -> BuiltTestImage:
+    variables |= {"DATA": "/var/lib/mysql", "MYSQL_UNIX_PORT": "/run/mysqld/mysqld.sock"}
+    return _build(MYSQL, programs, data, variables)
+
+
+def _build(
+    entrypoint: str,
+    programs: list[Path],
+    data: Iterable[Path],
+    variables: dict[str, str],
+    **config: str,
+) -> BuiltTestImage:
+    """Return an image with busybox, and the programs and their libraries at the host's paths."""
+    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
+    libraries = (Path(os.path.normpath(path)) for path in re.findall(r"(/\S+) \(0x", linked))
+    files = [
+        LayerFile(str(path)[1:], _read_program(path), 0o755)
+        for path in {*programs, *libraries, *data}
+        if path.is_file()
+    ]
+    busybox = Path("/bin/busybox").read_bytes()
+    names = [*APPLETS.split(), "sed", "dirname", "expr", "hostname", "uname", "tr", "ls", "find"]
+    files += [LayerFile(f"bin/{name}", busybox, 0o755) for name in names]
+    files += [
+        LayerFile("etc/passwd", b"root:x:0:0::/:/bin/sh\ndb:x:999:999::/tmp:/bin/sh\n"),
+        LayerFile("etc/group", b"root:x:0:\ndb:x:999:\n"),
+        LayerFile("entrypoint", (DROP_PRIVILEGES + entrypoint).encode()),
+        LayerFile("bin/healthcheck.sh", MYSQL_HEALTH.encode(), 0o755),
+        LayerFile("tmp", mode=0o1777, is_directory=True),
+        LayerFile("run/mysqld", mode=0o755, is_directory=True),
+    ]
+    path = ":".join(dict.fromkeys([*(str(program.parent) for program in programs), "/bin"]))
+    env = [f"{name}={value}" for name, value in (variables | {"PATH": path}).items()]
+    return build_image(
+        [build_layer(files)], {"Entrypoint": ["sh", "/entrypoint"], "Env": env, **config}
+    )
+
+
+def _read_program(path: Path) -> bytes:
+    """Return a file's content. A large program loses its symbols, which are half of its size."""
+    if path.stat().st_size < STRIP_ABOVE_BYTES or not path.is_relative_to(sys.prefix):
+        return path.read_bytes()
+    stripped = path.with_name(f"{path.name}.stripped")
+    if not stripped.exists():
+        subprocess.run(["strip", "-o", stripped, path], check=True)
+    return stripped.read_bytes()
