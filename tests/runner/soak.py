@@ -90,6 +90,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "recovery": [_pytest("", "tests/proof/recovery.py")],
         "databases": [_pytest("", "-s", "tests/proof/databases.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
+        "store-faults": [_module("tests.proof.store_faults")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
         "clients": [_pytest("", "-s", "tests/proof/real_clients/scenario.py")],
         "auth-services": [_pytest("", "tests/proof/auth_services.py")],
