@@ -16,7 +16,7 @@ from reconciler.language.spec import DumpEngine
 DatabaseFamily = Literal["postgres", "mysql", "mongodb"]
 """The engines that share a dump format. MariaDB belongs to `mysql`."""
 
-DUMP_HEADER = "-- mill dump 1 "
+DUMP_HEADER = "-- mill-dump 1 "
 """The start of mill's SQL dumps, followed by the family. Stored backups contain it."""
 
 _READ_VARIABLE = r"""set -e

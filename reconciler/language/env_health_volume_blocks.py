@@ -312,7 +312,7 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
                 DiagnosticError(
                     starts[name],
                     f"`{name}` requires `command`",
-                    "remove it: mill restores a `dump`, or the volume's files, without it",
+                    "remove it: a `dump`, or a copy of the volume's files, is restored without it",
                 )
             )
     if contents.has_attribute_or_block("dump") and contents.has_attribute_or_block("command"):

@@ -139,8 +139,7 @@ class BackupLoader:
                 command, chunks = await self._prepare_load(request, instance, dump, dump_format)
             elif not command:
                 raise Unprocessable(
-                    "cannot load this backup: a `command` made it, in a format that mill does not "
-                    "know",
+                    "cannot load this backup: a `command` made it, in an unknown format",
                     hint="deploy the `backup` block of that time again, or choose a newer backup",
                 )
 
