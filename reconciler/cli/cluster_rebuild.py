@@ -171,8 +171,8 @@ async def _follow(
     while reply.value.phase != "done":
         for item in reply.value.items:
             line = _format_item(item, with_age=False)
-            if item.detail and printed.get((item.kind, item.name)) != line:
-                printed[item.kind, item.name] = line
+            if item.detail and printed.get(key := (item.check_of or item.kind, item.name)) != line:
+                printed[key] = line
                 print_notice(settings, line)
         pending = {item.kind for item in reply.value.items if item.status == "pending"}
         await asyncio.sleep(LAST_STEP_POLL_INTERVAL_S if pending == {"backup"} else POLL_INTERVAL_S)
@@ -228,9 +228,8 @@ async def _wait_for_nodes(settings: CliSettings, client: Client, wanted: int) ->
 
 
 def _format_item(item: RebuildItemRow, *, with_age: bool) -> str:
-    subject = {"image": "image of", "check": "check of", "backup": "backup of"}.get(
-        item.kind, item.kind
-    )
+    subjects = {"image": "image of", "check": "check of", "backup": "backup of"}
+    subject = item.check_of or subjects.get(item.kind, item.kind)
     status = {"pending": "", "ok": "", "empty": "started empty: "}.get(
         item.status, f"{item.status}: "
     )
@@ -262,7 +261,7 @@ def format_rebuild_report(result: RebuildResponse) -> list[str]:
         *(
             _format_item(item, with_age=True)
             for item in result.items
-            if item.status != "ok" or item.kind in ("volume", "task", "check")
+            if item.status != "ok" or item.kind in ("volume", "check")
         ),
         f"  tokens: {', '.join(result.tokens)}"
         if result.tokens

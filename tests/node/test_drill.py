@@ -20,9 +20,9 @@ from tests.failures.rows import ROOT
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
 
-LOOPS_THAT_REACH_OUTSIDE = {
+LOOPS_STOPPED_IN_A_DRILL = {
     *("alarms", "certificates", "log exports", "previews", "schedules", "sources", "statuses"),
-    "updates",
+    *("updates", "verifications"),
 }
 
 
@@ -35,7 +35,7 @@ def test_every_loop_that_reaches_outside_the_cluster_is_stopped_in_a_drill() -> 
         if isinstance(call, ast.Call) and getattr(call.func, "id", "") == "SupervisedLoop"
         if [ast.unparse(k.value) for k in call.keywords if k.arg == "in_drill"] == ["False"]
     }
-    assert stopped == LOOPS_THAT_REACH_OUTSIDE
+    assert stopped == LOOPS_STOPPED_IN_A_DRILL
 
 
 def test_only_an_empty_cluster_becomes_a_drill() -> None:

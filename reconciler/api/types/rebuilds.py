@@ -30,19 +30,20 @@ class RebuildRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class RebuildItemRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome for one image, volume, task or service, one password or check of a drill, or
-    the final backup.
+    """The outcome for one image, volume, service or check, or for the final backup.
 
     `pending` goes on by itself, and `waiting` needs a user. `command` is what to run next.
-    `data_at` is the time of a volume's backup.
+    `data_at` is the time of a volume's backup. `check_of` marks a check that is the run of a
+    migration, or the comparison of a password with the data's age.
     """
 
-    kind: Literal["image", "volume", "task", "service", "secret", "check", "backup"]
+    kind: Literal["image", "volume", "service", "check", "backup"]
     name: str
     status: Literal["pending", "ok", "not tested", "empty", "waiting", "failed"]
     detail: str = ""
     command: str = ""
     data_at: str | None = None
+    check_of: Literal["task", "secret"] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RebuildResponse(ApiResponse, frozen=True, kw_only=True):

@@ -114,8 +114,8 @@ async def test_different_build_argument_causes_a_build_and_is_named(
     admitted = await promote(harness, commit("prod", 1, mode="safe"))
     assert digests_of(admitted) == {""}
     assert admitted.start.warnings[0] == (
-        "web does not get the image that staging ran: it needs its own build, because these "
-        "inputs differ: the build argument MODE"
+        "each of web and report does not get the image that staging ran: it needs its own build, "
+        "because these inputs differ: the build argument MODE"
     )
 
 

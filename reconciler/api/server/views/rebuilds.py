@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from msgspec import UNSET
+
 from reconciler.api.address import parse_host
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.login_codes import build_login_code
@@ -49,8 +51,10 @@ def build_rebuild_response(
 
 
 def _build_row(item: RebuildItem, job_progress: Callable[[str], str]) -> RebuildItemRow:
+    kind = item.kind  # earlier clients reject a kind that they do not know
     return RebuildItemRow(
-        kind=item.kind,
+        kind="check" if kind in ("task", "secret") else kind,
+        check_of=kind if kind in ("task", "secret") else UNSET,
         name=item.name,
         status=item.status,
         detail=(job_progress(item.job) if item.job else "") or item.detail,
