@@ -103,6 +103,7 @@ class DnsProcess:
         self._published = 0  # sequence number of the newest zone
         self._acked = 0  # sequence number of the newest acknowledged zone
         self._replacing = False  # the current process is expected to exit
+        self._has_replaced = False
         self.is_current = True
         """False while the process was started by another version of mill."""
         self.outdated_reason = ""
@@ -182,6 +183,7 @@ class DnsProcess:
             async with self._launch() as process, self._changed:
                 self._replacing = True
                 await process.start(self._encode_config(fingerprint, self._newest))
+                self._has_replaced = self.is_current = True
         except (DnsProcessError, OSError) as error:
             self._replacing = False
             self.outdated_reason = str(error)
@@ -262,7 +264,8 @@ class DnsProcess:
                 continue
             if hello.fingerprint == fingerprint:
                 is_outdated = await process_launcher.is_companion_process_outdated(self._companion)
-                self.is_current = not is_outdated
+                # A replaced process is still found while it answers its last queries.
+                self.is_current = self._has_replaced or not is_outdated
                 return reader, writer
             await self._stop_process(writer)
         raise DnsProcessError(
