@@ -45,6 +45,18 @@ def test_api_is_compatible_with_releases(released: JsonObject) -> None:
     assert find_api_breaks(released["api"], CURRENT_CONTRACTS["api"]) == []
 
 
+def test_released_enumerations_have_no_new_values() -> None:
+    """The released client rejects a response with a value that it does not know."""
+    released = json.loads(Path(__file__).with_name("0.11.0").joinpath("contracts.json").read_text())
+    current = CURRENT_CONTRACTS["api"]["components"]["schemas"]
+    assert [
+        f"{name}.{field}"
+        for name, schema in released["api"]["components"]["schemas"].items()
+        for field, old in schema.get("properties", {}).items()
+        if "enum" in old and set(current[name]["properties"][field]["enum"]) != set(old["enum"])
+    ] == []
+
+
 def find_api_breaks(old: JsonObject, current: JsonObject) -> list[str]:
     """Return the API changes that would break a client written for `old`."""
     breaks = []

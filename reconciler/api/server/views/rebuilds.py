@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-
-from msgspec import UNSET
+from functools import partial
 
 from reconciler.api.address import parse_host
 from reconciler.api.server.endpoint_definitions import RequestContext
@@ -51,16 +50,19 @@ def build_rebuild_response(
 
 
 def _build_row(item: RebuildItem, job_progress: Callable[[str], str]) -> RebuildItemRow:
-    kind = item.kind  # earlier clients reject a kind that they do not know
-    return RebuildItemRow(
-        kind="check" if kind in ("task", "secret") else kind,
-        check_of=kind if kind in ("task", "secret") else UNSET,
+    row = partial(
+        RebuildItemRow,
         name=item.name,
         status=item.status,
         detail=(job_progress(item.job) if item.job else "") or item.detail,
         command=item.command,
         data_at=format_optional_timestamp(item.data_ms),
     )
+    match item.kind:
+        case "task" | "secret":  # earlier clients reject a kind that they do not know
+            return row(kind="check", check_of=item.kind)
+        case _:
+            return row(kind=item.kind)
 
 
 def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
