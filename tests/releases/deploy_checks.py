@@ -2,7 +2,8 @@
 
 2. A deploy changes what its plan said, and nothing else.
 3. Nothing that was rolled back runs again, unless a user retried it, approved a plan that said so,
-   or resumed its source at that commit or an earlier one.
+   or resumed its source at that commit or an earlier one. A key counts only if nothing else
+   changed with it.
 4. No commit deploys past a closed gate, a hold or a suspension without a recorded bypass. A
    rollback ends an approval, and staging must have run a version for its whole watch.
 """
@@ -192,11 +193,16 @@ class DeployChecker:
         if deploy["origin"]["kind"] != "git":
             return
         source = self._world.sources[deploy["origin"]["source"]]
-        for start in filter(self._is_change, self._world.list_starts_of(deploy)):
+        changes = list(filter(self._is_change, self._world.list_starts_of(deploy)))
+        is_only_rotation = all(map(_changes_only_the_key, changes))
+        for start in changes:
             is_faulty = start.version.fails_requests or start.version.tag.endswith("-sick")
-            if is_faulty and start.service == deploy["failed_for"]:
+            if not is_faulty or start.service != deploy["failed_for"]:
+                continue
+            if is_only_rotation:
+                source.failed_keys.add(start.version.key)
+            if is_only_rotation or not _changes_only_the_key(start):
                 source.failed_versions.add((start.service, start.version))
-                source.failed_keys |= {start.version.key} - {old.key for old in start.replaces}
 
     def _check_hold(
         self, deploy: Deploy, source: SourceFacts, changes: list[ContainerStart]
@@ -262,3 +268,7 @@ def _may_have_tag(image: str, tag: str) -> bool:
     """Return True if a planned image is this version, or has yet to be built."""
     name, _, digest = image.partition("@")
     return not digest or tag in (name.rpartition(":")[2], find_built_tag(digest))
+
+
+def _changes_only_the_key(start: ContainerStart) -> bool:
+    return any(old._replace(key=start.version.key) == start.version for old in start.replaces)
