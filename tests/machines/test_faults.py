@@ -55,6 +55,8 @@ def test_isolated_leader_rejects_writes_while_majority_continues(machines: LabCl
     term = machines.get_json(other, "status")["term"]
     machines.lab.heal()
     machines.wait_until(lambda: machines.is_ready({1, 2, 3}, voters=3, via=other))
+    # The agent's session can return before the old leader's Raft connections do.
+    machines.wait_until(lambda: machines.leader(old) not in (0, old))
     assert machines.get_json(other, "status")["term"] == term
     assert machines.mill(old, "secret", "get", "new").strip() == "side"
     _check_one_way_partition(machines)
