@@ -6,7 +6,7 @@ from reconciler.fsm.state_records import ImmutableRecord
 
 
 class AlarmEpisode(ImmutableRecord, frozen=True, kw_only=True, since=12):
-    """A period during which the root cause `alarm` was active. `ended_ms` is 0 while it lasts."""
+    """The period in which a root-cause alarm was active. `ended_ms` is 0 if it still is."""
 
     alarm: str
     is_outage: bool

@@ -22,7 +22,7 @@ from reconciler.util.aligned_timers import sleep_until_next_tick
 
 PORT_PROBES_FORMAT = 12
 PROBE_INTERVAL_S = 6.0
-"""Each round tests one peer, and the ports that failed last time."""
+"""The time between probes. Each connects to the next node's ports, and retries failed ports."""
 CONNECT_TIMEOUT_S = 4.0
 """Long enough for three SYN packets."""
 MAX_FAILED_CONNECTS = 5

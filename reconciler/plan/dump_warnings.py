@@ -1,4 +1,4 @@
-"""Say what a volume's dump leaves out, and whose passwords a restore of it brings back. Pure."""
+"""Build warnings about objects that a database dump omits, and passwords that it restores."""
 
 from __future__ import annotations
 

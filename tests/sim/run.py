@@ -254,7 +254,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--rivals", action="store_true", help="two candidates, voters that crash")
     parser.add_argument("--stale-reads", action="store_true", help="leaders asked in their sleep")
     parser.add_argument("--lost-names", action="store_true", help="renames that a crash undoes")
-    parser.add_argument("--old-disks", action="store_true", help="disks go back to older copies")
+    parser.add_argument("--old-disks", action="store_true", help="restore nodes from old snapshots")
     options = parser.parse_args(arguments)
     first, _, end = options.seeds.partition("..")
     seeds = range(int(first), int(end) if end else int(first) + 1)

@@ -68,7 +68,7 @@ class AlarmList(ApiResponse, frozen=True, kw_only=True):
 
 
 class AlarmEpisodeRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A period during which the root cause `alarm` was active. `ended` is null while it lasts."""
+    """The period in which a root-cause alarm was active. `ended` is null if it still is."""
 
     alarm: str
     headline: str
