@@ -15,7 +15,6 @@ import json
 import os
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from bench.log_loops import TOKEN, VALUE_BYTES, run_closed_loop
@@ -46,9 +45,6 @@ class NullStateMachine:
 
     def apply(self, index: int, command: bytes) -> object:
         return index
-
-    def batch(self, entry_count: int) -> AbstractContextManager[None]:
-        return nullcontext()
 
     def serialize_snapshot(self) -> bytes:
         return b""

@@ -24,10 +24,9 @@ class _IndexedAllocations(dict[str, Allocation]):
     An allocation never changes its service or its node, and never resumes after it has ended.
     """
 
-    __slots__ = ("active_ids_by_node", "ids_by_service", "is_mutable", "not_healthy_ids")
+    __slots__ = ("active_ids_by_node", "ids_by_service", "not_healthy_ids")
     active_ids_by_node: _IdsByName
     ids_by_service: _IdsByName
-    is_mutable: bool
     not_healthy_ids: dict[str, None] | None
     """The allocations with another status than `healthy`, in order. None until they are needed."""
 
@@ -35,14 +34,8 @@ class _IndexedAllocations(dict[str, Allocation]):
 def copy_allocations_with_update(
     allocations: Mapping[str, Allocation], *updated: Allocation
 ) -> dict[str, Allocation]:
-    """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced.
-
-    A result of `make_mutable_allocations` already is a private copy, and is updated in place.
-    """
-    if isinstance(allocations, _IndexedAllocations) and allocations.is_mutable:
-        copy = allocations
-    else:
-        copy = _copy_with_index(allocations)
+    """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced."""
+    copy = _copy_with_index(allocations)
     by_service, by_node = copy.ids_by_service, copy.active_ids_by_node
     for alloc in updated:
         previous = copy.get(alloc.id)
@@ -64,19 +57,6 @@ def copy_allocations_with_update(
             by_node = _remove_id(by_node, alloc.node, alloc.id)
     copy.ids_by_service, copy.active_ids_by_node = by_service, by_node
     return copy
-
-
-def make_mutable_allocations(allocations: Mapping[str, Allocation]) -> dict[str, Allocation]:
-    """Return a private copy that is updated in place until it is passed to `freeze_allocations`."""
-    copy = _copy_with_index(allocations)
-    copy.is_mutable = True
-    return copy
-
-
-def freeze_allocations(allocations: Mapping[str, Allocation]) -> None:
-    """Stop updating `allocations` in place, so that other code may keep a reference."""
-    if isinstance(allocations, _IndexedAllocations):
-        allocations.is_mutable = False
 
 
 def find_allocs_of_service(allocations: Mapping[str, Allocation], service: str) -> list[Allocation]:
@@ -140,7 +120,7 @@ def _find_not_healthy_ids(records: Mapping[str, object]) -> Iterable[str] | None
 
 def _copy_with_index(allocations: Mapping[str, Allocation]) -> _IndexedAllocations:
     copy = _IndexedAllocations(allocations)
-    copy.is_mutable, copy.not_healthy_ids = False, None
+    copy.not_healthy_ids = None
     if isinstance(allocations, _IndexedAllocations):
         if allocations.not_healthy_ids is not None:
             copy.not_healthy_ids = allocations.not_healthy_ids.copy()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import chain, pairwise
 from typing import TypeVar
 
@@ -98,13 +98,10 @@ def emit_event(state: State, deploy: str, data: Data) -> State:
     events = append_to_chunked_history(state.events, event)
     streams = state.deploy_events
     if record is not None:
-        stream: Sequence[Event] = streams.get(deploy, ())
+        stream = streams.get(deploy, ())
         if not stream or stream[-1].kind == "progress":
-            if isinstance(stream, list):  # the private copy of a draft; see state_draft.py
-                stream.append(event)
-            else:
-                extended = tuple(stream) + (event,)  # noqa: RUF005  # unpacking copies twice
-                streams = copy_mapping_with_key(streams, deploy, extended)
+            extended = stream + (event,)  # noqa: RUF005  # unpacking copies twice
+            streams = copy_mapping_with_key(streams, deploy, extended)
     return msgspec.structs.replace(state, events=events, deploy_events=streams)
 
 

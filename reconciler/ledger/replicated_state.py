@@ -29,7 +29,6 @@ from reconciler.fsm.codec import (
 from reconciler.fsm.commands import AnyCommand
 from reconciler.fsm.node_versions import check_all_nodes_support_format, required_format_of_command
 from reconciler.fsm.state import State
-from reconciler.fsm.state_draft import DRAFT_COMMANDS, freeze_draft, open_draft
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock
 from reconciler.versioned_structs import UndecodableDataError
@@ -75,11 +74,6 @@ def record_proposed_commands() -> Iterator[list[AnyCommand]]:
         _recorded_commands.reset(token)
 
 
-MIN_DRAFT_ENTRIES = 4
-MIN_DRAFT_ALLOCATIONS = 512
-"""A draft saves little time in a shorter batch or a smaller state."""
-
-
 class StateMachine:
     """The Raft state machine, which holds the current cluster state. Only called in the Raft
     thread.
@@ -91,22 +85,6 @@ class StateMachine:
     def __init__(self) -> None:
         self.state = State()
         self._replay_state: State | None = None  # set while a replay has not caught up with `state`
-        self._is_in_long_batch = False
-        self._draft: State | None = None
-
-    @contextmanager
-    def batch(self, entry_count: int) -> Iterator[None]:
-        """Let the entries that are applied in the `with` block share a draft of the state.
-
-        `state` may lag behind these entries until the block ends, because readers must never see a
-        draft.
-        """
-        self._is_in_long_batch = entry_count >= MIN_DRAFT_ENTRIES
-        try:
-            yield
-        finally:
-            self._is_in_long_batch = False
-            self._publish_draft()
 
     def apply(self, index: int, command: bytes) -> object:
         """Apply one committed Raft log entry to the cluster state, and return the command's result.
@@ -115,12 +93,7 @@ class StateMachine:
         skipping it would make the state diverge from the other nodes.
         """
         try:
-            entry = decode_log_entry(command)
-            if self._should_use_draft(entry.command):
-                self._draft, result = apply(self._draft or open_draft(self._newest), index, entry)
-                return result
-            self._publish_draft()
-            state, result = apply(self._newest, index, entry)
+            state, result = apply(self._newest, index, decode_log_entry(command))
         except UndecodableDataError as error:
             raise UndecodableDataError(
                 error.what, at=f"Raft log entry {index}", hint=error.hint
@@ -145,19 +118,7 @@ class StateMachine:
 
     @property
     def _newest(self) -> State:
-        return self._draft or self._replay_state or self.state
-
-    def _should_use_draft(self, command: AnyCommand) -> bool:
-        return (
-            self._is_in_long_batch
-            and len(self._newest.allocations) >= MIN_DRAFT_ALLOCATIONS
-            and isinstance(command, DRAFT_COMMANDS)
-        )
-
-    def _publish_draft(self) -> None:
-        if self._draft is not None:
-            draft, self._draft = self._draft, None
-            self._set_state(freeze_draft(draft))
+        return self._replay_state or self.state
 
     def _set_state(self, state: State) -> None:
         if state.index >= self.state.index:
@@ -343,7 +304,6 @@ def replay_state(replay_input: SnapshotAndEntriesToReplay) -> State:
     machine = StateMachine()
     if replay_input.base is not None:
         machine.load_snapshot(replay_input.base)
-    with machine.batch(len(replay_input.commands)):
-        for index, command in replay_input.commands:
-            machine.apply(index, command)
+    for index, command in replay_input.commands:
+        machine.apply(index, command)
     return machine.state

@@ -449,10 +449,8 @@ class RaftNode(SyncObjAdapter):
         end = min(self.commit_index, start + MAX_APPLIED_PER_TICK)
         if end <= start:
             return False
-        # The event loop receives the results and the applied index only after the batch has ended.
-        with self.machine.batch(end - start):
-            for entry in self.journal.entries_between(start, end):
-                self._apply(entry)
+        for entry in self.journal.entries_between(start, end):
+            self._apply(entry)
         if self.applied_index < self.commit_index:
             self.transport.skip_next_poll_wait()
         if self.is_leader_with_applied_log and not self._leadership_announced:

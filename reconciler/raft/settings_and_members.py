@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
@@ -24,12 +23,6 @@ class RaftStateMachine(Protocol):
 
         It must handle any command without raising. The result is returned only to the proposer on
         this node, if there is one.
-        """
-        ...
-
-    def batch(self, entry_count: int) -> AbstractContextManager[None]:
-        """Return a context in which Raft applies up to `entry_count` entries and calls no other
-        method. Their effects must be visible to readers by the time it exits.
         """
         ...
 

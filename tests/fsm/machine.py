@@ -6,7 +6,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply import CommandRejectedError, apply
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.state import State
-from reconciler.fsm.state_draft import DRAFT_COMMANDS, freeze_draft, open_draft
 from reconciler.fsm.state_records import (
     DeployTrigger,
     PinnedSecretVersion,
@@ -14,15 +13,6 @@ from reconciler.fsm.state_records import (
     ServiceChange,
 )
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
-
-
-def assert_draft_gives_same_state(before: State, entry: LogEntry, after: State) -> None:
-    """Check that an entry has the same effect on a draft. Nodes would diverge otherwise, because
-    each batches its entries differently.
-    """
-    if isinstance(entry.command, DRAFT_COMMANDS):
-        draft, _ = apply(open_draft(before), after.index, entry)
-        assert freeze_draft(draft) == after, f"{entry.command} has another effect on a draft"
 
 
 class FsmDriver:
@@ -36,9 +26,7 @@ class FsmDriver:
         """Apply a command, and return the reason for its rejection or ""."""
         self.now_ms += 1_000
         entry = LogEntry(self.now_ms, command)
-        before = self.state
-        self.state, rejection = apply(before, before.index + 1, entry)
-        assert_draft_gives_same_state(before, entry, self.state)
+        self.state, rejection = apply(self.state, self.state.index + 1, entry)
         return rejection.reason if isinstance(rejection, CommandRejectedError) else ""
 
     def add_node(self, number: int) -> str:

@@ -10,7 +10,6 @@ import asyncio
 import base64
 import json
 import sys
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import msgspec
@@ -40,9 +39,6 @@ class RecordingMachine:
     def apply(self, index: int, command: bytes) -> object:
         self.items.append((index, command))
         return len(self.items)
-
-    def batch(self, entry_count: int) -> AbstractContextManager[None]:
-        return nullcontext()
 
     def serialize_snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.items)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 
@@ -88,9 +87,6 @@ class SimStateMachine:
         self._invariants.on_applied(self._name, index, command)
         self.items.append((index, command))
         return len(self.items)
-
-    def batch(self, entry_count: int) -> AbstractContextManager[None]:
-        return nullcontext()
 
     def serialize_snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.items)

@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -108,19 +107,9 @@ class SharedStateMachine(StateMachine):
         if self is not world.leader.machine:
             self.state = world.leader.machine.state
             return None
-        allocations = self._newest.allocations
         result = world.meter.charge("apply", partial(super().apply, index, command))
-        world.allocation_table_copies += self._newest.allocations is not allocations
         world.largest_entry_bytes = max(world.largest_entry_bytes, len(command))
         return result
-
-    @contextmanager
-    def batch(self, entry_count: int) -> Iterator[None]:
-        with ExitStack() as stack:
-            stack.enter_context(super().batch(entry_count))
-            yield
-            if self is self._world.leader.machine:
-                self._world.meter.charge("apply", stack.close)
 
 
 class LimitedSimReplica(SimReplica):
@@ -237,7 +226,6 @@ class LargeSimCluster(SimRaftCluster):
         self.directory, self.meter = directory, meter
         self.clock = FakeClock(1_700_000_000_000)
         self.largest_entry_bytes = 0
-        self.allocation_table_copies = 0
         self._failure = ""
         self._in_transit: dict[str, list[Callable[[], object]]] = {}
         self._members = [member(number) for number in range(1, size + 1)]

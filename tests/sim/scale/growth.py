@@ -45,8 +45,8 @@ work of `apply` (computing the state) and `edge` (computing routes and names).
 """
 LINE_TOLERANCES = dict.fromkeys(COSTS, 1.4)
 TIME_TOLERANCES = {"messages": 2.0, "bytes": 2.0, "leader": 4.0, "edge": 4.0}
-"""The time of `apply` has no limit here: each batch of entries copies the table of allocations, and
-each image pull scans the deploy's earlier pulls. Its executed lines do have a limit.
+"""The time of `apply` has no limit here: each entry copies the table of allocations, and each
+image pull scans the deploy's earlier pulls. Its executed lines do have a limit.
 """
 
 

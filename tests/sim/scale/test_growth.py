@@ -12,7 +12,6 @@ from tests.fsm.machine import make_cluster, make_service
 from tests.sim.scale.growth import (
     LINE_TOLERANCES,
     SETTLE_S,
-    deploy_and_verify,
     find_excessive_growth,
     formed_cluster,
     make_services,
@@ -64,14 +63,6 @@ def test_poll_of_a_source_does_not_examine_the_services_of_others() -> None:
     source = Source(name="shop", url="https://git.example.com/shop")
     meter.charge("poll", lambda: needs_redeploy_to_rebuild_lost_image(cluster.state, source))
     assert meter.totals["poll"] < 2 * len(cluster.state.services)
-
-
-def test_large_deploy_copies_the_allocations_per_batch_and_not_per_entry() -> None:
-    with formed_cluster(5, CostMeter(count_lines=False)) as world:
-        deploy_and_verify(world, make_services(110, version=1))
-        first_index, world.allocation_table_copies = world.state.index, 0
-        deploy_and_verify(world, make_services(110, version=2))
-        assert 0 < world.allocation_table_copies < (world.state.index - first_index) / 20
 
 
 def test_every_node_that_may_join_can_become_a_raft_member() -> None:
