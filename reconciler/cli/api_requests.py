@@ -11,8 +11,9 @@ import msgspec
 from reconciler.api import lightweight_http_get
 from reconciler.api.calls import BaseCall, Call, R
 from reconciler.cli.contexts import resolve_cluster_context
-from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
+from reconciler.cli.options import EXIT_INTERRUPTED
 from reconciler.cli.output import print_lines, print_progress_step_json, print_success, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from reconciler.api.client.connection import (
     is_node_alive,
 )
 from reconciler.cli.contexts import ClusterContext, resolve_cluster_context
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_hint, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError, Unavailable
 
 if TYPE_CHECKING:

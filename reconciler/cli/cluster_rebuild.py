@@ -17,7 +17,6 @@ from reconciler.api.calls.tokens import CreateToken
 from reconciler.api.types.rebuilds import RebuildItemRow, RebuildRequest, RebuildResponse
 from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import (
     format_age,
     format_count,
@@ -27,6 +26,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.secret_files import read_secret_file
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import click
 
-from reconciler.cli.options import CliSettings
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict
 
 _Command = TypeVar("_Command", bound=Callable[..., object])

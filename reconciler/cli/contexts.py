@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from reconciler.api.address import API_PORT, address_to_base_url
-from reconciler.cli.options import CliSettings
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
 from reconciler.util import files
 

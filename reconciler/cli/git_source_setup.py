@@ -9,8 +9,8 @@ import click
 
 from reconciler.api.calls.sources import ShowSource
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_lines, sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Unprocessable
 
 if TYPE_CHECKING:

@@ -1,20 +1,18 @@
-"""The global options and the settings that they produce, and the base classes of all commands,
-which check that no part of a command line is discarded.
+"""The global options, and the base classes of all commands, which check that no part of a command
+line is discarded.
 """
 
 from __future__ import annotations
 
 import copy
-import os
 import re
-import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:
@@ -29,49 +27,6 @@ MAX_WHY_CHARS = 200
 """The length of the longest reason that the audit log stores."""
 PAIR_METAVAR = "NAME=VALUE"
 """The metavar that marks a repeatable option in which each name may have only one value."""
-
-
-@dataclass
-class CliSettings:
-    """The values of the global options; "" or False for an option that was not given."""
-
-    address: str = ""
-    token: str = ""
-    context: str = ""
-    why: str = ""
-    json: bool = False
-    no_color: bool = False
-    quiet: bool = False
-
-    @property
-    def use_color(self) -> bool:
-        """True unless colors are disabled. click itself strips them if the output is not a
-        terminal.
-        """
-        return not self.no_color and not os.environ.get("NO_COLOR")
-
-    @property
-    def shows_progress(self) -> bool:
-        """True if progress and success messages are printed, that is, without --json or --quiet."""
-        return not self.json and not self.quiet
-
-    @property
-    def is_interactive(self) -> bool:
-        """True if progress goes to a terminal that supports redrawing lines."""
-        return (
-            self.shows_progress
-            and sys.stdout.isatty()
-            and os.environ.get("TERM", "") not in ("", "dumb")
-        )
-
-    @property
-    def terminal_width(self) -> int:
-        """The terminal's width in columns, or 0 if the output is not interactive."""
-        if not self.is_interactive:
-            return 0
-        columns = os.environ.get("COLUMNS", "")
-        return int(columns) if columns.isdecimal() else os.get_terminal_size(1).columns
-
 
 pass_settings = click.make_pass_decorator(CliSettings, ensure=True)
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from reconciler.cli.api_requests import send_call
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_hint, print_notice
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError, NotFound
 
 if TYPE_CHECKING:

@@ -15,8 +15,9 @@ import tty
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from reconciler.cli.options import EXIT_INTERRUPTED, EXIT_TERMINATED, CliSettings
+from reconciler.cli.options import EXIT_INTERRUPTED, EXIT_TERMINATED
 from reconciler.cli.output import sanitize_container_line
+from reconciler.cli.settings import CliSettings
 from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,

@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.cli import contexts
 from reconciler.cli.contexts import ClusterContext
-from reconciler.cli.options import CliSettings
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.pki.certificates import create_ca
 from tests.api.cluster import TOKENS

@@ -9,7 +9,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from reconciler.cli.commands.tasks import run_task_and_wait
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import (
     format_bytes,
     format_cores,
@@ -17,6 +16,7 @@ from reconciler.cli.output import (
     format_table,
     sanitize_container_line,
 )
+from reconciler.cli.settings import CliSettings
 
 
 def test_table_columns_are_aligned_without_trailing_spaces() -> None:

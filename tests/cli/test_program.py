@@ -34,6 +34,7 @@ def test_help_imports_no_slow_library_and_no_command_module() -> None:
     assert {name for name in loaded if name.startswith("reconciler.cli.")} == {
         "reconciler.cli.main",
         "reconciler.cli.options",
+        "reconciler.cli.settings",
     }
 
 

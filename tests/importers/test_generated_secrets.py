@@ -7,7 +7,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from reconciler.cli.commands.new_and_import import import_compose_or_kamal_file
-from reconciler.cli.options import CliSettings
+from reconciler.cli.settings import CliSettings
 from reconciler.language.read import read_manifest
 
 TEMPLATE = """\

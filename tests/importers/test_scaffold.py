@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from reconciler.cli.main import cli
-from reconciler.cli.options import CliSettings
+from reconciler.cli.settings import CliSettings
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ImageBuildSpec, Manifest
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import reconciler
@@ -58,7 +59,8 @@ def imports() -> Iterator[tuple[str, str]]:
                     yield importer, f"{module}.{alias.name}" if is_package else module
 
 
-IMPORTS = sorted({pair for pair in imports() if layer_of(pair[0]) != layer_of(pair[1])})
+ALL_IMPORTS = set(imports())
+IMPORTS = sorted({pair for pair in ALL_IMPORTS if layer_of(pair[0]) != layer_of(pair[1])})
 
 
 def test_packages_import_only_lower_layers() -> None:
@@ -68,6 +70,15 @@ def test_packages_import_only_lower_layers() -> None:
         for importer, imported in IMPORTS
         if LEVEL[layer_of(imported)] >= LEVEL[layer_of(importer)]
     ] == []
+
+
+def test_modules_of_the_cli_have_no_import_cycle() -> None:
+    modules: TopologicalSorter[str] = TopologicalSorter()
+    for importer, imported in ALL_IMPORTS:
+        if layer_of(importer) == "cli":
+            modules.add(importer, imported)
+    order = list(modules.static_order())  # raises CycleError, which lists the cycle
+    assert order.index("cli.settings") < order.index("cli.output") < order.index("cli.options")
 
 
 def test_pure_packages_import_nothing_that_does_io() -> None:

@@ -11,8 +11,9 @@ from reconciler.api.types.alarms import SilenceAlarmRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.status import has_critical_or_error_alarm
 from reconciler.cli.deploy_formatting import format_cluster_change
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings, reject_options
+from reconciler.cli.options import MillGroup, pass_settings, reject_options
 from reconciler.cli.output import format_age, print_result, sanitize_line
+from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from reconciler.api.types.alarms import AlarmList, AlarmRow, SilenceAlarmResponse

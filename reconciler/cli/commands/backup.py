@@ -18,8 +18,9 @@ import click
 from reconciler.api.calls.backups import DownloadClusterBackup
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import format_bytes, print_success, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, NotFound
 
 BACKUP_FILE_MAGIC = b"mill backup 1\n"

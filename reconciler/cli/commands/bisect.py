@@ -17,7 +17,7 @@ from reconciler.api.calls.sources import ShowSource
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.git_remote import run_git
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     print_json,
@@ -25,6 +25,7 @@ from reconciler.cli.output import (
     print_notice,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError, NotFound
 

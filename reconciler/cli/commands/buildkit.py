@@ -8,9 +8,10 @@ from pathlib import Path
 
 import click
 
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import MillGroup, pass_settings
 from reconciler.cli.output import print_success
 from reconciler.cli.platform_check import require_linux
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 
 

@@ -15,7 +15,7 @@ from reconciler.api.calls.certificates import (
     ShowCertificates,
 )
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
-from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.options import MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
     format_count,
     format_table,
@@ -24,6 +24,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Malformed
 from reconciler.executor.requests import ConfigureAcmeRequest

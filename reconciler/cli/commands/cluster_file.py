@@ -13,7 +13,7 @@ from reconciler.api.calls.cluster_file import ApplyClusterFile, ExportClusterFil
 from reconciler.api.types.cluster_file import ClusterFileRequest
 from reconciler.cli.api_requests import send_call
 from reconciler.cli.git_source_setup import print_repository_keys
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import MillGroup, pass_settings
 from reconciler.cli.output import (
     ManifestRejectedError,
     attach_manifest_excerpts_to_errors,
@@ -24,6 +24,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed
 from reconciler.language.source_text_and_errors import (
     MAX_FILE_BYTES,

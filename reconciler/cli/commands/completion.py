@@ -8,7 +8,8 @@ import msgspec
 from reconciler.api import lightweight_http_get
 from reconciler.api.calls import Call, R
 from reconciler.cli import contexts
-from reconciler.cli.options import CliSettings, MillCommand
+from reconciler.cli.options import MillCommand
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 
 

@@ -11,14 +11,9 @@ from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import send_call
 from reconciler.cli.commands.tokens import format_token_options
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    MillGroup,
-    complete_context_names,
-    pass_settings,
-)
+from reconciler.cli.options import MillCommand, MillGroup, complete_context_names, pass_settings
 from reconciler.cli.output import print_result, print_success, print_table, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, NotFound
 
 if TYPE_CHECKING:

@@ -12,7 +12,8 @@ import click
 
 from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
 from reconciler.errors import MillError

@@ -30,7 +30,6 @@ from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import (
     EXIT_INTERRUPTED,
-    CliSettings,
     F,
     MillCommand,
     pass_settings,
@@ -45,6 +44,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.release_review_formatting import format_release_review
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import MillError
 

@@ -16,7 +16,7 @@ from reconciler.cli.deploy_formatting import (
     format_deploy_origin,
     format_gate_decisions,
 )
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings, project_filter_option
+from reconciler.cli.options import MillCommand, pass_settings, project_filter_option
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     abbreviate_digests,
@@ -27,6 +27,7 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names, suggest_full_names
 from reconciler.errors import NotFound
 

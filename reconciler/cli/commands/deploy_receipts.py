@@ -15,8 +15,9 @@ from reconciler.cli.deploy_formatting import (
     format_deploy_origin,
     format_gate_decisions,
 )
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import abbreviate_digests, print_result, print_success, sanitize_line
+from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from reconciler.api.types.receipts import DeployReceiptsResponse

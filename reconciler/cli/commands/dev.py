@@ -25,7 +25,6 @@ from reconciler.api.types.sources import AddSourceRequest, GitSourceResponse
 from reconciler.cli import contexts
 from reconciler.cli.contexts import ClusterContext
 from reconciler.cli.options import (
-    CliSettings,
     MillGroup,
     RenamedOption,
     pass_settings,
@@ -40,6 +39,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.platform_check import require_linux
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, MillError
 
 if TYPE_CHECKING:

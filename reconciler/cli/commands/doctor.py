@@ -18,9 +18,10 @@ from reconciler.cli.api_requests import send_call
 from reconciler.cli.commands.firewall import fix_firewall
 from reconciler.cli.contexts import MACHINE_DATA_DIR
 from reconciler.cli.local_agent import explain_last_agent_failure
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings, warn_of_unused_options
+from reconciler.cli.options import MillCommand, pass_settings, warn_of_unused_options
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.cli.platform_check import can_run_node, require_linux
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.language.alarm_kinds import get_alarm_traits
 

@@ -10,14 +10,9 @@ from reconciler.api.calls.audit import ListAuditRecords
 from reconciler.api.calls.events import ListEvents
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands.logs import since_option
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    RenamedOption,
-    pass_settings,
-    warn_of_unused_options,
-)
+from reconciler.cli.options import MillCommand, RenamedOption, pass_settings, warn_of_unused_options
 from reconciler.cli.output import print_json_line, print_result, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client

@@ -12,8 +12,9 @@ from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.cli.terminal import (
     are_stdin_and_stdout_terminals,

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_notice, print_result, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, MillError
 
 if TYPE_CHECKING:

@@ -17,8 +17,9 @@ from reconciler.api.address import address_to_base_url
 from reconciler.api.calls.sources import ListSources
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
+from reconciler.cli.options import MillCommand, RenamedOption, pass_settings
 from reconciler.cli.output import print_success, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable
 
 if TYPE_CHECKING:

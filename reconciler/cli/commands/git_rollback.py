@@ -17,7 +17,7 @@ from reconciler.api.calls.sources import ShowSource
 from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_plan,
@@ -25,6 +25,7 @@ from reconciler.cli.output import (
     print_result,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_out_of_sync_services
 from reconciler.errors import Conflict, NotFound, Unavailable
 

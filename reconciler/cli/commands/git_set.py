@@ -20,8 +20,9 @@ from reconciler.cli.git_source_setup import (
     read_optional_file,
     resolve_local_path,
 )
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings, split_list
+from reconciler.cli.options import MillCommand, pass_settings, split_list
 from reconciler.cli.output import print_json, print_lines, sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_followed_refs
 
 if TYPE_CHECKING:

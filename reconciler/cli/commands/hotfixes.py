@@ -9,8 +9,9 @@ import click
 from reconciler.api.calls.hotfixes import DiscardHotfix, ListHotfixes
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import MillGroup, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 
 if TYPE_CHECKING:

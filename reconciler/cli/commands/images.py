@@ -25,7 +25,7 @@ import msgspec
 
 from reconciler.api.calls.images import ListImages, PruneImages
 from reconciler.cli.api_requests import run_with_client, send_call, send_call_with, split_raw_list
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
     format_age,
     format_bytes,
@@ -38,6 +38,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError, NotFound
 
 if TYPE_CHECKING:

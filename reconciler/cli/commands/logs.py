@@ -15,7 +15,6 @@ from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import (
-    CliSettings,
     MillCommand,
     check_project_name,
     pass_settings,
@@ -29,6 +28,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import MillError, NotFound, Unavailable, Unprocessable
 

@@ -16,7 +16,7 @@ import click
 
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.manifest_files import read_manifest_files
-from reconciler.cli.options import CliSettings, F, MillCommand, pass_settings
+from reconciler.cli.options import F, MillCommand, pass_settings
 from reconciler.cli.output import (
     EXIT_INVALID,
     ManifestRejectedError,
@@ -25,6 +25,7 @@ from reconciler.cli.output import (
     print_json,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, Unprocessable
 from reconciler.language.source_text_and_errors import (
     MAX_FILE_BYTES,

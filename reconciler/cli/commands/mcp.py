@@ -32,8 +32,9 @@ from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.api_session import run_with_client_async
 from reconciler.cli.commands.deploy import iter_deploy_events_with_formatted_text
 from reconciler.cli.contexts import resolve_cluster_context
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import attach_manifest_excerpts_to_errors, format_error
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 from reconciler.version import VERSION
 

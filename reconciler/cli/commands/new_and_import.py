@@ -13,14 +13,9 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.manifest_files import COMPOSE_FILE_NAMES
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    check_project_name,
-    pass_settings,
-    reject_options,
-)
+from reconciler.cli.options import MillCommand, check_project_name, pass_settings, reject_options
 from reconciler.cli.output import format_count, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.util.files import decode_text

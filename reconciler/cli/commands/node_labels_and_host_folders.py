@@ -11,8 +11,9 @@ from reconciler.api.calls.nodes import LabelNode, UnlabelNode
 from reconciler.api.types.folders import RegisterHostFolderRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_node_names
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import print_table, sanitize_line
+from reconciler.cli.settings import CliSettings
 
 FOLDER_HEADERS = ("FOLDER", "PATH", "NODES", "MOUNT", "FOR", "USED BY")
 

@@ -24,7 +24,6 @@ from reconciler.cli.commands.nodes import format_drain_step
 from reconciler.cli.contexts import MACHINE_DATA_DIR
 from reconciler.cli.local_agent import explain_last_agent_failure, format_agent_command
 from reconciler.cli.options import (
-    CliSettings,
     MillCommand,
     RenamedOption,
     list_given_options,
@@ -35,6 +34,7 @@ from reconciler.cli.options import (
 )
 from reconciler.cli.output import log_only_warnings, print_json, print_notice
 from reconciler.cli.platform_check import require_linux
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from reconciler.cli.api_requests import (
 )
 from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.commands.status import NODE_HEADERS, format_node_table_row
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     format_bytes,
     format_cores,
@@ -35,6 +35,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client

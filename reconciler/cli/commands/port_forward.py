@@ -18,8 +18,9 @@ from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
 from reconciler.cli.commands.exec import choose_running_allocation
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.rpc.exec_session_frames import (

@@ -23,14 +23,9 @@ from reconciler.cli.api_requests import (
     send_call_and_print_result,
     send_call_with,
 )
-from reconciler.cli.options import (
-    CliSettings,
-    CommaListOption,
-    MillCommand,
-    RenamedOption,
-    pass_settings,
-)
+from reconciler.cli.options import CommaListOption, MillCommand, RenamedOption, pass_settings
 from reconciler.cli.output import format_table, print_json, print_lines, print_notice, sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import format_sync_status
 
 if TYPE_CHECKING:

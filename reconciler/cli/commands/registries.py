@@ -11,8 +11,9 @@ from reconciler.api.calls.registries import (
 )
 from reconciler.api.types.registries import SetRegistryMirrorsRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import MillGroup, pass_settings
 from reconciler.cli.output import print_table, sanitize_line
+from reconciler.cli.settings import CliSettings
 
 
 @click.group("registry", cls=MillGroup)

@@ -18,7 +18,7 @@ from reconciler.api.calls.sources import (
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     format_plan,
     print_lines,
@@ -28,6 +28,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.release_review_formatting import format_release_review
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_next_step
 from reconciler.errors import Conflict, MillError
 

@@ -9,7 +9,7 @@ import click
 
 from reconciler.api.calls.metrics import ShowResourceUsage
 from reconciler.cli.api_requests import send_call
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     format_bytes,
     format_cores,
@@ -18,6 +18,7 @@ from reconciler.cli.output import (
     print_lines,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from reconciler.api.types.alarms import HostTrafficStats, ResourceUsageResponse

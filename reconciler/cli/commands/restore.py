@@ -20,13 +20,7 @@ from reconciler.cli.cluster_rebuild import (
     run_rebuild,
 )
 from reconciler.cli.commands.backup import passphrase_file_option, read_backup_file
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    list_given_options,
-    pass_settings,
-    reject_options,
-)
+from reconciler.cli.options import MillCommand, list_given_options, pass_settings, reject_options
 from reconciler.cli.output import (
     format_count,
     print_json,
@@ -35,6 +29,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed
 
 if TYPE_CHECKING:

@@ -18,8 +18,9 @@ from reconciler.api.calls.secrets import (
 from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
 from reconciler.api.types.rows import SetSecretRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings, project_filter_option
+from reconciler.cli.options import MillGroup, pass_settings, project_filter_option
 from reconciler.cli.output import format_age, print_json, print_result, print_table, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed
 from reconciler.util import files
 

@@ -15,13 +15,7 @@ from reconciler.cli.api_requests import send_call, send_read_or_stale, split_raw
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.status import build_service_table, format_commit_and_subject
 from reconciler.cli.deploy_formatting import format_deploy_origin
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    pass_settings,
-    project_filter_option,
-    reject_options,
-)
+from reconciler.cli.options import MillCommand, pass_settings, project_filter_option, reject_options
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_age,
@@ -35,6 +29,7 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import NotFound
 

@@ -10,7 +10,7 @@ import click
 from reconciler.api.calls.cluster import ShowStatus
 from reconciler.cli.api_requests import send_read_or_stale
 from reconciler.cli.deploy_formatting import describe_deploy_state, format_deploy_origin
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_age,
@@ -23,6 +23,7 @@ from reconciler.cli.output import (
     print_result,
     sanitize_line,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import SOURCE_HEADERS, format_source_table_row
 
 if TYPE_CHECKING:

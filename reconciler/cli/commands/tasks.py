@@ -35,7 +35,6 @@ from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.logs import MAX_TAIL, STREAM_BREAK_STATUSES
 from reconciler.cli.options import (
     EXIT_TERMINATED,
-    CliSettings,
     MillCommand,
     pass_settings,
     project_filter_option,
@@ -55,6 +54,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
 from reconciler.executor.requests import StartTaskRunRequest

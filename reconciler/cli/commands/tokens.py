@@ -21,13 +21,7 @@ from reconciler.cli.contexts import (
     load_contexts,
     save_and_select_context,
 )
-from reconciler.cli.options import (
-    CliSettings,
-    MillCommand,
-    MillGroup,
-    check_project_name,
-    pass_settings,
-)
+from reconciler.cli.options import MillCommand, MillGroup, check_project_name, pass_settings
 from reconciler.cli.output import (
     confirm_by_typing_name,
     format_age,
@@ -38,6 +32,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, MillError, NotFound
 
 if TYPE_CHECKING:

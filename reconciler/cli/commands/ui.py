@@ -24,7 +24,6 @@ from reconciler.api.types.tokens import ConfigureWebUiRequest, SingleSignOnSetti
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.contexts import ClusterContext, resolve_cluster_context
 from reconciler.cli.options import (
-    CliSettings,
     MillCommand,
     MillGroup,
     RenamedOption,
@@ -32,6 +31,7 @@ from reconciler.cli.options import (
     reject_options,
 )
 from reconciler.cli.output import print_notice, print_result, sanitize_line
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import Unavailable
 
 if TYPE_CHECKING:

@@ -6,8 +6,9 @@ import click
 
 from reconciler.api.calls.nodes import ListNodes
 from reconciler.cli.api_requests import send_read_or_stale
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
+from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 from reconciler.version import VERSION
 
