@@ -1,140 +1,78 @@
-"""Run all benchmarks, and write their figures into docs/internals/benchmarks.md and the README.
+"""Run the benchmarks, and write their figures into docs/internals/benchmarks.md and the README.
 
-Each runs in its own process. The pages are written only when every benchmark has published its
-figures for the same code, also if some missed their targets.
+Every run adds its rounds to those that already ran on the same commit of the product. The pages
+are written once every benchmark has run on that commit, also if some failed or missed a target.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import shutil
-import subprocess
 import sys
-import time
-from pathlib import Path
+from collections.abc import Sequence
 
-from bench.cleanup import run_and_clean_up, treat_termination_as_interrupt
-from bench.figures import FIGURES_FILE_ENV, load_figures
-from bench.tables import describe_machine, write_tables
-
-ROOT = Path(__file__).resolve().parents[1]
-EXIT_INTERRUPTED = 130
-BENCHMARKS = (
-    "language",
-    "plan",
-    "log",
-    "edge",
-    "proxies",
-    "certificates",
-    "slow_clients",
-    "cli",
-    "deploy",
-    "sources",
-    "reverts",
-    "error_reverts",
-    "false_reverts",
-    "backups",
-    "recovery",
-    "moves",
-    "pushes",
-    "builds",
-    "push_to_response",
-    "logs",
-    "log_export",
-    "idle",
-    "schedules",
-    "screen",
-    "large_deploy",
-    "growth",
-    "forward",
-    "service_names",
-    "idle_pool",
-)
-"""Ordered from pure functions to end-to-end scenarios."""
+from bench.cleanup import treat_termination_as_interrupt
+from bench.runs import BENCHMARKS, EXIT_INTERRUPTED, TRIAL_FLAG, has_missed_target, run_and_store
+from bench.store import RoundStore
+from bench.tables import ROOT, write_tables
 
 
-def describe_code() -> str:
-    """Return the last commit that changed the product, marked if there are uncommitted changes."""
-
-    def git(*args: str) -> str:
-        command = ["git", *args, "--", "reconciler", "requirements.lock"]
-        return subprocess.check_output(command, cwd=ROOT, text=True).strip()
-
-    return git("log", "-1", "--format=%h") + ("-dirty" if git("status", "--porcelain") else "")
-
-
-def run_benchmark(name: str, results: Path) -> int:
-    """Run one benchmark, keep its figures in `results`, and return its exit code."""
-    partial = results / f"{name}.partial"
-    partial.unlink(missing_ok=True)
-    started_at = time.monotonic()
-    exit_code = run_and_clean_up(
-        [sys.executable, "-m", f"bench.{name}"],
-        ROOT,
-        {**os.environ, FIGURES_FILE_ENV: str(partial)},
-    )
-    # Benchmarks publish after their last measurement, so one that crashed has no figures.
-    if partial.exists() and exit_code >= 0:
-        partial.rename(results / f"{name}.jsonl")
-    print(f"({time.monotonic() - started_at:.0f} s)", flush=True)
-    return exit_code
-
-
-def main() -> int:
-    """Return 1 if a benchmark failed or missed its target."""
-    parser = argparse.ArgumentParser(description=__doc__)
+def main(arguments: Sequence[str], store: RoundStore, benchmarks: Sequence[str]) -> int:
+    """Return 1 if a target is missed, or if the latest run of a benchmark failed."""
+    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument(
-        "--resume", action="store_true", help="skip the benchmarks that the last run completed"
+        "--resume", action="store_true", help="skip the benchmarks whose latest run finished"
     )
     parser.add_argument(
-        "names",
-        nargs="*",
-        metavar="NAME",
-        help="run only these benchmarks, and keep the last run's figures of the others",
+        TRIAL_FLAG, action="store_true", help="run one round for debugging, which does not count"
     )
-    options = parser.parse_args()
-    if unknown := sorted(set(options.names) - set(BENCHMARKS)):
-        parser.error(f"no benchmark {unknown[0]}; choose from: {', '.join(BENCHMARKS)}")
-    code = describe_code()
-    results = ROOT / "build" / "bench" / code
-    if not (options.resume or options.names):
-        shutil.rmtree(results, ignore_errors=True)
-    results.mkdir(parents=True, exist_ok=True)
-    for name in options.names:
-        (results / f"{name}.jsonl").unlink(missing_ok=True)
-    nonzero_exits = set()
-    for number, name in enumerate(BENCHMARKS, start=1):
-        if name in (options.names or BENCHMARKS) and not (results / f"{name}.jsonl").exists():
-            print(f"\n== {name} ({number} of {len(BENCHMARKS)})", flush=True)
-            if run_benchmark(name, results):
-                nonzero_exits.add(name)
-    figures = {name: load_figures(results / f"{name}.jsonl") for name in BENCHMARKS}
-    if failed := [name for name, published in figures.items() if not published]:
+    parser.add_argument("names", nargs="*", metavar="NAME", help="run only these benchmarks")
+    options = parser.parse_args(arguments)
+    if unknown := sorted(set(options.names) - set(benchmarks)):
+        parser.error(f"no benchmark {unknown[0]}; choose from: {', '.join(benchmarks)}")
+    selected = [store.load_results(name) for name in options.names or benchmarks]
+    if options.resume:
+        selected = [item for item in selected if not item.runs or item.has_last_run_failed]
+        selected.sort(key=lambda item: item.runs)  # One that keeps failing goes last.
+    successes = []
+    for number, item in enumerate(selected, start=1):
+        print(f"\n== {item.name} ({number} of {len(selected)})", flush=True)
+        successes.append(run_and_store(store, item.name, [TRIAL_FLAG] if options.trial else []))
+    if options.trial:
+        return 0 if all(successes) else 1
+    if RoundStore(store.root).commit != store.commit:
+        raise SystemExit(
+            "error: the pages are unchanged, because the product changed during the run\n"
+            "hint: run the benchmarks again, in a checkout that nobody edits"
+        )
+    return publish_results(store, benchmarks)
+
+
+def publish_results(store: RoundStore, benchmarks: Sequence[str]) -> int:
+    """Write the pages if every benchmark has run, list the problems, and return the exit code."""
+    results = [store.load_results(name) for name in benchmarks]
+    if missing := [item.name for item in results if not item.runs]:
         print(
-            "error: the pages are unchanged, because these benchmarks have no figures for this "
-            f"code: {', '.join(failed)}\n"
-            "hint: fix any errors above, then run: python -m bench --resume",
+            f"\nthe pages are unchanged, because these benchmarks have not run on {store.commit}: "
+            f"{', '.join(missing)}\nhint: to run them, use: python -m bench --resume"
+        )
+    else:
+        write_tables(store.root, store.commit, results)
+        print("\nwrote docs/internals/benchmarks.md and README.md")
+    if missed := [item.name for item in results if has_missed_target(item.summaries)]:
+        print(f"error: these benchmarks missed a target: {', '.join(missed)}", file=sys.stderr)
+    if failed := [item.name for item in results if item.has_last_run_failed]:
+        print(
+            f"error: these benchmarks failed: {', '.join(failed)}\n"
+            "hint: fix the errors above, then run: python -m bench --resume",
             file=sys.stderr,
         )
-        return 1
-    conditions = f"Commit `{code}`, on {time.strftime('%Y-%m-%d')}.\nMachine: {describe_machine()}."
-    write_tables(ROOT, conditions, figures)
-    print("\nwrote docs/internals/benchmarks.md and README.md")
-    unsuccessful = [
-        name
-        for name, published in figures.items()
-        if name in nonzero_exits or any(figure.misses_target for figure in published)
-    ]
-    if unsuccessful:
-        print(f"missed their targets: {', '.join(unsuccessful)}", file=sys.stderr)
-    return 1 if unsuccessful else 0
+    return 1 if missed or failed else 0
 
 
 if __name__ == "__main__":
     treat_termination_as_interrupt()
     try:
-        sys.exit(main())
+        sys.exit(main(sys.argv[1:], RoundStore(ROOT), BENCHMARKS))
     except KeyboardInterrupt:
         print("interrupted; to continue, run: python -m bench --resume", file=sys.stderr)
         sys.exit(EXIT_INTERRUPTED)

@@ -1,102 +1,130 @@
-"""The figures that a benchmark publishes. Each becomes one row in `docs/internals/benchmarks.md`.
+"""Define the figures of a benchmark, and record the raw values of each round.
 
-`python -m bench` collects them from a file that it names in the environment. A benchmark that runs
-by itself only prints its results.
+A benchmark only measures. `bench.verdicts` computes medians and checks targets, so a benchmark
+fails only by raising an exception, which it does for a wrong result. A complete benchmark:
+
+    DEPLOY = Figure("a deploy", "s", (Baseline("`ctr run`", max_ratio=1.3),), limit=2.0)
+    FAILED = Figure("requests that fail during a deploy", COUNT, limit=0)
+
+    async def main() -> None:
+        for number in rounds(budget_s=30):
+            DEPLOY.record(await time_mill(), await time_ctr())
+            FAILED.record_count(failed, among=sent)
+
+    if __name__ == "__main__":
+        run_benchmark(main)
+
+Add its name to `BENCHMARKS` in `bench/runs.py`. Debug it with `python -m bench.NAME --trial`.
 """
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import itertools
 import math
 import os
-import re
-import statistics
-from collections.abc import Iterable
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
-FIGURES_FILE_ENV = "MILL_BENCH_FIGURES"
-_QUANTITY_RE = re.compile(r"(\d[\d,]*(?:\.\d+)?)(?: (ms|s)\b)?")
+from bench.cleanup import treat_termination_as_interrupt
+
+T = TypeVar("T")
+
+ROUNDS_FILE_ENV, SINGLE_ROUND_ENV = "MILL_BENCH_ROUNDS_FILE", "MILL_BENCH_SINGLE_ROUND"
+MIN_ROUNDS = 6
+"""The median of fewer rounds has no distribution-free 95 % interval."""
+COUNT = "count"
+"""The unit of events that add up over all rounds, instead of having a median."""
+
+
+class Baseline(msgspec.Struct, frozen=True):
+    """A system that does the same work, with the targets for mill's value divided by its value."""
+
+    name: str
+    max_ratio: float | None = None
+    min_ratio: float | None = None
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """One published result. All values are formatted for the table."""
+    """A quantity that a benchmark measures in each round."""
 
     what: str
-    measured: str
-    baseline: str = ""
-    ratio: str = ""
-    target: str = ""
-    in_readme: bool = False
+    """The description in the table, which also identifies the figure within its benchmark."""
+    unit: str
+    """`s` for seconds, `COUNT`, or any text that follows the number, such as `MB`."""
+    baselines: tuple[Baseline, ...] = ()
+    limit: float | None = None
+    """The target for mill's own value, as a maximum."""
+    is_headline: bool = False
+    """True for the ten figures that begin the page, and that the README repeats with their first
+    baseline.
+    """
 
-    @property
-    def misses_target(self) -> bool:
-        """True if the figure, as printed, is beyond one of its targets.
+    def record(self, measured: float, *baselines: float | None) -> None:
+        """Store mill's value of one round, and each baseline's, or None if it did not run."""
+        if self.unit == COUNT or len(baselines) != len(self.baselines):
+            raise ValueError(f"cannot record {self.what!r}: the values do not match the figure")
+        if not all(value is None or math.isfinite(value) for value in (measured, *baselines)):
+            raise ValueError(f"cannot record {self.what!r}: a value is not a finite number")
+        _append_round(Round(self, measured, baselines))
 
-        A target such as `1.15, and 2 s` limits the ratio and then the measured value.
-        """
-        values = filter(None, (self.ratio, self.measured))
-        return any(
-            _parse_quantity(value) < _parse_quantity(target)
-            if target.startswith("at least")
-            else _parse_quantity(value) > _parse_quantity(target)
-            for value, target in zip(
-                values, filter(None, self.target.split(", and ")), strict=False
-            )
-        )
-
-
-def _parse_quantity(text: str) -> float:
-    """Return the first number in `text`, in seconds if it is a duration, or NaN if it has none."""
-    match = _QUANTITY_RE.search(text)
-    if match is None:
-        return math.nan
-    return float(match[1].replace(",", "")) / (1000 if match[2] == "ms" else 1)
+    def record_count(self, events: int, *, among: int) -> None:
+        """Store the events of one round, and the number of attempts in which they could occur."""
+        if self.unit != COUNT or self.baselines:
+            raise ValueError(f"cannot record {self.what!r}: it is not a count without baselines")
+        _append_round(Round(self, events, attempts=among))
 
 
-def publish(figure: Figure) -> None:
-    """Record a figure for the manual, if `python -m bench` runs this benchmark."""
-    if path := os.environ.get(FIGURES_FILE_ENV):
-        with Path(path).open("ab") as file:
-            file.write(msgspec.json.encode(figure) + b"\n")
+class Round(msgspec.Struct, frozen=True):
+    """The values of one figure in one round."""
+
+    figure: Figure
+    measured: float
+    baselines: tuple[float | None, ...] = ()
+    attempts: int = 0
 
 
-def load_figures(path: Path) -> list[Figure]:
-    """Return the figures that were published to `path`, or none if it does not exist."""
-    if not path.exists():
-        return []
-    return msgspec.json.Decoder(Figure).decode_lines(path.read_bytes())
+def _append_round(values: Round) -> None:
+    # Written at once, so that a benchmark that crashes later cannot discard the round.
+    with Path(os.environ[ROUNDS_FILE_ENV]).open("ab") as file:
+        file.write(msgspec.json.encode(values) + b"\n")
 
 
-def format_ratio(measured: Iterable[float], baseline: Iterable[float]) -> str:
-    """Format the median of the per-round ratios, with their range if there are several rounds."""
-    ratios = [a / b for a, b in zip(measured, baseline, strict=True)]
-    median = f"{statistics.median(ratios):.2f}"
-    return median if len(ratios) == 1 else f"{median} ({min(ratios):.2f}\u2013{max(ratios):.2f})"
+def rounds(budget_s: float = 0.0, *, at_least: int = MIN_ROUNDS) -> Iterator[int]:
+    """Yield round numbers from 0: `at_least` of them, and more until `budget_s` has passed.
+
+    With `--trial`, yields only one.
+    """
+    deadline = time.monotonic() + budget_s
+    for number in itertools.count():
+        yield number
+        if os.environ.get(SINGLE_ROUND_ENV):
+            return
+        if number + 1 >= at_least and time.monotonic() >= deadline:
+            return
 
 
-def format_duration(samples_s: Iterable[float]) -> str:
-    """Format the median of durations in seconds, with about three significant digits."""
-    seconds = statistics.median(samples_s)
-    if seconds >= 1:
-        return f"{seconds:.2f} s" if seconds < 10 else f"{seconds:.1f} s"
-    return f"{seconds * 1e3:.2f} ms" if seconds < 0.01 else f"{seconds * 1e3:.0f} ms"
+def in_turns(number: int, contenders: Sequence[T]) -> list[T]:
+    """Return the contenders in their order for a round, so that each is first equally often."""
+    first = number % len(contenders)
+    return [*contenders[first:], *contenders[:first]]
 
 
-def compare_durations(
-    what: str, mill_s: Iterable[float], baseline: str, baseline_s: Iterable[float], target: str = ""
-) -> Figure:
-    """Return the figure for durations that were measured in the same rounds as their baseline."""
-    mill_s, baseline_s = list(mill_s), list(baseline_s)
-    return Figure(
-        what,
-        format_duration(mill_s),
-        f"{baseline}: {format_duration(baseline_s)}",
-        format_ratio(mill_s, baseline_s),
-        target,
-    )
+def run_benchmark(main: Callable[[], object]) -> None:
+    """Run a benchmark's `main`, which may be a coroutine function.
 
-
-def for_readme(figure: Figure) -> Figure:
-    """Return the figure, marked to be repeated in the README."""
-    return msgspec.structs.replace(figure, in_readme=True)
+    A benchmark that was started by itself is restarted under `bench.runs`, which stores its rounds,
+    prints its figures and cleans up after it.
+    """
+    if ROUNDS_FILE_ENV not in os.environ and not {"-h", "--help"} & set(sys.argv):
+        name = Path(sys.argv[0]).stem
+        os.execv(sys.executable, [sys.executable, "-m", "bench.runs", name, *sys.argv[1:]])
+    treat_termination_as_interrupt()
+    if inspect.iscoroutine(result := main()):
+        asyncio.run(result)

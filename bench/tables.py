@@ -1,4 +1,4 @@
-"""Write the figures of a complete run into `docs/internals/benchmarks.md` and the README."""
+"""Write the stored figures into `docs/internals/benchmarks.md` and the README."""
 
 from __future__ import annotations
 
@@ -6,18 +6,148 @@ import os
 import platform
 import re
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from bench.figures import Figure
+from bench.figures import COUNT
+from bench.store import BenchmarkResults
+from bench.verdicts import Comparison, Estimate, Summary, Verdict
+from reconciler.version import VERSION
 
+ROOT = Path(__file__).resolve().parents[1]
 START_MARKER = "<!-- `make bench` writes from here -->"
 END_MARKER = "<!-- to here -->"
 _GENERATED_RE = re.compile(f"{re.escape(START_MARKER)}.*?{re.escape(END_MARKER)}", re.DOTALL)
-README_ORDER = ("push_to_response", "deploy", "error_reverts", "log", "recovery", "idle")
-"""The benchmarks with a figure in the README, beginning with those that a user feels most often."""
 
-FiguresByBenchmark = Mapping[str, Sequence[Figure]]
+
+def write_tables(root: Path, commit: str, results: Sequence[BenchmarkResults]) -> None:
+    """Replace the generated parts of both pages."""
+    figures = [(item.name, summary) for item in results for summary in item.summaries]
+    headlines = [(name, summary) for name, summary in figures if summary.figure.is_headline]
+    others = [(name, summary) for name, summary in figures if not summary.figure.is_headline]
+    verdicts = Counter(verdict for _, summary in figures for verdict in summary.verdicts)
+    sections = (
+        "## Main figures",
+        format_figures(headlines),
+        f"Version {VERSION}, commit `{commit}`, on {time.strftime('%Y-%m-%d')}.\n"
+        f"Machine: {describe_machine()}.",
+        f"Targets on this page: {verdicts['met']} met, {verdicts['missed']} missed, "
+        f"{verdicts['undecided']} undecided.\n{_describe_runs(results)}",
+        "## Other figures",
+        format_figures(others),
+    )
+    _replace_generated_part(root / "docs/internals/benchmarks.md", "\n\n".join(sections))
+    table = _format_table(
+        "| what | mill | compared with |\n|---|--:|---|",
+        (_format_readme_row(summary) for _, summary in headlines),
+    )
+    cores = len(os.sched_getaffinity(0))
+    _replace_generated_part(
+        root / "README.md", f"Measured with version {VERSION} on {cores} cores.\n\n{table}"
+    )
+
+
+def format_figures(figures: Iterable[tuple[str, Summary]]) -> str:
+    """Format a table of figures, each of which is given with the name of its benchmark."""
+    return _format_table(
+        "| what | mill | compared with | ratio | target | rounds | `bench.` |\n"
+        "|---|--:|---|--:|---|--:|---|",
+        (row for name, summary in figures for row in _format_rows(name, summary)),
+    )
+
+
+def _format_rows(name: str, summary: Summary) -> Iterator[Sequence[str]]:
+    """Yield a row for each baseline. Only the first has mill's value, which is given once."""
+    figure, measured = summary.figure, _format_measured(summary)
+    if figure.unit != COUNT:
+        measured += _format_interval(summary.measured, figure.unit)
+    targets = []
+    if figure.limit is not None:
+        limit = f"{figure.limit:g}" if figure.unit == COUNT else _format_limit(summary)
+        targets.append(_format_target(limit, summary.limit_verdict))
+    first_cells, last_cell = (figure.what, measured), f"`{name}`"
+    if not summary.comparisons:
+        yield (*first_cells, "", "", "".join(targets), str(summary.measured.rounds), last_cell)
+    for comparison in summary.comparisons:
+        ratio, baseline = comparison.ratio, comparison.baseline
+        bounds = (("at least", baseline.min_ratio), ("at most", baseline.max_ratio))
+        if text := " and ".join(f"{word} {n:g}" for word, n in bounds if n is not None):
+            targets.append(_format_target(f"ratio {text}", comparison.verdict))
+        yield (
+            *first_cells,
+            _format_baseline(comparison, figure.unit),
+            _format_value(ratio.value, "") + _format_interval(ratio, "") if ratio else "",
+            "; ".join(targets),
+            str(ratio.rounds if ratio else summary.measured.rounds if last_cell else 0),
+            last_cell,
+        )
+        first_cells, last_cell, targets = ("", ""), "", []
+
+
+def _format_readme_row(summary: Summary) -> Sequence[str]:
+    """Format a figure with its first baseline."""
+    baselines = (_format_baseline(item, summary.figure.unit) for item in summary.comparisons)
+    return summary.figure.what, _format_measured(summary), next(baselines, "")
+
+
+def _format_measured(summary: Summary) -> str:
+    if summary.figure.unit == COUNT:
+        return f"{summary.measured.value:,.0f} of {summary.attempts:,}"
+    return _format_value(summary.measured.value, summary.figure.unit)
+
+
+def _format_baseline(comparison: Comparison, unit: str) -> str:
+    value = "not measured" if comparison.median is None else _format_value(comparison.median, unit)
+    return f"{comparison.baseline.name}: {value}"
+
+
+def _format_limit(summary: Summary) -> str:
+    assert summary.figure.limit is not None
+    factor, unit = _choose_scale(summary.figure.limit, summary.figure.unit)
+    return f"at most {summary.figure.limit * factor:g} {unit}"
+
+
+def _format_target(target: str, verdict: Verdict | None) -> str:
+    return f"{target}: **missed**" if verdict == "missed" else f"{target}: {verdict}"
+
+
+def _format_value(value: float, unit: str) -> str:
+    factor, unit = _choose_scale(value, unit)
+    return f"{_format_number(value * factor)} {unit}".rstrip()
+
+
+def _format_interval(estimate: Estimate, unit: str) -> str:
+    """Format the interval in the unit of its median, or nothing if there are too few rounds."""
+    if estimate.interval is None:
+        return ""
+    factor, _ = _choose_scale(estimate.value, unit)
+    low, high = (_format_number(bound * factor) for bound in estimate.interval)
+    return f" ({low}\u2013{high})"
+
+
+def _choose_scale(value: float, unit: str) -> tuple[float, str]:
+    if unit != "s" or value >= 1:
+        return 1, unit
+    return (1e6, "µs") if 0 < value < 1e-3 else (1e3, "ms")
+
+
+def _format_number(number: float) -> str:
+    return f"{number:,.{2 if abs(number) < 10 else 1 if abs(number) < 100 else 0}f}"
+
+
+def _describe_runs(results: Sequence[BenchmarkResults]) -> str:
+    def describe(count: Callable[[BenchmarkResults], int]) -> str:
+        names = ", ".join(f"`{item.name}` {count(item)}" for item in results if count(item))
+        return f"{sum(map(count, results))} ({names})" if names else "0"
+
+    return (
+        f"Runs of the {len(results)} benchmarks: {sum(item.runs for item in results)}. "
+        f"Failed or interrupted: {describe(lambda item: item.failed_runs)}.\n"
+        "Trials and runs of other versions of a benchmark, which do not count: "
+        f"{describe(lambda item: item.uncounted_runs)}."
+    )
 
 
 def describe_machine() -> str:
@@ -37,37 +167,6 @@ def _program_version(program: str) -> str:
     output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     version = re.search(r"\d+\.\d+\.\d+", output.stdout)
     return version[0] if version else "(unknown version)"
-
-
-def write_tables(root: Path, conditions: str, figures: FiguresByBenchmark) -> None:
-    """Replace the generated parts of both pages. `conditions` names the commit and the machine."""
-    rows = [(figure, f"`{name}`") for name, published in figures.items() for figure in published]
-    comparisons = _format_table(
-        "| what | mill | compared with | ratio | target | `bench.` |\n|---|--:|---|--:|--:|---|",
-        (
-            (f.what, f.measured, f.baseline, f.ratio, f.target, name)
-            for f, name in rows
-            if f.baseline
-        ),
-    )
-    others = _format_table(
-        "| what | measured | target | `bench.` |\n|---|--:|--:|---|",
-        ((f.what, f.measured, f.target, name) for f, name in rows if not f.baseline),
-    )
-    headlines = _format_table(
-        "| what | mill | compared with |\n|---|--:|---|",
-        (
-            (f.what, f.measured, f.baseline)
-            for name in README_ORDER
-            for f in figures.get(name, ())
-            if f.in_readme
-        ),
-    )
-    _replace_generated_part(
-        root / "docs/internals/benchmarks.md",
-        f"{conditions}\n\n{comparisons}\n\nFigures without a baseline:\n\n{others}",
-    )
-    _replace_generated_part(root / "README.md", headlines)
 
 
 def _format_table(head: str, rows: Iterable[Sequence[str]]) -> str:
