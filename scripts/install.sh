@@ -31,8 +31,8 @@ if [ ${#wanted[@]} -gt 0 ]; then
   # The packages' system services are not needed: tests start their own instances.
   # systemd would enable and start the servers, some on port 80, so mask their units before
   # installing them.
-  for package in etcd-server nginx haproxy caddy postgresql; do
-    unit=/etc/systemd/system/${package%-server}.service
+  for package in etcd-server nginx haproxy caddy postgresql redis-server; do
+    unit=/etc/systemd/system/${package/etcd-server/etcd}.service
     if [[ " ${wanted[*]} " == *" $package "* && ! -e $unit ]]; then
       mkdir -p "${unit%/*}" && ln -sf /dev/null "$unit"
     fi

@@ -299,6 +299,15 @@ def test_documented_debian_packages_match_makefile() -> None:
     assert sorted(documented) == sorted(packages.split())
 
 
+def test_every_debian_package_of_the_soak_is_documented() -> None:
+    rows = read_table("docs/dependencies.md", "package", "why", "## For `make soak`")
+    documented = {name for row in rows for name in find_inline_code(row["package"])}
+    lists = re.findall(r"(?m)^(?:SOAK|CLIENT|TEST)_PACKAGES :?= (.+)$", read_page("Makefile"))
+    packages = set(re.sub(r"\$\((?:[^()]|\([^()]*\))*\)", "", " ".join(lists)).split())
+    assert "postgresql" in packages
+    assert packages - documented == set()
+
+
 def test_dependency_is_imported_only_where_documented() -> None:
     modules = {
         "python-hcl2": "hcl2",
