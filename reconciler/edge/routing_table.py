@@ -182,6 +182,8 @@ def build_edge_routing_table(state: State) -> EdgeRoutingTable:
     """Compute the routes, upstream endpoints and ports that each node's edge proxy should serve for
     `state`.
 
+    Only tests and rehearsals call this. Nodes compute the same table in `incremental_config.py`.
+
     A service without healthy replicas keeps its cluster, address and routes (503, not 404). A
     removed service keeps only its cluster, until its last request has finished.
     """

@@ -33,7 +33,11 @@ class RestartRecordSyncer:
             await self.sync_paths(self._position.path, self._requests_dir)
 
     async def sync_stop_mark(self, alloc: str) -> None:
-        """Make it durable that an allocation must stop, and the state that has its successor."""
+        """Make it durable that an allocation must stop, and the state that has its successor.
+
+        Call this before the container is signalled. The saved state may lag behind the leader's
+        requests, so a node without a leader would otherwise start the container again.
+        """
         await self.sync_paths(self._requests_dir / alloc, self._position.path)
 
     async def sync_paths(self, *paths: Path) -> None:

@@ -243,6 +243,9 @@ class RaftReplica:
         """Wait until this leader's state includes every write committed before the call, and return
         the index.
 
+        A quorum confirms the leadership. With a lease instead, a paused process could return data
+        that was already stale when the request arrived.
+
         Raises NotLeaderError, LogClosedError, or NoQuorumError if too few nodes respond before the
         timeout.
         """

@@ -94,7 +94,10 @@ class MembershipManager:
     def is_joining(self) -> bool:
         """True if this node is no bootstrap voter and has not received any entry yet.
 
-        No leader promotes such a node, so no election needs its vote.
+        No leader promotes such a node, so no election needs its vote. It must not vote: a voter
+        that missed the removal of an earlier node with this name would count the vote. That is
+        still possible while this node has only the start of the log, so a machine that joins while
+        a voter is unreachable needs a new name.
         """
         return not self.is_voter and self._raft.journal.last_entry.index == 1
 

@@ -98,7 +98,7 @@ def test_manual_lists_every_leader_loop() -> None:
     ]
     loops = {name for text in code for name in _LOOP_NAME_RE.findall(text)}
     page = (ROOT / "docs/internals/architecture.md").read_text()
-    table = page.partition("## The leader's loops")[2].partition("\n### ")[0]
+    table = page.partition("## The leader's loops")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| ([\w ]+) \|", table, re.MULTILINE)) - {"loop"} == loops, (
         "the loops in docs/internals/architecture.md and those that the leader starts differ"
     )

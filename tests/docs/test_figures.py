@@ -157,7 +157,7 @@ FIGURES = [
     ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     ("docs/start/install.md", f"apt install ./mill_{VERSION}_amd64.deb"),
     ("docs/guides/machines-and-upgrades.md", f"apt install ./mill_{VERSION}_amd64.deb"),
-    (ARCHITECTURE, f"TTL {zone_resolver.TTL_S} s"),
+    (LANGUAGE, f"a TTL of {zone_resolver.TTL_S} s"),
     (ARCHITECTURE, f"`{ClusterAddressPlan().service_network}`"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).gateway + "/24"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).overlay_address),

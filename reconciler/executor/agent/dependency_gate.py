@@ -136,6 +136,7 @@ class DependencyGate(msgspec.Struct):
         uncommitted = [a for a in healthy if not a.live and a.deploy == dependent.deploy]
         if uncommitted and dependent.status in ("pending", "pulling"):
             return uncommitted[0]  # the deploy has just checked it
+        # Nodes before 0.11.0 cannot be queried, so the state must suffice until all are upgraded.
         can_query = state.all_nodes_support_format(HealthyAllocsQuery.__since__)
         candidates = [*(a for a in healthy if a.live or a.ahead), *uncommitted]
         if not can_query:

@@ -2,7 +2,8 @@
 
 Some services answer an unknown path with their sign-in page and 200, so a mistake in a
 `forward_auth` URL opens the route to everyone. The probe imitates the check that
-`edge/envoy/forward_auth_script.py` sends.
+`edge/envoy/forward_auth_script.py` sends. So it comes from Envoy's address, and not from the source
+address of health checks.
 """
 
 from __future__ import annotations
