@@ -109,7 +109,7 @@ def evaluate_interrupted_watch_alarms(
                 who=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
                 if waiting
                 else "a failure is no longer rolled back automatically",
-                hint="check that it works; a restart watches it again",
+                hint="check that this version works; a restart begins a new watch",
                 line=f"mill restart {' '.join(services)}",
                 headline=f"the watch of {format_name_list(list(services))} was interrupted",
             )

@@ -406,8 +406,8 @@ def check_route_attribute_conflicts(
             DiagnosticError(
                 contents.offsets["trailing_slash"],
                 "`trailing_slash` requires `strip_prefix`",
-                "add strip_prefix = true, or remove it: a service that sees the whole path can "
-                "redirect by itself",
+                "add strip_prefix = true, or remove trailing_slash: a service that sees the whole "
+                "path can redirect by itself",
             )
         )
     if contents.has_attribute_or_block("auth_headers") and not contents.has_attribute_or_block(

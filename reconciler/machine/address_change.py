@@ -81,6 +81,6 @@ async def _tell_leader(config: NodeConfig, peers: list[SavedNodeAddress], host: 
                 f"cannot change the address of {config.name}: no leader has accepted it "
                 f"({'; '.join(errors[:3])})",
                 hint="a majority of the nodes must be running at the addresses that this node "
-                "knows; if they never will, see mill agent --recover",
+                "knows; if that is no longer possible, see mill agent --recover",
             )
         await asyncio.sleep(RETRY_DELAY_S)

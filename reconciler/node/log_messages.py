@@ -18,7 +18,7 @@ LOG_MESSAGES = {
     "agent_away": "the leader lost its connection to a node's agent; reconnecting",
     "applied_commit_not_read": "cannot read the source's applied commit to repair its services",
     "applied_index_not_saved": (
-        "cannot save the applied Raft index, which a start without a leader needs"
+        "cannot save the applied Raft index, which the node needs to start without a leader"
     ),
     "archive_damaged": "a file in the archive of the Raft log is corrupt",
     "archive_failed": (
@@ -79,7 +79,8 @@ LOG_MESSAGES = {
         "dropped an incomplete write at the end of the Raft journal, as a crash leaves it"
     ),
     "last_state_not_recovered": (
-        "cannot rebuild the last known state, which restarts without a leader need; retrying"
+        "cannot rebuild the last known state, which the node needs to restart containers without a "
+        "leader; retrying"
     ),
     "leading_failed": "the leader's control loops crashed; restarting them",
     "lease_not_kept": "cannot save when the lease of this node's singletons expires",

@@ -165,9 +165,13 @@ def _assess_task(
         run.has_succeeded and run.ended_ms == task.succeeded_ms for run in runs
     )
     if has_succeeded and not (state.drill and failed):
-        return RebuildItem("task", name, "ok", "ran again, because the data was older than it")
+        return RebuildItem(
+            "task", name, "ok", "ran again, because the data was older than this task"
+        )
     if any(not run.has_ended for run in runs):
-        return RebuildItem("task", name, "pending", "running, because the data is older than it")
+        return RebuildItem(
+            "task", name, "pending", "running, because the data is older than this task"
+        )
     if failed is not None:
         reason = format_stored_reason_for_display(failed.reason) or "was stopped"
         detail = f"the data is older than this task, and its run {failed.id} {reason}"
@@ -176,7 +180,9 @@ def _assess_task(
     if runs:
         return item._replace(detail="the data is older than this task, which has not run in full")
     if state.drill and state.eligible_nodes(spec) == frozenset():
-        return RebuildItem("task", name, "not tested", "it needs a machine of production")
+        return RebuildItem(
+            "task", name, "not tested", "it needs a machine of the production cluster"
+        )
     needs = [need for need in (image, *map(others.get, spec.depends_on)) if need]
     missing = [need for need in needs if need.status != "ok"]
     if need := min(missing, key=lambda need: need.status == "pending", default=None):
@@ -201,7 +207,7 @@ def _assess_passwords(state: State, outcomes: Iterable[VolumeOutcome]) -> Iterat
             for name in find_outdated_passwords(state, volume, outcome.snapshot, outcome.data_ms):
                 detail = (
                     f"the data of volume {volume} is older than this password, and so has the old "
-                    f"one; on the real cluster, run: mill volume backup {volume}"
+                    f"password; on the real cluster, run: mill volume backup {volume}"
                 )
                 yield RebuildItem("secret", name, "failed", detail)
 
@@ -290,7 +296,9 @@ def _assess_service(
     if healthy >= desired:
         return RebuildItem("service", name, "ok", count)
     if _is_untestable(state, name):
-        return RebuildItem("service", name, "not tested", "it needs a machine of production")
+        return RebuildItem(
+            "service", name, "not tested", "it needs a machine of the production cluster"
+        )
     needs = (image, *(volumes.get(volume.name) for volume in persistent_volumes(spec)))
     missing = [item for item in needs if item and item.status not in ("ok", "empty")]
     if need := min(missing, key=lambda item: item.status == "pending", default=None):
@@ -323,8 +331,8 @@ def find_start_obstacle(state: State, spec: ServiceSpec) -> str:
     ):
         return ""
     return (
-        "no node has enough free CPU and memory; deploy it with less, or add one with: mill token "
-        "create --join"
+        "no node has enough free CPU and memory; deploy the service with less, or add a node with: "
+        "mill token create --join"
     )
 
 

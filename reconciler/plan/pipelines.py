@@ -74,7 +74,7 @@ def find_next_step_for_stage(state: State, source: Source) -> NextStep | None:
     name, status = source.name, find_source_status(state, source).status
     show = f"mill git show {name}"
     if source.is_suspended:
-        return NextStep(status, "resume the source when it may deploy again", show)
+        return NextStep(status, "resume the source when it is safe to deploy again", show)
     if status != "unreachable" and (step := find_next_step_for_source(state, source)):
         return step
     if status in _ADVICE_BY_STATUS:

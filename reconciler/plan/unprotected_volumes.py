@@ -123,7 +123,7 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
                 name,
                 f"its backups stayed in the previous store {previous[0]}; "
                 + (
-                    "a backup to the new one starts by itself"
+                    "a backup to the new store starts by itself"
                     if name in find_volumes_to_back_up_in_new_store(state)
                     else f"run mill volume backup {name}"
                 ),

@@ -430,6 +430,6 @@ def build_task_action_buttons(task: TaskRow) -> list[ActionButton]:
         command=f"mill tasks {name} --pause",
         submit_label=f"Pause {name}",
         asks_reason=True,
-        steps=("No scheduled run starts until you resume the task. A running one continues.",),
+        steps=("No scheduled run starts until you resume the task. A run in progress continues.",),
     )
     return [run, pause] if task.schedule else [run]

@@ -72,7 +72,7 @@ async def _find_present_target(
             place = volume.node or "no node"
             situation = f"volume {volume.name} is now {volume.status}, on {place}"
             return describe_lost_volume_target(volume), situation
-    return "", "what the form named no longer exists"
+    return "", "the form's target no longer exists"
 
 
 async def _fetch_head_to_release(

@@ -139,8 +139,10 @@ class BackupLoader:
                 command, chunks = await self._prepare_load(request, instance, dump, dump_format)
             elif not command:
                 raise Unprocessable(
-                    "cannot load this backup: a `command` made it, in an unknown format",
-                    hint="deploy the `backup` block of that time again, or choose a newer backup",
+                    "cannot load this backup: it was made by a `command`, and has an unknown "
+                    "format",
+                    hint="deploy the `backup` block that made this backup again, or choose a newer "
+                    "backup",
                 )
 
             async def send(consume: ChunkConsumer) -> None:

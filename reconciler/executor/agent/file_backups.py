@@ -76,8 +76,8 @@ class FileBackup(msgspec.Struct, frozen=True, kw_only=True):
             first_pass = "" if is_small else await self._run_first_pass(mirror)
             self.on_progress(f"copying ({self._names} paused)")
             async with self._pause_within_limit(
-                "too much changes while the volume is copied: back it up when it is less busy, or "
-                "back up a dump instead of its files"
+                "too much data changes while the volume is copied: back it up when it is less "
+                "busy, or back up a dump instead of its files"
             ):
                 await asyncio.to_thread(mirror.copy_changes)
             self.on_progress("uploading")

@@ -731,7 +731,7 @@ def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> Ba
     if _KEY_REFUSED_RE.search(reason) and repository.location.startswith("s3:"):
         return BackupStoreError(
             f"the backup store {location} refused the key: {reason}",
-            hint="check the key, which has the form ID:KEY, and what it may do in this bucket",
+            hint="check the key, which has the form ID:KEY, and its permissions for this bucket",
         )
     if any(message in text for message in _NO_REPOSITORY_MESSAGES):
         return RepositoryNotFoundError(

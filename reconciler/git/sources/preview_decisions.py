@@ -166,7 +166,7 @@ def explain_missing_preview(
 ) -> str:
     """Return why a branch that matches the patterns gets no preview now, or "" if it gets one."""
     previews = state.previews[source.name]
-    allow = f"to get one, push a commit or run: mill git allow {source.name} "
+    allow = f"to get a preview, push a commit or run: mill git allow {source.name} "
     allow += shlex.quote(git_ref_display_name(tip.ref))
     allowed = next(_apply_user_decisions([tip], previews), None)
     if allowed is None:

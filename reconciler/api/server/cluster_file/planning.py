@@ -168,7 +168,8 @@ def _refuse_to_end_pauses(body: ClusterFileRequest, pauses: Collection[str]) -> 
         return None
     return Conflict(
         f"the file would remove or rename {'; '.join(pauses)}",
-        hint="keep its block until the source has deployed again, or pass --overwrite --prune",
+        hint="keep the source's block in the file until the source has deployed again, or pass "
+        "--overwrite --prune",
     )
 
 
@@ -219,8 +220,8 @@ def _warn_about_undeclared_variables(before: State, after: State) -> Iterator[st
         yield (
             f"source {name} runs {live.commit[:7]}, which "
             f"{'may' if declared is None else 'does'} not declare the variable "
-            f"{format_name_list(unknown)}; that commit then counts as failing, until one that "
-            "declares it is deployed"
+            f"{format_name_list(unknown)}; that commit then counts as failing, until a commit that "
+            "declares the variable is deployed"
         )
 
 

@@ -54,7 +54,7 @@ async def evict_preview(ledger: Ledger, start_deploy: StartDeploy, name: str) ->
                     )
     except TimeoutError:
         raise Conflict(
-            f"cannot remove preview {name}, which has a name that is needed: {reason}",
+            f"cannot remove preview {name}, which has a name that this request needs: {reason}",
             hint="check for unresponsive nodes with: mill nodes; then try again",
         ) from None
 

@@ -360,7 +360,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
         if kind == "backup" and record is not None and record.preview in state.previewed:
             # The backup would outlive it, and a later volume of that name would start from it.
             raise Conflict(
-                f"cannot back up {volume}: it is deleted with preview {record.preview}",
+                f"cannot back up {volume}: it is deleted with preview {record.preview}, to which "
+                "it belongs",
                 hint="copy its files with: mill cp",
             )
         copy = find_volume_copy(state, volume, snapshot) if kind == "restore" else None

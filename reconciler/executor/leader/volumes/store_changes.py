@@ -35,8 +35,8 @@ def warn_about_change_of_store(state: State) -> Iterator[str]:
     automatic = find_volumes_to_back_up_in_new_store(state)
     if automatic:
         yield (
-            f"this store has no recorded backup of {', '.join(automatic)}: one is made next; "
-            "keep the previous store until `mill volume list` shows it"
+            f"this store has no recorded backup of {', '.join(automatic)}: mill starts one "
+            "automatically; keep the previous store until `mill volume list` shows it"
         )
     if others := [
         name
@@ -45,7 +45,7 @@ def warn_about_change_of_store(state: State) -> Iterator[str]:
     ]:
         yield f"the backups of {', '.join(others)} stay only in the previous store"
     if _is_in_rescue_period(state):
-        yield "this store had backups already, so nothing in it is pruned for seven days"
+        yield "this store already contains backups, so nothing in it is pruned for seven days"
 
 
 def find_due_first_backups(state: State, now_ms: int) -> list[str]:
