@@ -77,8 +77,8 @@ def evaluate_interrupted_watch_alarms(
 ) -> Iterator[Alarm]:
     """Yield an alarm for each version that runs although its watch was interrupted.
 
-    It lasts for a day, or for as long as another source waits for that watch. The alarm of a later
-    failure, which is among `earlier`, takes its place.
+    It lasts for a day, or for as long as another source waits for that watch. If `earlier` has an
+    alarm about a later failure, that alarm replaces this one.
     """
     ids = {alarm.id for alarm in earlier}
     failed = [deploy for deploy in state.deploys.values() if f"deploy:{deploy.id}" in ids]

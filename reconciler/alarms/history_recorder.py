@@ -21,7 +21,9 @@ from reconciler.util.containment import contain
 HISTORY_FORMAT = 12
 POLL_INTERVAL_S = 15.0
 MIN_DURATION_MS = 30_000
-"""How long an alarm must last, or be absent, to be recorded. It limits the writes if it flaps."""
+"""How long an alarm must last, or be absent, to be recorded. This limits the writes for an alarm
+that flaps.
+"""
 MAX_OPEN_EPISODES = 20
 """Only the worst alarms are recorded, so that one incident cannot push out all earlier ones."""
 MAX_HEADLINE_CHARS = 200
@@ -44,7 +46,7 @@ class AlarmHistoryRecorder(msgspec.Struct):
                 await self.record_changes()
 
     async def record_changes(self) -> None:
-        """Evaluate the alarms once, and record the starts and ends that have lasted."""
+        """Evaluate the alarms once, and record each start or end that has lasted long enough."""
         state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
         if not state.all_nodes_support_format(HISTORY_FORMAT):
             return
@@ -67,7 +69,7 @@ class AlarmHistoryRecorder(msgspec.Struct):
                 episodes.append(replace(opened[key], ended_ms=changed_ms))
                 continue
             headline, since_ms = active[key]
-            # An alarm may know its start, but that is of no use if it was another episode then.
+            # Use the alarm's own start time only if no recorded episode has begun since then.
             is_first = all(e.alarm != key[0] or e.since_ms < since_ms for e in state.alarm_history)
             episodes.append(
                 AlarmEpisode(

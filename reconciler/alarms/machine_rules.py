@@ -198,7 +198,9 @@ def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
 
 
 def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluationInputs) -> Alarm:
-    """Create the alarm for a node that is down. It is never called lost while a node reaches it."""
+    """Create the alarm for a node that is down. It does not suggest removing the node while another
+    node reaches its machine.
+    """
     name, detail = node.name, f": {connection_error}" if connection_error else ""
     hint = (
         f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "

@@ -100,7 +100,8 @@ class AlarmFirstAndLastSeen(msgspec.Struct):
         outage = self.outage
         if alarm is not None and alarm.severity == "now":
             if outage is None and self.first_s == now_s:
-                # It may have begun under an earlier leader. Other kinds have no stable start.
+                # The outage may have begun under an earlier leader. Only these kinds of alarm have
+                # a stable start time that shows this.
                 is_dated = alarm.kind in (AlarmKind.ERRORS, AlarmKind.NODE)
                 self.outage = ObservedOutage(now_s, alarm.since_ms if is_dated else 0)
             elif outage is None or outage.end_s is not None:
@@ -221,7 +222,7 @@ def build_due_notification(
 def _is_new_outage(
     alarm: Alarm, previous: SentNotification, outage: ObservedOutage | None, begun_by_s: float
 ) -> bool:
-    """Return True if users are affected again, while the message about the last time is still open.
+    """Return True if users are affected again, before the end of the last outage was announced.
 
     The `errors` alarm cannot flap, because it ends only on evidence.
     """

@@ -11,7 +11,7 @@ from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 
 RIVAL_ALARM_DURATION_MS = 26 * 3_600_000
-"""A running cluster backs itself up daily, so one that has not for this long is off."""
+"""A running cluster backs itself up daily, so one without a backup for this long is off."""
 
 
 def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
@@ -20,7 +20,7 @@ def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     Neither cluster pauses by itself, because the rebuilt one may be a test that lacked `--drill`.
     """
     for rival in state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals:
-        # A replacement may have moved on to another store, so its silence means less.
+        # A replacement may now use another store, so also count from when it was first noticed.
         seen_ms = max(rival.backup_ms, rival.since_ms if rival.is_replacement else 0)
         if now_ms - seen_ms < RIVAL_ALARM_DURATION_MS:
             headline = (

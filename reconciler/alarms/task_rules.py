@@ -70,7 +70,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
 def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
     """Yield an alarm for each unknown run that deploys or a schedule have to wait for.
 
-    It has no cause, because it would then be shown without its command.
+    The alarm names no cause, because an alarm with a cause is shown without its command.
     """
     for run in runs:
         task, deploy = state.tasks.get(run.name), state.deploys.get(run.deploy)

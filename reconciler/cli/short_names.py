@@ -23,7 +23,9 @@ NameKind = Literal["workload", "volume", "any"]
 """Services and tasks share one set of names, and volumes have another. `any` adds secrets and
 nodes to both."""
 Effect = Literal["reads", "changes", "destroys"]
-"""A command that changes something prints the full name. One that destroys only suggests it."""
+"""A command that changes something prints the full name that it uses. A destructive command only
+suggests the full name.
+"""
 _Callback = Callable[..., object]
 MAX_SUGGESTIONS = 5
 _PROJECT_LINE_RE = re.compile(rb"\bproject\s*=")

@@ -15,7 +15,7 @@ MIN_PROBE_INTERVAL_S, PROBE_INTERVAL_PER_PEER_S = 5.0, 2.0
 RETRY_INTERVAL_S = 1.0
 MAX_LOST_PROBES = 20
 """Even a link that loses half of all round trips loses this many in a row only once in a million
-times. They also leave enough time to find the largest size that passes.
+times. This many probes also leave enough time to find the largest size that passes.
 """
 SMALLEST_BYTES, LARGEST_STEP_BYTES = 28, 8192
 

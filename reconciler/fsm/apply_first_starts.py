@@ -41,7 +41,8 @@ def track_first_start(state: State, alloc: Allocation, command: c.SetAllocStatus
     """Update the volumes of an allocation whose status has just changed."""
     for record in list_unproven_volumes(state, state.spec_of_alloc(alloc)):
         if command.status == "healthy":
-            # A deploy may still fail, and the next one must then repeat the warning.
+            # Keep `interrupted` until the deploy commits: if it fails, the next deploy must repeat
+            # the warning.
             if alloc.live or record.first_start != "interrupted":
                 state = _set_first_start(state, record, "")
         elif record.first_start == "pending":

@@ -1326,7 +1326,9 @@ class BackupStore(ImmutableRecord, frozen=True, kw_only=True):
     key: EncryptedText | None = None
     at_ms: int = 0
     returned_ms: int = added_in_format(12, 0)
-    """When the cluster changed to this store although it had backups already, as for a rescue."""
+    """When the cluster changed to this store although it had backups already, as a user does to
+    restore one of them.
+    """
 
 
 class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
@@ -1372,7 +1374,7 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
     by: str = added_in_format(6, "")
     """The user who requested a restore."""
     is_first_in_store: bool = added_in_format(12, False)
-    """The leader started this backup after a change of store. It yields to a user's job."""
+    """The leader started this backup after a change of store. A user's job replaces it."""
 
 
 class PreviousStoreBackups(ImmutableRecord, frozen=True, since=12):

@@ -59,7 +59,8 @@ async def change_address(
     moved = tuple(
         replace(peer, host=host) if peer.name == config.name else peer for peer in config.peers
     )
-    stored = replace(installation.load_config(), peers=moved)  # without this start's options
+    # The stored configuration, unlike `config`, has none of this start's options.
+    stored = replace(installation.load_config(), peers=moved)
     write_private_file(installation.config_path, msgspec.json.encode(stored))
     log.warning("address_changed", node=config.name, old=config.local_peer.host, new=host)
     return replace(config, peers=moved)

@@ -56,7 +56,9 @@ class _FileReadings(NamedTuple):
 
 
 class HeartbeatBuilder(msgspec.Struct, kw_only=True):
-    """The components whose status a heartbeat reports. Drift correction starts after the agent."""
+    """Builds heartbeats from the status of these components. `get_drift` is a function, because
+    drift correction starts only after the agent.
+    """
 
     config: NodeConfig
     clock: RealClock

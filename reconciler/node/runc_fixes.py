@@ -25,7 +25,7 @@ def check_runc(changelog: Path = PACKAGE_CHANGELOG) -> MachineFault | None:
     """Return an advisory unless the installed runc is known to have all fixes. This blocks."""
     program = shutil.which("runc")
     if program is None:
-        return None  # a node refuses to start without it
+        return None  # no advisory is needed: a node refuses to start without runc
     try:
         output = _read_version_output(program, Path(program).stat().st_ctime_ns)
     except (OSError, subprocess.SubprocessError):

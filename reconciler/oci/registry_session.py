@@ -159,7 +159,8 @@ class RegistrySession:
         return ImagePullError(
             self._image,
             reason,
-            final=final or self._is_mirror,  # the next source replaces a retry
+            # Instead of retrying a mirror, try the next mirror or the registry.
+            final=final or self._is_mirror,
             wait_s=wait_s,
             hint=hint,
             rate_limited=status == httpx.codes.TOO_MANY_REQUESTS,

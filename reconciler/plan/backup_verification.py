@@ -107,7 +107,9 @@ def find_competing_work(state: State, volume: str, node: str) -> str:
         if job is None or (
             name in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY) and job.kind == "backup"
         ):
-            continue  # these follow every change, and need neither the volume nor much room
+            # Backups of the cluster and its images are frequent, and need neither the volume nor
+            # much disk space.
+            continue
         if name == volume or job.node == node:
             return f"a {job.kind}"
     for record in state.volumes.values():

@@ -84,7 +84,8 @@ def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
     def assess_service(name: str, since_ms: int) -> RebuildItem:
         return _assess_service(state, specs[name], images.get(name), volumes, since_ms, now_ms)
 
-    # A service that a task does not need may need the task, so its time counts from the task's end.
+    # Assess the migrations' dependencies first. Any other service may need a migration, so its
+    # deadline counts from the end of the last one.
     migrations = list_migrations_to_repeat(state)
     needed = {name for task in migrations for name in task.depends_on if name in specs}
     items = {name: assess_service(name, data_ms) for name in needed}

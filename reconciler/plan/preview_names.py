@@ -1,4 +1,4 @@
-"""Decide who gets a name that both a preview and something else want: never the preview. Pure.
+"""Resolve conflicts over names between a preview and another owner. The preview always loses. Pure.
 
 A preview's names are `NAME-BRANCH`, which any manifest may use too.
 """
@@ -121,7 +121,8 @@ def find_previews_in_the_way(
                 )
     if any(spec.guise for spec in specs):
         return {}
-    # A volume that both use already is not deleted: see `plan_volume_release`.
+    # A volume that the preview already shares with another owner is not deleted: see
+    # `plan_volume_release`.
     return {
         owners.previews[claim]: claim
         for claim in reversed(wanted)

@@ -43,7 +43,8 @@ def find_outdated_passwords(state: State, volume: str, snapshot: str, taken_ms: 
             for name, words in _describe_secrets(client).items()
             if name in newer
             and _DATABASE_RE.search(words)
-            # A URL that changed together with the server's own password probably holds that one.
+            # A URL that changed together with the server's own password probably holds that
+            # password.
             and (_is_password(words) or (_URL_RE.search(words) and not own))
         }
     return sorted(outdated)

@@ -192,8 +192,8 @@ def plan_post_deploy_watches(
 
 
 def _continues_watch(state: State, diff: ServiceDiff) -> bool:
-    """Return True if a change restarts a service that is being watched. A watch of its own would
-    go back to the version in doubt.
+    """Return True if a change restarts a service that is being watched. The restart gets no watch
+    of its own, which would revert to the same unproven version.
     """
     live = state.live_revision(diff.service)
     return (
@@ -331,7 +331,8 @@ def _keep_rotated_secrets(
     if live is None or is_same_version_and_scale(
         state.spec_of_revision(previous), previous.digest, state.spec_of_revision(live), live.digest
     ):
-        return previous.secrets  # only the secrets can have failed
+        # The version is the same, so only the new secret values can have caused the failure.
+        return previous.secrets
     rotated = {
         pin.name: pin
         for pin in live.secrets

@@ -79,7 +79,8 @@ def find_requested_restores(state: State) -> dict[str, str]:
         if record.recovery is not None
         and record.recovery.status == "requested"
         and state.backups.get(name, VolumeBackups()).job is None
-        and not deploy_using_volumes(state, [name])  # which restores it with its own version
+        # Such a deploy restores the volume itself, with the new version of its service.
+        and not deploy_using_volumes(state, [name])
     }
     nodes = plan_restored_services(state).nodes if requested else {}
     return {name: node for name, node in nodes.items() if name in requested}

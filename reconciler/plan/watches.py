@@ -105,7 +105,7 @@ def find_watch_end_ms(
 def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
     """Return the commands that end the watches which are in a running deploy's way, and warn of it.
 
-    A restart ends none: it takes the capacity of the old containers if it needs to.
+    A restart ends no watch: it takes the capacity of the old containers if it needs to.
     """
     watched = [other for other in state.deploys_in_post_deploy_watch() if other.id != deploy.id]
     full_nodes = _list_overcommitted_nodes(state, deploy) if watched else set()

@@ -54,7 +54,8 @@ def build_day_chart(
     """Chart the selected environment, or else production. Only production's alarms are recorded."""
     axis, index = EventHistoryTimeAxis(state.now, HOURS), EnvironmentIndex(state)
     shown = {environment} if environment else set(PRODUCTION_NAMES)
-    if not environment and shown.isdisjoint(index.names):  # Everything runs in environments.
+    # Nothing runs in production, so show all environments except previews.
+    if not environment and shown.isdisjoint(index.names):
         shown = set(index.names) - {PREVIEWS}
     deploys = {deploy.id for deploy in state.deploys if index.of_deploy(deploy) in shown}
     changes = [

@@ -27,7 +27,9 @@ _MESSAGE_BY_ACTION = {
     "verify": "Verification started",
     "withdraw": "Approval withdrawn",
 }
-"""What the API's acceptance of a form proves. A form that starts a deploy leads to its page."""
+"""The message for each accepted form, which claims only what the API's response proves. A form that
+starts a deploy leads to its page.
+"""
 
 
 class FormResult(msgspec.Struct, frozen=True):

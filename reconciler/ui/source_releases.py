@@ -71,7 +71,7 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
         return RollbackOffer([], capitalize_and_add_period(error.what))
     except TimeoutError:
         return RollbackOffer([], f"The plan timed out. Use mill git rollback {source.name}.")
-    if not plan.release:  # The form could not name what it replaces.
+    if not plan.release:  # A rollback form must name the live release.
         return RollbackOffer([], f"Nothing is live. Use mill git rollback {source.name}.")
     return RollbackOffer([_build_rollback_button(source, plan)])
 
@@ -96,7 +96,8 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         if (service.action, service.strategy) == ("update", "recreate")
     ]
     warnings = [capitalize_and_add_period(text) for text in plan.warnings]
-    if plan.earlier_rollback:  # It is the first warning, and may make this rollback unnecessary.
+    # Show the warning about an earlier rollback first, since it may make this one unnecessary.
+    if plan.earlier_rollback:
         steps[:0], warnings = warnings[:1], warnings[1:]
     return ActionButton(
         name=f"Roll back to {target.commit[:7]}",

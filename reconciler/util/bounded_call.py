@@ -34,8 +34,9 @@ class BoundedCall(Generic[T]):
         return not self._idle.is_set() and time.monotonic() - self._called_at > MAX_RESULT_AGE_S
 
     def call(self) -> T | None:
-        """Return the function's result, or raise its error. If it is slow, use its previous
-        outcome, and return None once that is old. Only the first call waits for a hanging function.
+        """Return the function's result, or raise its error. If the function is slow, use its
+        previous outcome, or return None once that outcome is too old. Only the first call waits for
+        a hanging function.
         """
         if self._idle.is_set():
             self._idle.clear()

@@ -54,8 +54,9 @@ class StageRow(msgspec.Struct, frozen=True, kw_only=True):
     `follows` is its branch or its pattern of tags. `live` is the commit that runs, and `release`
     its deploy, if that is recorded. `behind` is the number of commits that the head has and `live`
     lacks; it is null if that is not known. `has_drift` means that something was changed outside
-    git. `health` is `healthy` if every replica is, and no service has an alarm. `waiting` is the
-    commit at the `gates`. `rolled_back` lists the head and that commit, if they were rolled back.
+    git. `health` is `healthy` if every replica is healthy, and no service has an alarm. `waiting`
+    is the commit at the `gates`. `rolled_back` lists the head and that commit, if they were rolled
+    back.
     """
 
     source: str

@@ -473,7 +473,7 @@ async def _stop_run_if_interrupted(
             try:
                 await client.call(StopTaskRun(run_id))
             except MillError as error:
-                if error.status != Conflict.status:  # it has finished
+                if error.status != Conflict.status:  # a conflict means that the run has finished
                     warn(f"{run_id} may still run: {error.what}", settings)
                     print_hint(f"stop it with: mill kill {run_id}", settings)
             else:

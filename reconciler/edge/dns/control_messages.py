@@ -70,8 +70,8 @@ class DnsContainerRecord(msgspec.Struct, frozen=True, gc=False, array_like=True)
 
     @property
     def kept_names(self) -> tuple[str, ...]:
-        """The names of a service that was removed or scaled to zero. They lead all stopping
-        containers to this one.
+        """The names of a service that was removed or scaled to zero. For any stopping container,
+        they resolve to this container.
         """
         return self.own_names if self.role == "stopping" else ()
 

@@ -30,7 +30,7 @@ def remove_own_loopback_records(response: bytes) -> bytes | None:
     None if it has none.
     """
     if not any(pattern in response for pattern in _LOOPBACK_RECORDS):
-        return None  # spares nearly all responses the parser
+        return None  # avoids parsing nearly all responses
     try:
         message = dns.message.from_wire(response, one_rr_per_rrset=True)
     except (dns.exception.DNSException, ValueError):

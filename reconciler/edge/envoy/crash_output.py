@@ -7,10 +7,14 @@ import re
 MAX_LINES = 4
 MAX_LINE_CHARS = 300
 _LOG_PREFIX_RE = re.compile(r"^(\[[^\]]*\] ?)+")
-"""The time, thread, level and source. Without them, a repeated crash gives the same message."""
+"""Matches a line's time, thread, level and source. They are removed, so that a repeated crash gives
+the same message.
+"""
 _BACKTRACE_RE = re.compile(r"#\d+: |Backtrace \(|Envoy version: |Address mapping: |\s*$")
 _DEPRECATION_SOURCE = "message_validator_impl.cc"
-"""Warns of deprecated and experimental settings at every start."""
+"""The source file of Envoy's warnings about deprecated and experimental settings, which it prints
+at every start.
+"""
 _ADDRESS_SPACE_HINT = (
     "Envoy cannot reserve its memory. It needs a kernel with 48-bit virtual addresses, which "
     "Raspberry Pi OS lacks on the Pi 4 and older models, and no limit by `ulimit -v`"

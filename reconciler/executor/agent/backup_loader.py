@@ -43,7 +43,7 @@ from reconciler.plan.first_starts import extend_deadline_for_first_start_ms
 STAGING_DIR, STAGING_TRASH_DIR = ".restoring", ".restoring-away"
 """Inside the volumes directory, so that a rename completes a restore. No volume has these names."""
 DATABASE_STOP_TIMEOUT_S = 300.0
-"""The least time that a database gets to stop after a load, which leaves it much to write."""
+"""The least time that a database gets to stop after a load. It has much data to flush then."""
 _REDIS_END_MARK_BYTES = 40
 """`redis-cli --rdb -` ends its output with the random hex digits that end the transfer."""
 _MISSING_ROLE_RE = re.compile(r'role ".*" does not exist')
@@ -221,7 +221,7 @@ class BackupLoader:
                 raise
             on_progress(f"{empty.service} cannot start without a network, so it was not tested")
         if not request.verify:
-            # The service may be an application, and what it did without a network must not stay.
+            # Write the file again: the test start, which had no network, may have changed it.
             await write_file(is_redis_log=is_redis_log)
 
     async def _test_start(

@@ -37,7 +37,9 @@ log = structlog.get_logger()
 
 MAX_CLUSTER_BACKUPS = 48
 RECENT_CLUSTER_BACKUPS = 10
-"""These are kept too, because a mistake itself causes a backup within the same hour."""
+"""How many of the newest backups are kept besides the hourly ones. A mistaken change causes a
+backup, which would otherwise displace the good one of the same hour.
+"""
 HOUR_MS = 3_600_000
 MAX_LISTED_BACKUPS = RECENT_CLUSTER_BACKUPS
 REPLACES_TAG_PREFIX = "replaces="

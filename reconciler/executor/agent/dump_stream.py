@@ -1,4 +1,4 @@
-"""Read a dump from the store with a look at its start, which decides how it is loaded."""
+"""Stream a dump from the store, and expose its first bytes, which decide how it is loaded."""
 
 from __future__ import annotations
 

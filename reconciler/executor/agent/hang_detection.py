@@ -10,8 +10,10 @@ from reconciler.executor.agent.request_outcomes import RequestOutcome
 MIN_QUICK_RESPONSES = 10
 """A path is known to be quick after this many quick responses in a row."""
 SLOW_RESPONSE_PENALTY = 20
-"""Each slow request to any other path raises that number, up to `MAX_PENALTY`. A long poll responds
-at once whenever it has news, so a few quick responses prove nothing about it."""
+"""Each slow request to a path that is not yet quick raises the number of quick responses that it
+needs by this much, up to `MAX_PENALTY`. A long poll responds at once whenever it has news, so a few
+quick responses prove nothing about it.
+"""
 MAX_PENALTY = 200
 MAX_SLOW_RESPONSES = 20
 """A path stops being quick once its slow responses outnumber the others by this many."""

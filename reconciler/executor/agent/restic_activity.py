@@ -1,7 +1,7 @@
 """Watch a running restic: report its progress and retries, and notice if it stalls.
 
-restic 0.14 reports no progress for a restore, and waits for a silent store without a limit. So the
-kernel's counters of its reads and writes stand in.
+restic 0.14 reports no progress for a restore, and waits for a silent store without a limit. So
+progress is measured by the kernel's counters of its reads and writes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MIN_REPORT_INTERVAL_S, MAX_REPORT_INTERVAL_S = 2.0, 30.0
 output.
 """
 STALL_NOTICE_S, STALL_TIMEOUT_S = 20.0, 600.0
-"""After how long without progress a user is told, and restic is stopped."""
+"""The time without progress until the user sees a notice, and until restic is stopped."""
 MIN_PROGRESS_BYTES = 256 << 10
 """More than restic's retries, lock refreshes and status lines add up to within the timeout."""
 _RETRY_RE = re.compile(r"returned error, retrying after [^ ]+: (.*)")

@@ -13,8 +13,8 @@ from reconciler.executor.rpc.messages import StartPermit, StartPermitQuery
 from reconciler.util.asyncio_helpers import completes_within
 
 PERMIT_VALIDITY_S = 5.0
-"""Counted from the query, which shows the leader that the node is up. The node is down 15 s later
-at the earliest, so a permitted start precedes that.
+"""How long a permit is valid, from the time of its query. The query shows that the node is up, and
+the leader marks it down 15 s later at the earliest. So a permitted start happens before that.
 """
 QUERY_INTERVAL_S = 1.0
 

@@ -95,7 +95,9 @@ class VolumeMirror:
 
     @contextlib.contextmanager
     def _working_on(self, path: str, *, is_in_use: bool) -> Iterator[None]:
-        """Name the entry in an error. If it is in use, leave it to `copy_changes` instead."""
+        """Add the entry's path to an OSError. While the volume is in use, ignore most errors,
+        because `copy_changes` mirrors the entry later.
+        """
         self._check_cancelled()
         try:
             yield

@@ -599,7 +599,7 @@ def _available_bytes(directory: Path) -> int:
 DNS_SERVER = "192.0.0.3"
 """The builds' name server, on the namespace's loopback interface.
 
-That of slirp4netns would pass on a loopback address for the machine's own name.
+The name server of slirp4netns would pass on a loopback address for the machine's own name.
 """
 LINK_LOCAL, LOOPBACK = "169.254.0.0/16", "127.0.0.0/8"
 ALWAYS_BLOCKED = (LINK_LOCAL, LOOPBACK, SLIRP_NETWORK)

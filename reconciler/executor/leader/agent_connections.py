@@ -466,8 +466,8 @@ class AgentPool:
             agent.awaiting_permit.discard(run.id)
             agent.send(StartPermit(term, run.id, query.queried_at_s))
         else:
-            # The agent reports nothing else before a start, and what it has not reported is never
-            # stopped.
+            # Count the query as a report. The agent sends no other before the start, and the leader
+            # stops only allocations that were reported.
             agent.allocs.setdefault(query.alloc, AllocReport(alloc=query.alloc, phase="starting"))
 
 

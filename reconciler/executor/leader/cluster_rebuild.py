@@ -58,7 +58,7 @@ class RebuildController(msgspec.Struct):
                 if item.start_on:
                     with contain("task", item.name):
                         await self.ledger.propose_command(_build_run_command(state, item))
-                    break  # the next one needs a new look at the capacity
+                    break  # the next task must be placed with the remaining capacity
             await asyncio.sleep(POLL_INTERVAL_S if is_rebuilding(state) else LATE_POLL_INTERVAL_S)
 
     async def _finish_rebuilds(self) -> None:

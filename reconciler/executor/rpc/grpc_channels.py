@@ -78,8 +78,9 @@ class PeerCredentials:
                 ),
                 ("grpc.keepalive_time_ms", 5_000),
                 ("grpc.keepalive_timeout_ms", 5_000),
-                # Otherwise the pings stop during a call that only waits for its response, and one
-                # to a frozen agent, whose kernel acknowledges it, gets a minute.
+                # Otherwise the pings stop during a call that only waits for its response, and a
+                # ping to a frozen agent, whose kernel still acknowledges it, times out only after a
+                # minute.
                 ("grpc.http2.max_pings_without_data", 0),
                 ("grpc.http2.ping_timeout_ms", DEAD_PEER_TIMEOUT_MS),
                 *(_LOW_VOLUME_OPTIONS if low_volume else ()),

@@ -416,7 +416,7 @@ class PacketSizeLimit(VersionedStruct, frozen=True):
 
 
 class LinkReport(VersionedStruct, frozen=True, kw_only=True):
-    """What a node reaches of the others.
+    """Which other nodes a node can reach, and with which faults.
 
     `reached`: the nodes that answer its pings on the container network. `closed_ports`: the TCP
     ports to which it cannot connect. `size_limits`: the links that drop full-size packets.
@@ -653,7 +653,7 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     lines: tuple[str, ...] = added_in_format(1, ())
     cluster: ResticRepositoryConfig | None = added_in_format(1, None)
     only_if_first: bool = added_in_format(12, False)
-    """Only list the backups if the store has one of this data already."""
+    """If the store already has a backup of this data, make none, and only list the backups."""
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):

@@ -142,7 +142,7 @@ class SourceController:
                 continue
             sync.wake_if_unblocked(previous, state, has_deploy_ended=bool(finished))
             if (
-                state.restore is not previous.restore  # its end resumes the sources
+                state.restore is not previous.restore  # the end of a restore resumes the sources
                 or (name in to_correct and list_source_corrections(state, source))
                 or (is_pushed and hosted_repository_name(source.url))
             ):

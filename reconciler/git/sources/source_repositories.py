@@ -129,7 +129,7 @@ class SourceRepositories:
         """Return the commit that a source's branch or tag is at now, or "" if it cannot be read."""
         with contextlib.suppress(MillError, TimeoutError):
             async with asyncio.timeout(FIND_HEAD_TIMEOUT_S):
-                if source.tags and self._tag_poller:  # a poll would record the tag
+                if source.tags and self._tag_poller:  # unlike `poll`, this does not record the tag
                     tag = await self._tag_poller.find_next_tag(source, *self.locate(source))
                     return tag.commit if tag else ""
                 match await self.poll(source, source.head):

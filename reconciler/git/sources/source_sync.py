@@ -279,7 +279,7 @@ class SourceSync:
         if not isinstance(applied, CommitManifests):
             log.warning("applied_commit_not_read", source=source.name, result=repr(applied))
             return
-        no_cache_pending = self._memory.no_cache_pending  # it is meant for the newer commit
+        no_cache_pending = self._memory.no_cache_pending  # keep --no-cache for the newer commit
         await self._apply(source, applied, repair)
         current = self._ledger.state.sources.get(source.name, source)
         problem = "" if current.status == "synced" else current.reason

@@ -526,7 +526,9 @@ _MISSING_CERTIFICATES_RE = re.compile(
     rf"{TODO_PREFIX}could not read .*, which was mounted at \S*"
     r"(?:/(?:ssl|tls|certs?|certificates|letsencrypt|certbot)(?:/\S*)?|\.(?:pem|crt|key))\. "
 )
-"""A TODO to provide the certificates that the TODO about HTTPS says to remove."""
+"""Matches a TODO that asks for certificate files. It contradicts the TODO about HTTPS, which says
+to remove them.
+"""
 
 
 def _add_https_todo(

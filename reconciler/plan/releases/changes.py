@@ -41,7 +41,7 @@ def add_release_to_plan(
     """Name the release that the plan starts from, a hold, and the parts rolled back before."""
     live = find_release_history(state, source.name).live
     if is_retried_by_resume(source, commit) or (source.hold and not view.ends_hold):
-        parts = [replace(part, needs_retry=False) for part in parts]  # a resume is the retry
+        parts = [replace(part, needs_retry=False) for part in parts]  # a resume counts as --retry
     texts = (describe_rolled_back_part(part, source.name) for part in parts)
     warnings = list(merge_warnings(texts, {part.name for part in parts if part.kind == "workload"}))
     if source.hold is not None:

@@ -415,7 +415,7 @@ class _Replay:
         rollbacks.append(ManualRollback(deploy, live, target))
         if hold is None or not hold.commit:
             self._mark_versions(deploy, live)
-        # A target that is reverted was rolled back by its own watch, which went on.
+        # Do not return to a reverted target: its own watch continued, and has rolled it back.
         elif not deploy.reverted_by and not (target and target.is_reverted):
             self._return_to_release(deploy, hold, target)
 

@@ -1,4 +1,6 @@
-"""Derive the result of each commit's watch, and find the versions that run without a whole one."""
+"""Derive the result of each commit's watch, and find the versions that run without a completed
+watch.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,8 @@ class CommitWatch(NamedTuple):
 def find_watches_of_commits(state: State, source: str) -> dict[str, CommitWatch]:
     """Return the watch of each commit of a source that has had one.
 
-    A restart gives an interrupted watch another chance. It takes nothing from one that has passed.
+    A restart gives an interrupted watch another chance. It does not change the result of a watch
+    that has passed.
     """
     return _replay_watches(_SourceDeploys(source, list_deploys_of_source(state, source)))
 
@@ -120,7 +123,8 @@ def _record_watches(last_watches: dict[str, Deploy], deploy: Deploy, owner: str 
         change = deploy.find_service_change(name)
         if change is not None and change.action == "update" and change.watch_ms:
             last_watches[name] = deploy
-        elif deploy.origin.kind != "restart":  # a restart has the same version, and its watch
+        # A restart keeps the version, so the earlier watch still applies.
+        elif deploy.origin.kind != "restart":
             last_watches.pop(name, None)
 
 

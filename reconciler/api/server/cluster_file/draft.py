@@ -67,7 +67,9 @@ class MissingSecret(NamedTuple):
 
     @property
     def is_certificate(self) -> bool:
-        """True if the name may stand for two secrets. Its command does not require them."""
+        """True if the name may stand for two secrets. The command that sets the attribute does not
+        require them to exist.
+        """
         return self.attribute == "tls_secret"
 
 
@@ -165,7 +167,8 @@ class SettingsDraft:
     def _explain_missing_secrets(self, failed: Sequence[BlockPath]) -> NotFound | None:
         """Return an error with all missing secrets of the file, if a failed block needs one.
 
-        Only the handlers decide what is refused; each of them stops at its first secret.
+        Only the handlers decide what is refused, but each handler reports only its first missing
+        secret.
         """
         state, file = self.ledger.state, self._file
         missing = list(iter_missing_secrets(state, file))

@@ -176,7 +176,7 @@ async def _resume_rebuild(
         raise explain_unreadable_backup("wrong-password", "", store.location)
     if is_moved or (request.key and request.key != operations.get_store_key()):
         store = replace(store, key=store.key or state.store.key)
-        # This shows that the store is the right one, and accepts the key.
+        # A successful read shows that this is the right store, and that it accepts the key.
         await _read_backup(operations, store, replace(request, at=state.restore.snapshot))
         await ledger.propose_command(
             SetBackupStore(replace(store, returned_ms=state.store.returned_ms))

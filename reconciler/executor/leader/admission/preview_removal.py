@@ -65,7 +65,8 @@ async def remove_preview(ledger: Ledger, start_deploy: StartDeploy, name: str) -
         await ledger.propose_command(release)
     state = ledger.state
     deploy = next((item for item in state.running_deploys() if item.origin.source == name), None)
-    # A removal has no commit. Another caller may have started it.
+    # Cancel only the deploy of a commit. A deploy without one is a removal, which another caller
+    # may have started.
     if deploy and deploy.origin.commit and deploy.outcome == "running" and not deploy.committed:
         failure = DeployFailure(reason="its preview is being removed", cancelled=True)
         await ledger.propose_command(c.RollBackDeploy(deploy.id, failure))

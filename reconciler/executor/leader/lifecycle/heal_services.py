@@ -236,7 +236,8 @@ class AllocHealingController(msgspec.Struct):
     def _describe_lag(self, agent: AgentConnection) -> str:
         """Return why a node lags too much for new containers, or "".
 
-        If all nodes lag, the cause is not theirs, and it may take a deploy to remove it.
+        If all nodes lag, none is excluded: the cause lies elsewhere, and fixing it may need a
+        deploy.
         """
         if agent.lag is None or all(
             other.lag for other in self.agents.all_connections() if other.connected

@@ -60,7 +60,7 @@ async def change_node_address(
     if caller not in nodes:
         raise UnknownNodeError(f"{caller or 'the caller'} is not a node of this cluster")
     for other in nodes.values():
-        # Two machines may have swapped their addresses, and then both are down.
+        # Allow the address of a node that is down: two machines may have swapped their addresses.
         if other.name != caller and other.status != "down" and host_of_address(other.agent) == host:
             raise Conflict(f"address {host} is already used by {other.name}")
     await ledger.propose_command(build_address_change(nodes[caller], host))

@@ -25,7 +25,8 @@ class _Target(msgspec.Struct):
     since: float
 
     def measure_lag_s(self, reached: int, newest: int, now: float) -> float:
-        """Return how long the node has needed for the target. Once it is there, set the next.
+        """Return how long the node has been behind the target index. Once it has reached that
+        index, set the next target.
 
         A node that keeps up with a busy log thus never lags, although it is always a little behind.
         """

@@ -314,7 +314,7 @@ def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskS
     if body.entrypoint is not msgspec.UNSET:
         entrypoint = overrides.entrypoint
     elif body.command and _is_script_without_arguments(entrypoint or ()):
-        entrypoint = ()  # it would start a second server or worker instead of the command
+        entrypoint = ()  # the script would run instead of the command
     return replace(
         spec,
         schedule="",

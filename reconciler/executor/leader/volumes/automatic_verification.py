@@ -1,7 +1,8 @@
 """Verify backups automatically, while their nodes have nothing more important to do.
 
-Unlike a user's verification, a test is no job in the log, so it can block no command. It lasts only
-as long as the leader's request to the agent, and only its result is recorded.
+Unlike a user's verification, an automatic test is not recorded as a job in the log, so it cannot
+block a command. It lasts only as long as the leader's request to the agent, and only its result is
+recorded.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ QUIET_PERIOD_S = 10.0
 RETRY_DELAY_S = 3600.0
 """When a test that could not run is tried again, unless the backup or its settings change."""
 TIMEOUT_S = 12 * 3600.0
-"""Frees the node for other tests if a load hangs."""
+"""The time limit of a test, which frees the node for other tests if a load hangs."""
 MAX_SILENT_INTERRUPTIONS = 3
-"""A test that has yielded this often in a row is reported as not run."""
+"""A test that other work has interrupted this often in a row is reported as not run."""
 RESTIC_MEMORY_BYTES = 256_000_000
 DISK_FACTOR = 2
 """The disk space that a test may need, as a multiple of the data: a load also writes logs."""
@@ -136,7 +137,9 @@ class AutomaticVerificationLoop(msgspec.Struct):
         return ""
 
     async def _verify(self, state: State, volume: str, node: str, snapshot: BackupSnapshot) -> None:
-        """Run a test with the settings in `state`, and record its result unless it had to yield."""
+        """Run a test with the settings in `state`, and record its result unless other work
+        interrupts it.
+        """
         test = asyncio.create_task(self._run_on_agent(state, volume, node, snapshot))
         watch = asyncio.create_task(self._wait_for_reason_to_yield(volume, node, snapshot))
         retry = _identify_attempt(state, volume, snapshot)
@@ -202,7 +205,8 @@ class AutomaticVerificationLoop(msgspec.Struct):
     async def _note_interruption(self, volume: str, reason: str) -> None:
         log.info("verification_yielded", volume=volume, reason=reason)
         self._interruptions[volume] += 1
-        if not reason.startswith("a lack"):  # a repeat would cause the same shortage
+        # After a lack of resources, a prompt retry would run out of them again.
+        if not reason.startswith("a lack"):
             del self._retry_at[volume]
             if self._interruptions[volume] < MAX_SILENT_INTERRUPTIONS:
                 return

@@ -316,8 +316,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
         """Download and decrypt a cluster backup, and return it with a record of its origin.
 
         Without `snapshot`, the newest is used. With it, the sources will stay suspended, because
-        they would bring back the mistake that it predates. `cluster` may be "" if the store has
-        only one cluster.
+        they could deploy the mistake for which the user chose an older backup. `cluster` may be ""
+        if the store has only one cluster.
         """
         began_ms = self.ledger.clock.wall_ms()
         state = replace(self.ledger.state, store=store)

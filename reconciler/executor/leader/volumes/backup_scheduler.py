@@ -178,7 +178,7 @@ class BackupLoop(msgspec.Struct):
             is_recent = clock.wall_ms() - finished_ms < RECENT_REBUILD_MS
             if is_recent or clock.monotonic() - looked_at >= RIVAL_INTERVAL_S:
                 looked_at = clock.monotonic()
-                # The cluster's own backups report a store that fails.
+                # Ignore a failing store here, because the cluster's own backups report it.
                 with contain("backup", "other clusters"), contextlib.suppress(MillError):
                     await self._look_for_rivals(state)
 
@@ -257,7 +257,8 @@ class BackupLoop(msgspec.Struct):
     async def _start_first_backup_in_new_store(self, state: State, now_ms: int) -> None:
         for name in find_due_first_backups(state, now_ms):
             job = BackupJob(id=self.new_id(), kind="backup", node=state.volumes[name].node)
-            with contextlib.suppress(BackupJobNotReadyError):  # it would hold up the next volume
+            # Skip a volume that is not ready, so that it does not delay the next one.
+            with contextlib.suppress(BackupJobNotReadyError):
                 build_backup_job_request(state, name, job, self.ledger.raft_term)
                 await self._propose_job(
                     c.BeginBackupJob(
@@ -345,12 +346,15 @@ class BackupLoop(msgspec.Struct):
     async def _record_verification(
         self, volume: str, job: BackupJob, report: BackupJobReport
     ) -> None:
-        """Record a user's test as an automatic one is, so that it raises or clears the alarm."""
+        """Record the result of a user's test like that of an automatic one, so that it raises or
+        clears the alarm.
+        """
         state, has_not_run = self.ledger.state, is_inconclusive(report)
         newest = state.backups[volume].newest_snapshot
         if newest is None or not state.all_nodes_support_format(VERIFICATION_FORMAT):
             return
-        if not (has_not_run and job.snapshot):  # the id may only be mistyped
+        # If a test of a named backup could not run, the user may only have mistyped its id.
+        if not (has_not_run and job.snapshot):
             snapshot = report.snapshot or newest.id
             await self.ledger.propose_command(
                 build_verification_result(

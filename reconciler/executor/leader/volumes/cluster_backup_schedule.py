@@ -47,8 +47,9 @@ class ClusterBackupSchedule(msgspec.Struct):
 
 
 def _fingerprint(state: State) -> str:
-    """Include the end of a restore, after which backups name the cluster's predecessor, and its
-    rivals, which learn of this cluster only through a backup.
+    """Return a value that changes when a cluster backup is needed. Besides the settings, it covers
+    the end of a restore, after which backups name the cluster's predecessor. It also covers the
+    rival clusters, which learn of this cluster only through a backup.
     """
     rivals = [r.name for r in state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals]
     finished_ms = state.restore.finished_ms if state.restore else 0

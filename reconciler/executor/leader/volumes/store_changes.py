@@ -16,7 +16,8 @@ RESCUE_PERIOD_MS = 7 * 24 * 3_600_000
 
 
 def is_pruning_postponed(state: State, volume: str) -> bool:
-    """Return True if a rescue may need a volume's backups, or another volume is reading them.
+    """Return True if a user may have returned to this store to restore a volume's backups, or if
+    the restore of another volume is reading them.
 
     A restore takes no lock, so nothing else keeps a prune from deleting what it reads.
     """

@@ -18,7 +18,7 @@ from reconciler.util.containment import map_contained
 
 
 async def list_pipelines(ctx: RequestContext, _call: ListPipelines) -> PipelineList:
-    """List the pipelines. A stale read neither reads repositories nor vouches for health."""
+    """List the pipelines. A stale read reads no repository, and reports health as unknown."""
     state = await ctx.read_cluster_state()
     pipelines = {stages[-1].name: stages for stages in group_into_pipelines(state)}
     logs = {}
