@@ -1,10 +1,10 @@
-"""Time a 200 MB backup, and the requests during one: `python -m bench.backups`.
+"""Time a backup of 200 MB, and the requests during a backup.
 
 mill and plain restic both create a repository in a directory and copy the same files into it. mill
 also lists the existing snapshots, pauses the containers for the last changes, and prunes.
 
-The requests go to a real container, whose volume is backed up to a directory and to an S3 server
-that answers after 200 ms. A quarter of its files change all the time, so each pause has work to do.
+The requests go to real containers in two clusters. One backs up to a directory, and the other to an
+S3 server that answers after 200 ms. Files change all the time, so each pause has work to do.
 """
 
 from __future__ import annotations
@@ -12,14 +12,12 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import statistics
 import subprocess
 import tempfile
 import time
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import compare_durations, publish
+from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
@@ -30,9 +28,19 @@ from tests.images.registry import local_registry
 from tests.proof.store_faults import MANIFEST, time_requests
 from tests.support.faulty_s3 import serve_s3
 
-ROUNDS = 3
 FILES, FILE_BYTES = 200, 1_000_000
+CHANGING_FILES = 50
 STORE_DELAY_S = 0.2
+BACKUP = Figure(
+    "a backup of a 200 MB volume that is in use",
+    "s",
+    (Baseline("`restic backup` by hand", max_ratio=1.3),),
+)
+LONGEST_REQUEST = Figure(
+    "the longest request during a backup of 50 MB to a store that answers after 200 ms",
+    "s",
+    (Baseline("to a local store", max_ratio=1.5),),
+)
 
 
 def time_restic_backup(node: BackupTestNode, round_: int) -> float:
@@ -73,101 +81,74 @@ async def time_mill_backup(node: BackupTestNode, round_: int) -> float:
     return time.monotonic() - started_at
 
 
-async def time_longest_request(cluster: EndToEndCluster, location: str, key: str) -> float:
-    """Return the seconds of the longest request during a backup of new data to this store."""
+async def time_longest_request(cluster: EndToEndCluster) -> float:
+    """Return the seconds of the longest request during a backup of new data."""
     (directory,) = list_volume_dirs(cluster, "files")
-    files = [directory / str(number) for number in range(FILES)]
+    files = [directory / str(number) for number in range(CHANGING_FILES)]
+    for file in files:
+        file.write_bytes(os.urandom(FILE_BYTES))
 
     async def change_files() -> None:
         while True:
-            for file in files[: FILES // 4]:
+            for file in files:
                 file.touch()
             await asyncio.sleep(0.2)
 
-    async with cluster.client() as client:
-        await client.set_store(SetBackupStoreRequest(location=location, key=key))
-        await run_volume_job(client, "backup", "files")  # the one that follows a change of store
-        for file in files:
-            file.write_bytes(os.urandom(FILE_BYTES))
-        changing = asyncio.create_task(change_files())
-        try:
-            async with time_requests(cluster) as durations:
-                await run_volume_job(client, "backup", "files")
-        finally:
-            changing.cancel()
-        for file in files:
-            file.unlink()
+    changing = asyncio.create_task(change_files())
+    try:
+        async with cluster.client() as client, time_requests(cluster) as durations:
+            await run_volume_job(client, "backup", "files")
+    finally:
+        changing.cancel()
     return max(durations)
 
 
-async def measure_requests() -> None:
-    local_s, slow_s = [], []
-    with (
-        tempfile.TemporaryDirectory() as temp_dir,
-        local_registry(Path(temp_dir, "registry")) as registry,
-    ):
-        directory = Path(temp_dir)
-        publish_demo_images(registry)
-        async with run_cluster(
-            directory / "dev", registry.removeprefix("http://"), nodes=1
-        ) as cluster:
-            await cluster.deploy(MANIFEST)
-            for round_ in range(ROUNDS):
-                local, bucket = directory / f"local-{round_}", directory / f"bucket-{round_}"
-                local.mkdir()
-                bucket.mkdir()
-                local_s.append(await time_longest_request(cluster, str(local), ""))
-                with serve_s3(bucket) as s3:
-                    s3.delay_s = STORE_DELAY_S
-                    slow_s.append(await time_longest_request(cluster, s3.location, s3.key))
-                for store in (local, bucket):
-                    shutil.rmtree(store, ignore_errors=True)
-                print(f"longest request: {local_s[-1]:.3f} s local, {slow_s[-1]:.3f} s slow store")
-    publish(
-        compare_durations(
-            "the longest request during that backup, to a store that answers after 200 ms",
-            slow_s,
-            "to a local store",
-            local_s,
-            target="1.5",
-        )
-    )
+async def deploy_with_store(cluster: EndToEndCluster, location: str, key: str) -> None:
+    await cluster.deploy(MANIFEST)
+    async with cluster.client() as client:
+        await client.set_store(SetBackupStoreRequest(location=location, key=key))
+        await run_volume_job(client, "backup", "files")  # the one that follows a change of store
 
 
-async def measure_duration() -> None:
-    """Print medians and the ratios within this run."""
-    with tempfile.TemporaryDirectory() as temp_dir:
-        node = BackupTestNode(Path(temp_dir))
-        (node.volumes / "db.1").mkdir()
-        for number in range(FILES):
-            (node.volumes / f"db.1/{number}").write_bytes(os.urandom(FILE_BYTES))
-        durations: dict[str, list[float]] = {
-            "restic by hand": [],
-            "mill, volume in use": [],
-        }
-        for round_ in range(ROUNDS):
-            durations["restic by hand"].append(time_restic_backup(node, round_))
-            durations["mill, volume in use"].append(await time_mill_backup(node, round_))
-        baseline_s = statistics.median(durations["restic by hand"])
-        for name, seconds in durations.items():
-            median_s = statistics.median(seconds)
-            print(
-                f"{name:22} {median_s:6.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), "
-                f"{median_s / baseline_s:.2f} times"
+async def measure_requests(directory: Path) -> None:
+    for store in ("bucket", "store"):
+        (directory / store).mkdir()
+    with local_registry(directory / "registry") as url, serve_s3(directory / "bucket") as s3:
+        publish_demo_images(url)
+        registry = url.removeprefix("http://")
+        async with (
+            run_cluster(directory / "slow", registry, nodes=1) as slow,
+            run_cluster(directory / "local", registry, nodes=1) as local,
+        ):
+            await asyncio.gather(
+                deploy_with_store(slow, s3.location, s3.key),
+                deploy_with_store(local, str(directory / "store"), ""),
             )
-        await node.jobs.close()
-    publish(
-        compare_durations(
-            "a backup of a 200 MB volume that is in use",
-            durations["mill, volume in use"],
-            "`restic backup` by hand",
-            durations["restic by hand"],
-            target="1.3",
-        )
-    )
+            s3.delay_s = STORE_DELAY_S
+            for _ in rounds():
+                LONGEST_REQUEST.record(
+                    await time_longest_request(slow), await time_longest_request(local)
+                )
+
+
+async def measure_duration(directory: Path) -> None:
+    node = BackupTestNode(directory)
+    (node.volumes / "db.1").mkdir()
+    for number in range(FILES):
+        (node.volumes / f"db.1/{number}").write_bytes(os.urandom(FILE_BYTES))
+    for number in rounds():
+        restic_s = time_restic_backup(node, number)
+        BACKUP.record(await time_mill_backup(node, number), restic_s)
+        for repository in node.store.iterdir():
+            shutil.rmtree(repository)
+    await node.jobs.close()
+
+
+async def main() -> None:
+    for measure in (measure_duration, measure_requests):
+        with tempfile.TemporaryDirectory() as directory:
+            await measure(Path(directory))
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    asyncio.run(measure_duration())
-    asyncio.run(measure_requests())
+    run_benchmark(main)

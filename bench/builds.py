@@ -1,4 +1,4 @@
-"""Compare a rebuild after one changed file with plain buildah: `python -m bench.builds`.
+"""Compare a rebuild after one changed file with plain buildah.
 
 Both build the same 12 steps with cached layers and export the image. A node also fetches the build
 context from the cluster, sandboxes the build, and stores the image.
@@ -11,7 +11,6 @@ import contextlib
 import logging
 import os
 import shutil
-import statistics
 import subprocess
 import tempfile
 import time
@@ -20,8 +19,7 @@ from pathlib import Path
 
 import structlog
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import compare_durations, publish
+from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.errors import NotFound
 from reconciler.executor.builds.builder import BuildImageRequest, ImageBuilder, store_build_context
 from reconciler.executor.containerd.cgroups import remove_cgroup
@@ -32,7 +30,9 @@ from reconciler.language.spec import ImageBuildSpec
 from reconciler.net.netns import NodeNetworkLayout
 from tests.executor.image_cluster import ImageCluster, containerd_daemons
 
-ROUNDS = 5
+REBUILD = Figure(
+    "rebuilding an image of 12 steps after one changed file", "s", (Baseline("`buildah` by hand"),)
+)
 DOCKERFILE = "\n".join(
     (
         "FROM scratch",
@@ -108,9 +108,7 @@ async def time_buildah_build(work_dir: Path, app: Path) -> float:
 
 
 async def main() -> None:
-    """Print medians and their ratio within this run."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    durations: dict[str, list[float]] = {"buildah alone": [], "mill": []}
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         work_dir, tag = Path(name), f"b{os.urandom(3).hex()}"
         stack.callback(remove_cgroup, f"/mill-{tag}")
@@ -132,33 +130,18 @@ async def main() -> None:
                 bytes(32),
             )
             stack.callback(builder.clean_up_previous_process_files)
-            for number in range(ROUNDS + 1):
-                (app / "app").write_text(f"version {number}\n")
-                buildah_s = await time_buildah_build(work_dir, app)
-                mill_s = await time_mill_build(builder, app)
-                if number:  # The first build has no cached layers.
-                    durations["buildah alone"].append(buildah_s)
-                    durations["mill"].append(mill_s)
+
+            async def time_builds(version: str) -> tuple[float, float]:
+                (app / "app").write_text(f"version {version}\n")
+                return await time_mill_build(builder, app), await time_buildah_build(work_dir, app)
+
+            await time_builds("that fills the caches")
+            for number in rounds():
+                REBUILD.record(*await time_builds(str(number)))
             await builder.close()
         finally:
             await cluster.stop()
-    baseline_s = statistics.median(durations["buildah alone"])
-    for label, seconds in durations.items():
-        median_s = statistics.median(seconds)
-        print(
-            f"{label:18} {median_s:6.2f} s ({min(seconds):.1f}-{max(seconds):.1f}), "
-            f"{median_s / baseline_s:.2f} times"
-        )
-    publish(
-        compare_durations(
-            "rebuilding an image of 12 steps after one changed file",
-            durations["mill"],
-            "`buildah` by hand",
-            durations["buildah alone"],
-        )
-    )
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    asyncio.run(main())
+    run_benchmark(main)

@@ -1,30 +1,27 @@
-"""Measure an edge with 1,000 TLS hosts: start-up, memory, and the time to serve one more host.
+"""Time the addition of an HTTPS host to 1,000 others.
 
-The baseline, in the same run, has as many hosts without certificates. The node's real edge is used,
-with HTTP/3 and DNS. CPU time is reported too, because it varies less than wall time on a shared
-machine.
-
-Usage: `python -m bench.certificates [--hosts 1000] [--rounds 5]`
+The baseline is a second edge with as many hosts without certificates. Both are the node's real
+edge, with HTTP/3 and DNS.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import contextlib
 import gc
 import logging
 import ssl
 import tempfile
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 import structlog
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.edge import ADDRESS, free_port, print_latency_row, start_backend, time_ms
-from bench.figures import compare_durations, publish
-from bench.proxies import cpu_s
+from bench.edge_setup import ADDRESS, free_port, start_backend
+from bench.figures import Baseline, Figure, rounds, run_benchmark
+from bench.processes import cpu_s
 from reconciler.edge import controller
 from reconciler.edge.controller import EdgeController
 from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
@@ -40,6 +37,12 @@ from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.pki.certificates import ClusterCa, create_ca, issue_tls_identity
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service
 
+HOSTS = 1_000
+ADDITION = Figure(
+    f"adding an HTTPS host to {HOSTS:,} others, from commit to first response",
+    "s",
+    (Baseline("without certificates"),),
+)
 KEY = b"k" * 32
 RETRY_DELAY_S = 0.003
 IDLE_POLL_INTERVAL_S = 0.2
@@ -97,11 +100,6 @@ async def wait_for_https_response(port: int, host: str, tls_context: ssl.SSLCont
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-def memory_mb(pid: int) -> int:
-    rows = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return int(next(line for line in rows if line.startswith("VmRSS")).split()[1]) // 1024
-
-
 class EdgeNode:
     """A node's edge, with the log that it watches."""
 
@@ -146,7 +144,7 @@ class EdgeNode:
         """Wait until Envoy is idle and all new hosts have their filter chains, including HTTP/3."""
         before = -1.0
         while (
-            now := cpu_s([self.pid])
+            now := round(cpu_s(self.pid), 2)
         ) != before or self._builder.certificate_slots.has_occupied_slots:
             before = now
             await asyncio.sleep(IDLE_POLL_INTERVAL_S)
@@ -159,80 +157,50 @@ class EdgeNode:
         await self._dns.stop()
 
 
-async def measure_host_additions(
-    node: EdgeNode, states: list[State], first: int, tls_context: ssl.SSLContext, baseline_ms: float
-) -> float:
-    """Print the measurements and return the median time to add one host, in milliseconds."""
-    port = node.ingress.https_port
+@contextlib.asynccontextmanager
+async def run_edge_with_hosts(
+    directory: Path, backend_port: int, ca: ClusterCa | None
+) -> AsyncIterator[Callable[[int], Awaitable[float]]]:
+    """Yield a function that adds a numbered host, and returns the seconds until it serves."""
+    state, tls_context = State(), make_client_tls_context(ca)
+    for number in range(HOSTS):
+        state = with_host(state, number, backend_port, ca)
+    node = EdgeNode(directory, state)
 
-    async def start() -> None:
-        node.start()
-        await wait_for_https_response(port, host_name(0), tls_context)
-
-    print_latency_row("  start → 200", [await time_ms(start)])
-    await node.wait_until_idle()
-    initial_mb, samples, envoy_ms, mill_ms, after_ms = memory_mb(node.pid), [], [], [], []
-    for number, state in enumerate(states, start=first):
-
-        async def add(state: State = state, number: int = number) -> None:
-            await node.apply_state(state)
-            await wait_for_https_response(port, host_name(number), tls_context)
-
-        envoy_s, mill_s = cpu_s([node.pid]), time.thread_time()
-        samples.append(await time_ms(add))
-        mill_ms.append(1000 * (time.thread_time() - mill_s))
-        envoy_ms.append(1000 * (cpu_s([node.pid]) - envoy_s))
+    async def time_addition(number: int) -> float:
+        nonlocal state
+        state = with_host(state, number, backend_port, ca)
+        started_at = time.perf_counter()
+        await node.apply_state(state)
+        await wait_for_https_response(node.ingress.https_port, host_name(number), tls_context)
+        elapsed_s = time.perf_counter() - started_at
         await node.wait_until_idle()
-        after_ms.append(1000 * (cpu_s([node.pid]) - envoy_s) - envoy_ms[-1])
-    median_ms = print_latency_row("  one more: commit → 200", samples, baseline_ms, "without")
-    print(f"    the best of them: {min(samples):.0f} ms")
-    print_latency_row("    processor time: Envoy", envoy_ms)
-    print_latency_row("    processor time: mill, and the visitor", mill_ms)
-    print_latency_row("    processor time: Envoy, afterwards", after_ms)
-    print(f"  Envoy's memory: {initial_mb} MB, at the end {memory_mb(node.pid)} MB")
-    return median_ms
+        return elapsed_s
+
+    try:
+        node.start()
+        await wait_for_https_response(node.ingress.https_port, host_name(0), tls_context)
+        await node.wait_until_idle()
+        yield time_addition
+    finally:
+        await node.stop()
 
 
-async def main(hosts: int, rounds: int) -> None:
-    gc.freeze()  # as a node does (`node/process_lifecycle.py`)
-    (server, endpoint), ca = await start_backend(b"a"), create_ca()
-    median_ms, medians_s = 0.0, []
-    with tempfile.TemporaryDirectory(prefix="mill-bench-") as directory:
-        for kind, issuing_ca in (("without certificates", None), ("with one each", ca)):
-            print(f"{hosts} hosts {kind}")
-            state, next_states = State(), []
-            for number in range(hosts):
-                state = with_host(state, number, endpoint.port, issuing_ca)
-            for number in range(hosts, hosts + rounds):
-                next_states.append(
-                    with_host(
-                        next_states[-1] if next_states else state, number, endpoint.port, issuing_ca
-                    )
+async def main() -> None:
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    server, backend = await start_backend(b"a")
+    with tempfile.TemporaryDirectory() as name:
+        async with (
+            run_edge_with_hosts(Path(name, "tls"), backend.port, create_ca()) as with_certificate,
+            run_edge_with_hosts(Path(name, "plain"), backend.port, None) as without,
+        ):
+            gc.freeze()  # as a node does (`node/process_lifecycle.py`)
+            for number in rounds():
+                ADDITION.record(
+                    await with_certificate(HOSTS + number), await without(HOSTS + number)
                 )
-            node = EdgeNode(Path(directory) / kind.replace(" ", "-"), state)
-            try:
-                median_ms = await measure_host_additions(
-                    node, next_states, hosts, make_client_tls_context(issuing_ca), median_ms
-                )
-                medians_s.append(median_ms / 1e3)
-            finally:
-                await node.stop()
     server.close()
-    publish(
-        compare_durations(
-            f"adding an HTTPS host to {hosts:,} others, from commit to first response",
-            medians_s[1:],
-            "without certificates",
-            medians_s[:1],
-        )
-    )
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--hosts", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=5)
-    arguments = parser.parse_args()
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-    asyncio.run(main(arguments.hosts, arguments.rounds))
+    run_benchmark(main)

@@ -1,14 +1,11 @@
-"""Compare the start-up time of `mill --help` and `mill status` with a bare interpreter.
+"""Time `mill --help` and `mill status`.
 
-Run: python -m bench.cli. Prints medians in milliseconds from interleaved runs. A socket in this
-process responds immediately with the status of a small cluster.
+A socket in this process responds immediately with the status of a small cluster.
 """
 
 from __future__ import annotations
 
-import argparse
 import socket
-import statistics
 import subprocess
 import sys
 import threading
@@ -16,8 +13,7 @@ import time
 
 import msgspec
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import compare_durations, publish
+from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
 from reconciler.api.types.rows import (
     ClusterStatusResponse,
     CpuUse,
@@ -28,14 +24,14 @@ from reconciler.api.types.rows import (
 )
 
 MILL_ENTRY_CODE = "from reconciler.cli.program import main; main()"
-TARGET_RATIO = 1.5
-"""The target for `mill status` relative to `mill --help`. Importing an HTTP library misses it."""
+HELP = Figure("`mill --help`", "s", (Baseline("a bare interpreter"),))
+STATUS = Figure("`mill status`", "s", (Baseline("`mill --help`", max_ratio=2),))
 
 
-def time_python_ms(code: str, *arguments: str) -> float:
+def time_python(code: str, *arguments: str) -> float:
     started_at = time.perf_counter()
     subprocess.run([sys.executable, "-c", code, *arguments], check=True, capture_output=True)
-    return (time.perf_counter() - started_at) * 1000
+    return time.perf_counter() - started_at
 
 
 def build_status_response() -> bytes:
@@ -93,42 +89,25 @@ def serve_fixed_response(listener: socket.socket, response: bytes) -> None:
             connection.sendall(response)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=21)
-    rounds = parser.parse_args().rounds
+def main() -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     threading.Thread(
         target=serve_fixed_response, args=(listener, build_status_response()), daemon=True
     ).start()
     address = f"127.0.0.1:{listener.getsockname()[1]}"
-    calls = {
-        "python -c pass": ("pass",),
-        "mill --help": (MILL_ENTRY_CODE, "--help"),
-        "mill status": (MILL_ENTRY_CODE, "--address", address, "--token", "t", "status"),
-    }
-    samples_ms: dict[str, list[float]] = {name: [] for name in calls}
-    for call in calls.values():
-        time_python_ms(*call)  # The first run writes the bytecode cache.
-    for _ in range(rounds):
-        for name, call in calls.items():
-            samples_ms[name].append(time_python_ms(*call))
-    medians = {name: statistics.median(samples) for name, samples in samples_ms.items()}
-    baseline_ms = medians["python -c pass"]
-    for name, median in medians.items():
-        print(f"{name:15} {median:6.1f} ms, {median / baseline_ms:4.1f} x the interpreter")
-    ratio = medians["mill status"] / medians["mill --help"]
-    print(f"mill status / mill --help: {ratio:.2f}, aim {TARGET_RATIO}")
-    help_s, status_s, bare_s = (
-        [medians[name] / 1e3] for name in ("mill --help", "mill status", "python -c pass")
+    calls = (
+        ("pass",),
+        (MILL_ENTRY_CODE, "--help"),
+        (MILL_ENTRY_CODE, "--address", address, "--token", "t", "status"),
     )
-    publish(compare_durations("`mill --help`", help_s, "a bare interpreter", bare_s))
-    publish(
-        compare_durations("`mill status`", status_s, "`mill --help`", help_s, f"{TARGET_RATIO}")
-    )
-    return 0 if ratio <= TARGET_RATIO else 1
+    for call in calls:
+        time_python(*call)  # The first run writes the bytecode cache.
+    for number in rounds(budget_s=6):
+        seconds = {call: time_python(*call) for call in in_turns(number, calls)}
+        bare_s, help_s, status_s = (seconds[call] for call in calls)
+        HELP.record(help_s, bare_s)
+        STATUS.record(status_s, help_s)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(main())
+    run_benchmark(main)

@@ -1,4 +1,4 @@
-"""Time the rollback of a version that fails requests: `python -m bench.error_reverts [N]`.
+"""Time the rollback of a version that fails requests.
 
 Two clients send 50 requests a second through two nodes. Each new version is healthy and answers
 30 % of them with 500. The time runs from the switch in the log until the rollback has finished.
@@ -6,23 +6,26 @@ Two clients send 50 requests a second through two nodes. Each new version is hea
 
 from __future__ import annotations
 
-import asyncio
-import statistics
-import sys
 import tempfile
 from datetime import datetime
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, format_duration, publish
+from bench.figures import COUNT, Figure, rounds, run_benchmark
 from tests.end_to_end.conftest import eventually, run_cluster
 from tests.end_to_end.load import TWO_CLIENTS, generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 5
 LIMIT_S = 10.0
 WATCH_S = 60
+ROLLBACK = Figure(
+    "the automatic rollback of a release that fails 30 % of 50 requests a second, from going live",
+    "s",
+    is_headline=True,
+)
+SLOW_ROLLBACKS = Figure(
+    f"automatic rollbacks for failed requests that take over {LIMIT_S:g} s", COUNT, limit=0
+)
 
 
 def build_manifest(registry: str, fail_percent: int, number: int) -> str:
@@ -43,9 +46,7 @@ def parse_time(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
-async def main(rounds: int) -> int:
-    """Return 1 if a rollback took longer than LIMIT_S."""
-    durations = []
+async def main() -> None:
     with tempfile.TemporaryDirectory() as directory, local_registry(Path(directory)) as url:
         publish_demo_images(url)
         registry = url.removeprefix("http://")
@@ -61,33 +62,16 @@ async def main(rounds: int) -> int:
                     newest = (await client.deploys(limit=1)).deploys[0]
                     return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
-                for number in range(1, rounds + 1):
-                    await cluster.deploy(build_manifest(registry, 30, number))
+                for number in rounds():
+                    await cluster.deploy(build_manifest(registry, 30, number + 1))
                     (watch,) = (await client.status()).watches
                     await eventually(is_rolled_back)
                     rollback = (await client.deploys(limit=1)).deploys[0]
-                    durations.append(
-                        parse_time(rollback.started_at)
-                        + rollback.elapsed
-                        - (parse_time(watch.until) - WATCH_S)
-                    )
-    print(
-        f"{rounds} versions failing 30 % of 50 requests a second, from switch to finished "
-        f"rollback: median {statistics.median(durations):.1f} s, slowest {max(durations):.1f} s"
-    )
-    publish(
-        Figure(
-            "a version that fails 30 % of 50 requests a second, from its switch to the finished "
-            "rollback",
-            f"{format_duration(durations)}; the slowest of {rounds}: "
-            f"{format_duration([max(durations)])}",
-            target=f"{LIMIT_S:g} s",
-            in_readme=True,
-        )
-    )
-    return 1 if max(durations) > LIMIT_S else 0
+                    switched_at = parse_time(watch.until) - WATCH_S
+                    elapsed_s = parse_time(rollback.started_at) + rollback.elapsed - switched_at
+                    ROLLBACK.record(elapsed_s)
+                    SLOW_ROLLBACKS.record_count(int(elapsed_s > LIMIT_S), among=1)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)))
+    run_benchmark(main)

@@ -1,4 +1,4 @@
-"""Count false rollbacks among good deploys: `python -m bench.false_reverts [N]`.
+"""Count false rollbacks among good deploys.
 
 Simulated requests pass through the real counters of three nodes and the real decision, once a
 second. `tests.sim.whole.good_deploys` does the same with a whole cluster, and takes longer.
@@ -7,10 +7,8 @@ second. `tests.sim.whole.good_deploys` does the same with a whole cluster, and t
 from __future__ import annotations
 
 import random
-import sys
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, publish
+from bench.figures import COUNT, Figure, rounds, run_benchmark
 from reconciler.executor.agent.http_error_counts import RecentResponseCounter, ResponseCountsQuery
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.plan.error_rate_rollback import (
@@ -19,17 +17,22 @@ from reconciler.plan.error_rate_rollback import (
     merge_response_counts,
 )
 
-DEPLOYS = 1_000
+DEPLOYS_PER_ROUND, ROUNDS = 100, 10
 REQUESTS_PER_S = 50
 ERROR_SHARE = 0.01
 LIMIT_PERCENT = 5
 WATCH_S = 60
 CLIENTS = tuple(f"192.0.2.{number}" for number in range(20))
+FALSE_ROLLBACKS = Figure(
+    f"simulated good deploys with {100 * ERROR_SHARE:g} % background errors that are rolled back",
+    COUNT,
+    limit=0,
+)
 
 
-def count_rollbacks(deploys: int) -> int:
+def count_rollbacks(deploys: int, seed: int) -> int:
     """Deploy versions back to back, so that each one's traffic is the baseline of the next."""
-    rng = random.Random(0)
+    rng = random.Random(seed)
     nodes = [RecentResponseCounter() for _ in range(3)]
 
     def serve(version: int, now_s: int) -> None:
@@ -64,24 +67,13 @@ def count_rollbacks(deploys: int) -> int:
     return len(rolled_back)
 
 
-def main(deploys: int) -> int:
-    """Return 1 if any deploy would have been rolled back."""
-    rollbacks = count_rollbacks(deploys)
-    print(
-        f"{deploys} good deploys with {ERROR_SHARE:.0%} background errors, each watched for "
-        f"{WATCH_S} s at {REQUESTS_PER_S} requests a second: {rollbacks} rolled back"
-    )
-    publish(
-        Figure(
-            f"rollbacks among {deploys:,} simulated good deploys with {100 * ERROR_SHARE:g} % "
-            "background errors",
-            str(rollbacks),
-            target="0",
-        )
-    )
-    return 1 if rollbacks else 0
+def main() -> None:
+    for _ in rounds(at_least=ROUNDS):
+        seed = random.getrandbits(32)  # With a fixed seed, a repeat would count the same deploys.
+        if rollbacks := count_rollbacks(DEPLOYS_PER_ROUND, seed):
+            print(f"{rollbacks} rolled back with the seed {seed}")
+        FALSE_ROLLBACKS.record_count(rollbacks, among=DEPLOYS_PER_ROUND)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(main(int(sys.argv[1]) if len(sys.argv) > 1 else DEPLOYS))
+    run_benchmark(main)

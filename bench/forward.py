@@ -1,31 +1,28 @@
-"""Throughput of `mill forward` and of `ssh -L` over loopback: `python -m bench.forward`.
+"""Compare the throughput of `mill forward` and of `ssh -L` over loopback.
 
 Both tunnels end at busybox `dd`, and are measured in turns. mill's path leads through a node that
-does not run the container, so it has one hop more than ssh's. Exits with 1 if the target is missed.
+does not run the container, so it has one hop more than ssh's.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import socket
-import statistics
 import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, format_ratio, publish
+from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
 from tests.end_to_end.conftest import run_cluster
 from tests.end_to_end.port_forward import push_busybox, run_forward
 from tests.images.registry import local_registry
 from tests.support.ports import free_port
 
-TARGET_RATIO = 0.5
-MIB = 1 << 20
+MIB, TRANSFER_MIB = 1 << 20, 64
+SSH = Baseline("`ssh -L`", min_ratio=0.5)
 START_TIMEOUT_S = 60.0
 PORTS = {"download": 7000, "upload": 7001}
 MANIFEST = """
@@ -42,19 +39,19 @@ service "box" {{
 """
 
 
-def measure(port: int, direction: str, mebibytes: int) -> float:
+def measure(port: int, direction: str) -> float:
     """Transfer the data over one connection, and return MiB/s, including the connection setup."""
     buffer, received = bytearray(MIB), 0
     started = time.monotonic()
     with socket.create_connection(("127.0.0.1", port), timeout=START_TIMEOUT_S) as connection:
         if direction == "upload":
-            for _ in range(mebibytes):
+            for _ in range(TRANSFER_MIB):
                 connection.sendall(buffer)
             connection.shutdown(socket.SHUT_WR)
         while count := connection.recv_into(buffer):
             received += count
-    assert received == (mebibytes * MIB if direction == "download" else 0), received
-    return mebibytes / (time.monotonic() - started)
+    assert received == (TRANSFER_MIB * MIB if direction == "download" else 0), received
+    return TRANSFER_MIB / (time.monotonic() - started)
 
 
 @contextlib.asynccontextmanager
@@ -123,13 +120,11 @@ async def run_ssh_tunnel(directory: Path, command: str) -> AsyncIterator[int]:
             await ssh.wait()
 
 
-async def compare(directory: Path, registry: str, mebibytes: int, rounds: int) -> bool:
-    """Print the medians for both directions; return whether both meet the target."""
+async def compare(directory: Path, registry: str) -> None:
     commands = {
-        "download": f"busybox dd if=/dev/zero bs=1M count={mebibytes}",
+        "download": f"busybox dd if=/dev/zero bs=1M count={TRANSFER_MIB}",
         "upload": "busybox dd of=/dev/null bs=1M",
     }
-    ratios, figures = [], []
     push_busybox(registry)
     async with run_cluster(directory / "cluster", registry) as cluster:
         steps = await cluster.deploy(MANIFEST.format(**commands))
@@ -147,46 +142,19 @@ async def compare(directory: Path, registry: str, mebibytes: int, rounds: int) -
                 ),
                 run_ssh_tunnel(directory / direction, command) as ssh_port,
             ):
-                rates: dict[int, list[float]] = {mill_port: [], ssh_port: []}
-                for _round in range(rounds):
-                    for port, samples in rates.items():
-                        samples.append(await asyncio.to_thread(measure, port, direction, mebibytes))
-            mill, ssh = map(statistics.median, rates.values())
-            ratios.append(mill / ssh)
-            figures.append(
-                Figure(
-                    f"`mill forward` over loopback, {direction}",
-                    f"{mill:.0f} MiB/s",
-                    f"`ssh -L`: {ssh:.0f} MiB/s",
-                    format_ratio(*rates.values()),
-                    f"at least {TARGET_RATIO}",
-                )
-            )
-            print(
-                f"{direction:8}  mill forward {mill:5.0f} MiB/s  ssh -L {ssh:5.0f} MiB/s  "
-                f"ratio {mill / ssh:.2f} (target: at least {TARGET_RATIO})",
-                flush=True,
-            )
-    for figure in figures:
-        publish(figure)
-    return min(ratios) >= TARGET_RATIO
+                figure = Figure(f"`mill forward` over loopback, {direction}", "MiB/s", (SSH,))
+                for number in rounds(at_least=9):
+                    rates = {
+                        port: await asyncio.to_thread(measure, port, direction)
+                        for port in in_turns(number, (mill_port, ssh_port))
+                    }
+                    figure.record(rates[mill_port], rates[ssh_port])
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mebibytes", type=int, default=500, help="size of each transfer")
-    parser.add_argument("--rounds", type=int, default=3)
-    args = parser.parse_args()
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        tempfile.TemporaryDirectory() as images,
-        local_registry(Path(images)) as url,
-    ):
-        registry = url.removeprefix("http://")
-        met = asyncio.run(compare(Path(directory), registry, args.mebibytes, args.rounds))
-    return 0 if met else 1
+async def main() -> None:
+    with tempfile.TemporaryDirectory() as name, local_registry(Path(name, "registry")) as url:
+        await compare(Path(name), url.removeprefix("http://"))
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(main())
+    run_benchmark(main)

@@ -1,13 +1,11 @@
-"""A database's gap during a restart, with and without an idle connection pool:
-`python -m bench.idle_pool`.
+"""Time a database's gap during a restart, with and without an idle connection pool.
 
 A client opens a new connection to PostgreSQL every 20 ms, and the gap is the longest time between
-two logins. Needs Debian's PostgreSQL 15. Exits with 1 if the target is missed.
+two logins. Needs Debian's PostgreSQL 15.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import socket
 import tempfile
@@ -18,8 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from threading import Event
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, compare_durations, publish
+from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
 from reconciler.net.netns import create_socket_in_namespace
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import run_cluster
@@ -28,7 +25,11 @@ from tests.images.build import push_image, server_image
 from tests.images.registry import local_registry
 from tests.proof.real_clients.images import build_postgres_image
 
-TARGET = "1.5"
+GAP = Figure(
+    "a database's gap during a restart, with an idle pool",
+    "s",
+    (Baseline("without a pool", max_ratio=1.5),),
+)
 POOL_SIZE, POOL_IDLE_S = 5, 2.0
 MANIFEST = """
 service "db" {
@@ -85,8 +86,7 @@ async def measure_gap_s(
         return await gap
 
 
-async def compare(directory: Path, registry: str, rounds: int) -> Figure:
-    gaps_s: dict[int, list[float]] = {POOL_SIZE: [], 0: []}
+async def compare(directory: Path, registry: str) -> None:
     async with run_cluster(directory / "cluster", registry, nodes=1) as cluster:
         steps = await cluster.deploy(MANIFEST)
         assert steps[-1][0] == "done", steps[-1]
@@ -99,26 +99,20 @@ async def compare(directory: Path, registry: str, rounds: int) -> Figure:
                 events = [event async for event in client.restart("db")]
                 assert events[-1].step.outcome == "deployed", events[-1]
 
-            for number in range(rounds):
-                for size in sorted(gaps_s, reverse=bool(number % 2)):
-                    gaps_s[size].append(await measure_gap_s(caller, size, restart))
-    what = "a database's gap during a restart, with an idle pool"
-    return compare_durations(what, gaps_s[POOL_SIZE], "without a pool", gaps_s[0], TARGET)
+            for number in rounds():
+                gaps_s = {
+                    size: await measure_gap_s(caller, size, restart)
+                    for size in in_turns(number, (POOL_SIZE, 0))
+                }
+                GAP.record(gaps_s[POOL_SIZE], gaps_s[0])
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="the restarts of each kind")
-    rounds = parser.parse_args().rounds
+async def main() -> None:
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name, "registry")) as url:
         push_image(url, "postgres", "v1", build_postgres_image())
         push_image(url, "app", "v1", server_image("v1"))
-        figure = asyncio.run(compare(Path(name), url.removeprefix("http://"), rounds))
-    print(f"{figure.what}: {figure.measured}; {figure.baseline}; ratio {figure.ratio}")
-    publish(figure)
-    return int(figure.misses_target)
+        await compare(Path(name), url.removeprefix("http://"))
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(main())
+    run_benchmark(main)

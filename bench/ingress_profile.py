@@ -15,12 +15,10 @@ import contextlib
 import logging
 import os
 import random
-import socket
-import ssl
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,8 +33,16 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 )
 
 from bench.cleanup import treat_termination_as_interrupt
-from bench.edge import ADDRESS, build_edge_table, free_port
-from bench.proxies import CONNECTIONS, HOST, RESPONSE_BODY, cpu_s, pin_to_core, start_backend
+from bench.edge_setup import ADDRESS, HOST, build_edge_table, free_port
+from bench.processes import cpu_s
+from bench.proxies import (
+    CONNECTIONS,
+    IDLE_WAIT_S,
+    connect,
+    pin_to_core,
+    send_requests,
+    start_backend,
+)
 from reconciler.edge.envoy.listeners import IngressConfig, build_dynamic_connection_manager_config
 from reconciler.edge.envoy.process import EnvoyProcess
 from reconciler.edge.envoy.routes import INGRESS_ROUTE_CONFIG
@@ -47,11 +53,8 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 
-REQUEST = f"GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode()
 REQUESTS_PER_TURN = 2
 """On each connection. A round must be shorter than the idle timeout of upstream connections."""
-IDLE_WAIT_S = 0.001
-"""The processor time of another process is exact only while it sleeps."""
 
 
 class IngressVariant(NamedTuple):
@@ -127,37 +130,20 @@ def build_variant(
     return listener, cluster
 
 
-def send_requests(connections: Sequence[ssl.SSLSocket], count: int) -> None:
-    """Send `count` requests on each connection, with one always in flight."""
-    for connection in connections:
-        connection.sendall(REQUEST)
-    for remaining in reversed(range(count)):
-        for connection in connections:
-            response = connection.recv(4096)
-            assert response.endswith(RESPONSE_BODY.encode()), response
-            if remaining:
-                connection.sendall(REQUEST)
-
-
 def measure_in_turns(pid: int, ports: dict[str, int], rounds: int) -> dict[str, list[float]]:
     """Return each variant's processor time per request in every round, in microseconds."""
-    context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     samples_us: dict[str, list[float]] = {name: [] for name in ports}
     with contextlib.ExitStack() as stack:
         connections = {
-            name: [
-                stack.enter_context(context.wrap_socket(socket.create_connection((ADDRESS, port))))
-                for _ in range(CONNECTIONS)
-            ]
+            name: [stack.enter_context(connect(port)) for _ in range(CONNECTIONS)]
             for name, port in ports.items()
         }
         for number in range(rounds):
             for name in random.Random(number).sample(list(ports), len(ports)):
-                before_s = cpu_s([pid])
+                before_s = cpu_s(pid)
                 send_requests(connections[name], REQUESTS_PER_TURN)
                 time.sleep(IDLE_WAIT_S)
-                used_us = (cpu_s([pid]) - before_s) * 1e6
+                used_us = (cpu_s(pid) - before_s) * 1e6
                 samples_us[name].append(used_us / REQUESTS_PER_TURN / CONNECTIONS)
     return samples_us
 

@@ -18,23 +18,21 @@ from bench.etcd_generated import kv_pb2
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import ROOT, free_members
 
+NODES = 3
 WAIT_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005
-# A journal size that is never reached, so a restart replays every entry.
-NO_SNAPSHOT_BYTES = 256 << 20
-ETCD_FILL_CONCURRENCY = 64
 
 
 class ConsensusCluster(abc.ABC):
     """A cluster of named node processes. `restart` also performs the first start."""
 
-    def __init__(self, directory: Path, count: int = 3) -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.processes: dict[str, asyncio.subprocess.Process] = {}
-        members = free_members(2 * count)
-        self.peer_ports = {item.name: item.port for item in members[:count]}
+        members = free_members(2 * NODES)
+        self.peer_ports = {item.name: item.port for item in members[:NODES]}
         self.client_ports = {
-            name: item.port for name, item in zip(self.peer_ports, members[count:], strict=True)
+            name: item.port for name, item in zip(self.peer_ports, members[NODES:], strict=True)
         }
 
     @property
@@ -113,34 +111,19 @@ class ConsensusCluster(abc.ABC):
     ) -> log_loops.LoadResult:
         """Measure concurrent writers over persistent network connections."""
 
-    @abc.abstractmethod
-    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
-        """Measure a request over the same network path that touches neither the log nor
-        the disk.
-        """
-
-    @abc.abstractmethod
-    async def fill(self, leader: str, count: int) -> None:
-        """Append `count` entries to the log."""
-
 
 class MillRaftCluster(ConsensusCluster):
-    """A cluster of mill nodes: with the HTTP API if `api` is set, and otherwise only the
-    Raft log.
-    """
+    """A cluster of mill nodes with the Raft log, the state machine and the HTTP API."""
 
-    def __init__(
-        self, directory: Path, count: int = 3, *, api: bool, snapshot_bytes: int = NO_SNAPSHOT_BYTES
-    ) -> None:
-        super().__init__(directory, count)
-        self._api, self._snapshot_bytes = api, snapshot_bytes
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         ca = ThrowawayCa(directory)
         for name in self.names:
             ca.issue(name)
 
     async def spawn(self, name: str) -> asyncio.subprocess.Process:
         member_list = ",".join(f"{item}={port}" for item, port in self.peer_ports.items())
-        ports = [str(port) for port in self.client_ports.values()] if self._api else []
+        ports = [str(port) for port in self.client_ports.values()]
         return await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
@@ -148,17 +131,14 @@ class MillRaftCluster(ConsensusCluster):
             str(self.directory),
             name,
             member_list,
-            str(self._snapshot_bytes),
             *ports,
             cwd=ROOT,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            limit=64 << 20,
         )
 
     async def bootstrap(self, leader: str) -> None:
-        if self._api:
-            await self.send_command(leader, found=True)
+        await self.send_command(leader, found=True)
 
     async def send_command(self, name: str, **command: object) -> dict[str, float]:
         process = self.processes[name]
@@ -170,35 +150,6 @@ class MillRaftCluster(ConsensusCluster):
             raise ConnectionError(f"{name} is gone")
         response: dict[str, float] = json.loads(line)
         return response
-
-    async def measure_in_leader(
-        self, leader: str, kind: str, callers: int, seconds: float
-    ) -> log_loops.LoadResult:
-        """Run a closed-loop benchmark inside the leader's process."""
-        response = await self.send_command(leader, **{kind: callers, "seconds": seconds})
-        return {
-            "per_s": response["per_s"],
-            "p50_ms": response["p50_ms"],
-            "p99_ms": response["p99_ms"],
-        }
-
-    async def measure_follower_delays(self, leader: str) -> list[float]:
-        """Return the sorted delays in milliseconds between a proposal's result and each follower's
-        apply.
-        """
-        followers = [name for name in self.names if name != leader]
-        for name in followers:
-            await self.send_command(name, watch=True)
-        commit_times = await self.send_command(leader, probe=True)
-        for name in followers:
-            await self.wait_for_index(name, max(int(index) for index in commit_times))
-        delays_ms: list[float] = []
-        for name in followers:
-            applied = await self.send_command(name, watched=True)
-            delays_ms += [
-                1e3 * (applied[item] - at) for item, at in commit_times.items() if item in applied
-            ]
-        return sorted(delays_ms)
 
     async def status(self, name: str) -> tuple[bool, int]:
         response = await self.send_command(name, status=True)
@@ -215,14 +166,6 @@ class MillRaftCluster(ConsensusCluster):
         self, leader: str, writers: int, seconds: float
     ) -> log_loops.LoadResult:
         requests = [log_loops.encode_put_secret(f"w{number}") for number in range(writers)]
-        return await self._measure_requests(leader, requests, seconds)
-
-    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
-        return await self._measure_requests(leader, [log_loops.HEALTHZ_REQUEST], seconds)
-
-    async def _measure_requests(
-        self, leader: str, requests: list[bytes], seconds: float
-    ) -> log_loops.LoadResult:
         connections = [await log_loops.connect_http(self.client_ports[leader]) for _ in requests]
         callers = [
             lambda item=item, request=request: item.call(request)
@@ -232,9 +175,6 @@ class MillRaftCluster(ConsensusCluster):
         for item in connections:
             item.close()
         return figures
-
-    async def fill(self, leader: str, count: int) -> None:
-        await self.send_command(leader, fill=count)
 
 
 class EtcdCluster(ConsensusCluster):
@@ -277,9 +217,6 @@ class EtcdCluster(ConsensusCluster):
         leading = response.leader == response.header.member_id
         return leading, response.raftAppliedIndex
 
-    async def version(self) -> str:
-        return (await self._status(self.names[0])).version
-
     async def _status(self, name: str) -> kv_pb2.StatusResponse:
         connection = await log_loops.connect_grpc(self.client_ports[name])
         try:
@@ -307,26 +244,6 @@ class EtcdCluster(ConsensusCluster):
         figures = await log_loops.run_closed_loop(callers, seconds)
         connection.close()
         return figures
-
-    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
-        request = kv_pb2.RangeRequest(key=b"none", serializable=True).SerializeToString()
-        connection = await log_loops.connect_grpc(self.client_ports[leader])
-        figures = await log_loops.run_closed_loop(
-            [lambda: connection.call(log_loops.RANGE_HEADERS, request)], seconds
-        )
-        connection.close()
-        return figures
-
-    async def fill(self, leader: str, count: int) -> None:
-        connection = await log_loops.connect_grpc(self.client_ports[leader])
-
-        async def write_keys(number: int) -> None:
-            key = log_loops.encode_put_key(f"w{number % 32}")
-            for _ in range(number, count, ETCD_FILL_CONCURRENCY):
-                await connection.call(log_loops.PUT_HEADERS, key)
-
-        await asyncio.gather(*(write_keys(number) for number in range(ETCD_FILL_CONCURRENCY)))
-        connection.close()
 
 
 async def time_until_write_succeeds(

@@ -1,4 +1,4 @@
-"""Measure the cost of exporting logs: `python -m bench.log_export`.
+"""Measure the cost of exporting logs.
 
 A service writes 1,000 lines a second. This compares the CPU time of the node process with and
 without a `log_export` block, whose receiver runs in the benchmark's process.
@@ -6,14 +6,13 @@ without a `log_export` block, whose receiver runs in the benchmark's process.
 
 from __future__ import annotations
 
-import asyncio
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, publish
-from bench.logs import cpu_s
+from bench.figures import Figure, rounds, run_benchmark
+from bench.processes import cpu_s, measure_core_percent
 from tests.end_to_end.conftest import run_cluster
 from tests.images.build import push_image, server_image
 from tests.images.registry import local_registry
@@ -21,9 +20,9 @@ from tests.log_export.fake_receiver import FakeReceiver
 from tests.support.wait import wait_until
 
 LINES_PER_S = 1_000
-MAX_CORE_PERCENT = 2
-BASELINE_S, EXPORT_S = 6.0, 16.0
-"""Multiples of the export's interval of 2 s."""
+BASELINE_S, EXPORT_S = 1.0, 4.0
+"""The second is a multiple of the export's interval of 2 s."""
+EXPORT_COST = Figure(f"exporting {LINES_PER_S:,} log lines a second", "% of a core", limit=2)
 SERVICE = """service "loud" {
   image = "REG/web:v1"
   port = 8080
@@ -34,14 +33,7 @@ variables {
 }"""
 
 
-async def measure_core_percent(pid: int, duration_s: float) -> float:
-    started_at, before_s = time.monotonic(), cpu_s(pid)
-    await asyncio.sleep(duration_s)
-    return 100 * (cpu_s(pid) - before_s) / (time.monotonic() - started_at)
-
-
-async def main() -> int:
-    """Return 1 if the export costs more than its target."""
+async def main() -> None:
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name) / "images") as url:
         push_image(url, "web", "v1", server_image("v1"))
         async with (
@@ -49,30 +41,19 @@ async def main() -> int:
             run_cluster(Path(name) / "dev", url.removeprefix("http://"), nodes=1) as cluster,
         ):
             await cluster.deploy(SERVICE)
-            pid = cluster.pid("node-1")
-            baseline = await measure_core_percent(pid, BASELINE_S)
+            node_cpu_s = partial(cpu_s, cluster.pid("node-1"))
+            baselines = [await measure_core_percent(node_cpu_s, BASELINE_S) for _ in rounds()]
             await cluster.deploy(f'log_export "bench" {{ url = "{receiver.url}" }}')
             # The earlier lines are sent first, at once.
             await wait_until(
                 lambda: receiver.records and time.time_ns() - receiver.records[-1].time_ns < 1e9
             )
-            count_before = len(receiver.records)
-            exporting = await measure_core_percent(pid, EXPORT_S)
-            lines_per_s = (len(receiver.records) - count_before) / EXPORT_S
-    print(
-        f"{lines_per_s:.0f} lines a second: {exporting:.2f} % of a core; {baseline:.2f} % without"
-    )
-    percent = max(exporting - baseline, 0) * LINES_PER_S / lines_per_s
-    publish(
-        Figure(
-            f"a node's CPU for exporting {LINES_PER_S:,} log lines a second, in % of a core",
-            f"{percent:.1f} %",
-            target=f"{MAX_CORE_PERCENT} %",
-        )
-    )
-    return int(percent > MAX_CORE_PERCENT)
+            for baseline in baselines:
+                count_before = len(receiver.records)
+                exporting = await measure_core_percent(node_cpu_s, EXPORT_S)
+                lines_per_s = (len(receiver.records) - count_before) / EXPORT_S
+                EXPORT_COST.record((exporting - baseline) * LINES_PER_S / lines_per_s)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(asyncio.run(main()))
+    run_benchmark(main)

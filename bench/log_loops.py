@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import statistics
 import struct
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypedDict
+from typing import NamedTuple
 
 from bench.etcd_generated import kv_pb2
 
@@ -19,12 +20,11 @@ VALUE_BYTES = 200
 TOKEN = "mill-bench-token"  # Valid only for the benchmark's temporary cluster.
 
 
-class LoadResult(TypedDict):
-    """The throughput and latency percentiles of one closed-loop run."""
+class LoadResult(NamedTuple):
+    """The throughput and the median latency of one closed-loop run."""
 
     per_s: float
-    p50_ms: float
-    p99_ms: float
+    median_s: float
 
 
 RequestFunction = Callable[[], Awaitable[object]]
@@ -42,12 +42,7 @@ async def run_closed_loop(callers: Sequence[RequestFunction], seconds: float) ->
 
     await asyncio.gather(*(call(send_request) for send_request in callers))
     elapsed = time.perf_counter() - started_at
-    latencies_s.sort()
-    return {
-        "per_s": len(latencies_s) / elapsed,
-        "p50_ms": 1e3 * latencies_s[len(latencies_s) // 2],
-        "p99_ms": 1e3 * latencies_s[int(len(latencies_s) * 0.99)],
-    }
+    return LoadResult(len(latencies_s) / elapsed, statistics.median(latencies_s))
 
 
 class UnexpectedResponseError(Exception):
@@ -123,8 +118,6 @@ def encode_put_secret(name: str) -> bytes:
         f"content-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n"
     ).encode() + body
 
-
-HEALTHZ_REQUEST = b"GET /healthz HTTP/1.1\r\nhost: mill\r\n\r\n"
 
 # HTTP/2 (RFC 9113): the frame types and flags that a unary gRPC call uses.
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
@@ -213,7 +206,6 @@ def _encode_grpc_headers(method: str) -> bytes:
 
 
 PUT_HEADERS = _encode_grpc_headers("/etcdserverpb.KV/Put")
-RANGE_HEADERS = _encode_grpc_headers("/etcdserverpb.KV/Range")
 STATUS_HEADERS = _encode_grpc_headers("/etcdserverpb.Maintenance/Status")
 
 

@@ -1,4 +1,4 @@
-"""Compare moving a 200 MB volume with plain tar over TLS: `python -m bench.moves`.
+"""Compare moving a 100 MB volume with plain tar over TLS.
 
 Both hash the data on each side and finish when it is on disk. mill transfers it through the agent
 RPC server, with both agents and the leader in one process, and also restarts the service.
@@ -13,7 +13,6 @@ import os
 import shutil
 import socket
 import ssl
-import statistics
 import subprocess
 import tempfile
 import threading
@@ -22,16 +21,15 @@ from pathlib import Path
 
 import structlog
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import compare_durations, publish
+from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.language.spec import Volume
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 from tests.executor.drain_helpers import service
 from tests.executor.world import ExecutorCluster, world
 
-ROUNDS = 3
-FILES, FILE_BYTES = 200, 1_000_000
+MOVE = Figure("moving a 100 MB volume to another node", "s", (Baseline("`tar` over TLS by hand"),))
+FILES, FILE_BYTES = 100, 1_000_000
 CHUNK_BYTES = 1 << 20
 
 
@@ -87,7 +85,6 @@ async def time_volume_move(w: ExecutorCluster) -> float:
 
 
 async def main() -> None:
-    """Print medians and their ratio within this run."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -98,38 +95,21 @@ async def main() -> None:
             ("ca", identity.ca_pem),
         ):
             (directory / file).write_bytes(pem)
-        baseline_times, mill = [], []
         async with world(directory, 2) as w:
             data = Volume(name="data", path="/data", size_bytes=10**9)
             await w.has_ended(await w.deploy(service("db", volumes=(data,))))
-            for round_ in range(ROUNDS):
+            for round_ in rounds():
                 record = w.ledger.state.volumes["data"]
                 mounts = w.nodes[record.node].runtime.mounts
                 assert mounts is not None
                 source = mounts.directory / record.folder
                 for number in range(0 if round_ else FILES):
                     (source / str(number)).write_bytes(os.urandom(FILE_BYTES))
-                baseline_times.append(
-                    await asyncio.to_thread(time_tar_over_tls, source, directory / "to", directory)
+                tar_s = await asyncio.to_thread(
+                    time_tar_over_tls, source, directory / "to", directory
                 )
-                mill.append(await time_volume_move(w))
-        baseline_s = statistics.median(baseline_times)
-        for label, seconds in (
-            ("tar, TLS, tar by hand", baseline_times),
-            ("mill volume move", mill),
-        ):
-            median_s = statistics.median(seconds)
-            print(
-                f"{label:22} {median_s:6.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), "
-                f"{median_s / baseline_s:.2f} times"
-            )
-    publish(
-        compare_durations(
-            "moving a 200 MB volume to another node", mill, "`tar` over TLS by hand", baseline_times
-        )
-    )
+                MOVE.record(await time_volume_move(w), tar_s)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    asyncio.run(main())
+    run_benchmark(main)

@@ -1,4 +1,4 @@
-"""Time `git push` to the first response from the new version: `python -m bench.push_to_response`.
+"""Time `git push` to the first response from the new version.
 
 One line of a tiny image changes. The baseline alternates with mill on the same machine and runs the
 same steps manually: git push, buildctl, `ctr run`, polling until it responds, and the second for
@@ -8,11 +8,9 @@ cache, and ten concurrent pushes. Compiling the tools and starting the daemons i
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import shutil
-import statistics
 import subprocess
 import tempfile
 import time
@@ -21,9 +19,8 @@ from pathlib import Path
 
 import httpx
 
-from bench.cleanup import treat_termination_as_interrupt
 from bench.ctr_baseline import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
-from bench.figures import compare_durations, for_readme, publish
+from bench.figures import Baseline, Figure, rounds, run_benchmark
 from buildkitd.get import ensure_compiled
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.executor.containerd.daemon import daemon_paths
@@ -32,11 +29,21 @@ from tests.executor.image_cluster import containerd_daemons
 from tests.git.push_cluster import UserClone, init_clone
 from tests.images.compile import compile_server
 
-TARGET_RATIO, TARGET_S = 1.15, 2.0
-"""The target relative to the manual steps, and in seconds on two idle processors."""
 SETTLE_S = 1.0
 CONCURRENT_PUSHES = 10
 POLL_INTERVAL_S = 0.01
+CHANGED_LINE = Figure(
+    "from `git push` of one changed line until it is built and serves, after 1 s of passing health "
+    "checks",
+    "s",
+    (Baseline("the same steps by hand", max_ratio=1.15),),
+    limit=2,
+    is_headline=True,
+)
+FIRST_PUSH = Figure(
+    "the first push of a service, when nothing is built yet", "s", (Baseline("by hand"),)
+)
+CONCURRENT = Figure(f"{CONCURRENT_PUSHES} new services from as many concurrent pushes", "s")
 DOCKERFILE = """\
 FROM scratch
 COPY server /bin/
@@ -193,80 +200,28 @@ async def _run_command(*argv: str) -> None:
     assert result.returncode == 0, (argv, result.stderr.decode()[-500:])
 
 
-async def main(rounds: int, nodes: int) -> int:
-    """Return 1 if mill misses the target ratio to the manual steps."""
+async def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         async with (
             manual_pipeline(directory / "hand") as manual,
-            run_cluster(directory / "dev", "", nodes, cpu_milli=8_000) as cluster,
+            run_cluster(directory / "dev", "", nodes=1, cpu_milli=8_000) as cluster,
         ):
             app = await PushDeployedApp.create(cluster, directory, "web")
-            first = await manual.time_push_to_response("v0"), await app.time_push_to_response("v0")
-            print(f"the first push: {first[1]:.1f} s, by hand {first[0]:.1f} s", flush=True)
-            elapsed = [
-                (
-                    await manual.time_push_to_response(f"v{number}"),
-                    await app.time_push_to_response(f"v{number}"),
-                )
-                for number in range(1, rounds + 1)
-            ]
+            manual_s = await manual.time_push_to_response("first")
+            # A first deploy has no `bake`.
+            FIRST_PUSH.record(await app.time_push_to_response("first"), manual_s - SETTLE_S)
+            for number in rounds(budget_s=45, at_least=9):
+                manual_s = await manual.time_push_to_response(f"v{number}")
+                CHANGED_LINE.record(await app.time_push_to_response(f"v{number}"), manual_s)
             apps = [
                 await PushDeployedApp.create(cluster, directory, f"web{n}")
                 for n in range(CONCURRENT_PUSHES)
             ]
             started_at = time.monotonic()
             await asyncio.gather(*(item.time_push_to_response("v1") for item in apps))
-            concurrent_s = time.monotonic() - started_at
-    baseline_s, mill_s = (statistics.median(item) for item in zip(*elapsed, strict=True))
-    ratio = statistics.median(
-        mill_sample / baseline_sample for baseline_sample, mill_sample in elapsed
-    )
-    print(
-        f"one changed line: {mill_s:.2f} s, by hand {baseline_s:.2f} s: {ratio:.2f} times, aim "
-        f"{TARGET_RATIO}; and {TARGET_S:g} s where two processors have nothing else to do"
-    )
-    print(
-        f"{CONCURRENT_PUSHES} new services by {CONCURRENT_PUSHES} pushes at once: "
-        f"{concurrent_s:.1f} s, {concurrent_s / mill_s:.1f} times one changed line"
-    )
-    manual_samples_s, mill_samples_s = zip(*elapsed, strict=True)
-    publish(
-        for_readme(
-            compare_durations(
-                "one changed line, from `git push` to the first response with it, including 1 s of "
-                "`bake`",
-                mill_samples_s,
-                "the same steps by hand",
-                manual_samples_s,
-                f"{TARGET_RATIO}, and {TARGET_S:g} s",
-            )
-        )
-    )
-    # A first deploy has no `bake`.
-    publish(
-        compare_durations(
-            "the first push of a service, when nothing is built yet",
-            first[1:],
-            "by hand",
-            [first[0] - SETTLE_S],
-        )
-    )
-    publish(
-        compare_durations(
-            f"{CONCURRENT_PUSHES} new services from as many concurrent pushes",
-            [concurrent_s],
-            "the first push of one",
-            first[1:],
-        )
-    )
-    return 0 if ratio <= TARGET_RATIO else 1
+            CONCURRENT.record(time.monotonic() - started_at)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--nodes", type=int, default=1)
-    options = parser.parse_args()
-    raise SystemExit(asyncio.run(main(options.rounds, options.nodes)))
+    run_benchmark(main)

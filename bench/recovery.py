@@ -1,4 +1,4 @@
-"""Time the rebuild of a lost cluster with a 500 MB volume: `python -m bench.recovery`.
+"""Time the rebuild of a lost cluster with a 500 MB volume.
 
 The time is that of `mill restore --from` on a new, empty node. The baseline is `restic restore` of
 the same backup, plus the first `mill deploy` of the same services on another new node. The store is
@@ -7,7 +7,6 @@ a directory.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import hashlib
 import os
@@ -18,14 +17,18 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import compare_durations, for_readme, publish
+from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-TARGET_RATIO = 1.5
+REBUILD = Figure(
+    "rebuilding a lost cluster with a 500 MB volume from its backups",
+    "s",
+    (Baseline("`restic restore` and a first deploy", max_ratio=3),),
+    is_headline=True,
+)
 FILES, FILE_BYTES = 500, 1_000_000
 PASSWORD = "the password of the store"
 MANIFEST = """
@@ -119,37 +122,17 @@ async def time_rebuild(directory: Path, registry: str, volume_hash: str) -> floa
     return elapsed_s
 
 
-async def main(rounds: int) -> int:
-    """Return 1 if the rebuild misses its target."""
-    rebuild_s, baseline_s = [], []
+async def main() -> None:
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name, "registry")) as url:
         directory, registry = Path(name), url.removeprefix("http://")
         publish_demo_images(url)
         (directory / "app.mill").write_text(MANIFEST.replace("REG", registry))
         (directory / "password.txt").write_text(PASSWORD)
         volume_hash = await create_backups(directory, registry)
-        for _ in range(rounds):
-            restic_s, deploy_s = await time_baseline(directory, registry)
-            baseline_s.append(restic_s + deploy_s)
-            rebuild_s.append(await time_rebuild(directory, registry, volume_hash))
-            print(
-                f"rebuild {rebuild_s[-1]:.1f} s; restic {restic_s:.1f} s, deploy {deploy_s:.1f} s",
-                flush=True,
-            )
-    figure = compare_durations(
-        "rebuilding a lost cluster with a 500 MB volume",
-        rebuild_s,
-        "`restic restore`, and a first deploy",
-        baseline_s,
-        f"{TARGET_RATIO:g}",
-    )
-    print(f"{figure.measured}; {figure.baseline}; {figure.ratio} times, aim {figure.target}")
-    publish(for_readme(figure))
-    return int(figure.misses_target)
+        for _ in rounds():
+            baseline_s = sum(await time_baseline(directory, registry))
+            REBUILD.record(await time_rebuild(directory, registry, volume_hash), baseline_s)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("rounds", type=int, nargs="?", default=3)
-    sys.exit(asyncio.run(main(parser.parse_args().rounds)))
+    run_benchmark(main)

@@ -1,4 +1,4 @@
-"""Count failed requests while crashing deploys are reverted: `python -m bench.reverts [N]`.
+"""Count failed requests while crashing deploys are reverted.
 
 Each version passes its health checks and exits 1.6 s after it starts, and the watch reverts it. A
 request that was in flight at the crash and cannot be retried is that version's fault. Any other
@@ -7,21 +7,23 @@ failed request counts against mill.
 
 from __future__ import annotations
 
-import asyncio
-import statistics
-import sys
 import tempfile
 from pathlib import Path
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, publish
-from tests.end_to_end.conftest import eventually, run_cluster
+from bench.figures import COUNT, Figure, rounds, run_benchmark
+from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.load import generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 20
+ROUNDS = 10
 CONTAINER_CRASH_ERROR = "connection termination"
+FAILED_REQUESTS = Figure(
+    "requests that fail while crashing versions are rolled back, besides those that a crashing "
+    "container was answering",
+    COUNT,
+    limit=0,
+)
 
 
 def build_manifest(registry: str, number: int, *, crashes: bool) -> str:
@@ -40,52 +42,33 @@ service "web" {{
 '''
 
 
-async def main(rounds: int) -> int:
-    """Return 1 if a request failed for a reason other than a container's crash."""
+async def deploy_until_reverted(cluster: EndToEndCluster, manifest: str) -> None:
+    await cluster.deploy(manifest)
+    async with cluster.client() as client:
+
+        async def is_reverted() -> bool:
+            newest = (await client.deploys(limit=1)).deploys[0]
+            return newest.origin.kind == "watch" and newest.outcome == "deployed"
+
+        await eventually(is_reverted)
+
+
+async def main() -> None:
     with tempfile.TemporaryDirectory() as temp_dir, local_registry(Path(temp_dir)) as url:
         publish_demo_images(url)
         registry = url.removeprefix("http://")
         async with run_cluster(Path(temp_dir) / "dev", registry) as cluster:
             await cluster.deploy(build_manifest(registry, 0, crashes=False))
             ports = (cluster.http_port("node-1"), cluster.http_port("node-2"))
-            durations = []
-            async with (
-                generate_load(*ports, host="app.example.com") as traffic,
-                cluster.client() as client,
-            ):
-                for number in range(1, rounds + 1):
-                    await cluster.deploy(build_manifest(registry, number, crashes=True))
-
-                    async def is_reverted() -> bool:
-                        newest = (await client.deploys(limit=1)).deploys[0]
-                        return newest.origin.kind == "watch" and newest.outcome == "deployed"
-
-                    await eventually(is_reverted)
-                    durations.append((await client.deploys(limit=1)).deploys[0].elapsed)
-            crash_failures = [
-                failure for failure in traffic.failures if CONTAINER_CRASH_ERROR in failure
-            ]
-            mill_failures = [
-                failure for failure in traffic.failures if CONTAINER_CRASH_ERROR not in failure
-            ]
-            print(
-                f"{rounds} reverts, each over in {statistics.median(durations):.1f} s; "
-                f"{traffic.sent} requests at {traffic.rate:.0f}/s: {len(mill_failures)} failed, "
-                f"{len(crash_failures)} were cut off by the versions themselves"
-            )
-            for failure in mill_failures[:5]:
-                print(f"  {failure}")
-            publish(
-                Figure(
-                    f"requests that fail while {rounds} crashing versions are rolled back, besides "
-                    "those that a crashing container was answering",
-                    f"{len(mill_failures)} of {traffic.sent:,}",
-                    target="0",
-                )
-            )
-            return 1 if mill_failures else 0
+            for number in rounds(at_least=ROUNDS):
+                manifest = build_manifest(registry, number + 1, crashes=True)
+                async with generate_load(*ports, host="app.example.com") as traffic:
+                    await deploy_until_reverted(cluster, manifest)
+                failures = [text for text in traffic.failures if CONTAINER_CRASH_ERROR not in text]
+                for failure in failures[:5]:
+                    print(failure)
+                FAILED_REQUESTS.record_count(len(failures), among=traffic.sent)
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)))
+    run_benchmark(main)

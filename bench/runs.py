@@ -50,6 +50,7 @@ BENCHMARKS = (
     "idle",
     "language",
     "plan",
+    "schedules",
     "large_deploy",
     "growth",
 )

@@ -1,7 +1,5 @@
 """Measure the web UI in Chromium with 100 services and 1,000 allocations.
 
-Usage: `python -m bench.screen`
-
 The node is this process, with the real API and web UI over an in-memory log; no container runs. The
 results are CPU times of the node's event loop and the browser's rendering thread. They equal a
 user's wait on an idle machine, regardless of this machine's load.
@@ -10,14 +8,11 @@ user's wait on an idle machine, regardless of this machine's load.
 from __future__ import annotations
 
 import asyncio
-import statistics
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import NamedTuple
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, publish
+from bench.figures import Figure, rounds, run_benchmark
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import spec_hash
@@ -28,115 +23,68 @@ from tests.ui.browser import BrowserTab, launch_browser
 SERVICES, REPLICAS, NODES = 100, 10, 5
 SERVICES_PER_DEPLOY = 20
 PAGE_LOADS = 15
-SETTLE_S, IDLE_MEASUREMENT_S = 2.0, 20.0
-FLAPPING_ALLOCATIONS = 20
-"""The number of allocations that fail and recover while a page is open."""
-TARGET_LOAD_MS, TARGET_UPDATE_MS, TARGET_IDLE_PERCENT = 100.0, 50.0, 0.5
-"""Targets: the time to first paint, node and browser together; the browser's time per update, above
-which it is felt as a stutter (W3C Long Tasks); and the CPU usage for an open page.
-"""
+SETTLE_S, IDLE_MEASUREMENT_S = 2.0, 2.0
+FLAPPING_ALLOCATIONS = 4
+"""The number of allocations that fail and recover in a round."""
+PAGE_LOAD = Figure(
+    f"a web page of {SERVICES} services, to its first text: processor time of node and browser",
+    "s",
+    limit=0.1,
+)
+LIVE_UPDATE = Figure(
+    f"a change on a page with {SERVICES * REPLICAS:,} allocations, in the browser",
+    "s",
+    limit=0.05,  # A longer task is felt as a stutter (W3C Long Tasks).
+)
+IDLE_PAGE = Figure("a page that is open while nothing changes", "% of a core", limit=0.5)
 HAS_PAINTED_JS = "performance.getEntriesByName('first-contentful-paint').length"
 COUNT_UPDATES_JS = "window.updates = 0; stream.addEventListener('message', () => updates++)"
 
 
-class UiTimings(NamedTuple):
-    """CPU times of a page load and a live update, and the CPU usage for an idle page."""
-
-    node_ms: float
-    browser_ms: float
-    update_ms: float
-    idle_percent: float
-
-
-async def main() -> int:
-    """Return 1 if a result misses its target."""
+async def main() -> None:
     async with large_cluster() as cluster:
         login_path = (await cluster.client().post("/v1/session")).json()["path"]
-        timings = await asyncio.to_thread(
-            measure_pages, cluster, login_path, asyncio.get_running_loop()
-        )
-    view = timings.node_ms + timings.browser_ms
-    print(
-        f"a view, to its first text: {view:.0f} ms, of these {timings.node_ms:.0f} on the node "
-        f"(aim {TARGET_LOAD_MS:.0f})"
-    )
-    print(
-        f"a change on a page with {SERVICES * REPLICAS} allocations: {timings.update_ms:.0f} ms in "
-        f"the browser (aim {TARGET_UPDATE_MS:.0f})"
-    )
-    print(
-        f"an open page while nothing changes: {timings.idle_percent:.2f} % of a core (aim "
-        f"{TARGET_IDLE_PERCENT})"
-    )
-    for what, measured, target in (
-        (
-            f"a [page](../reference/web-ui.md) of {SERVICES} services, to its first text: "
-            "processor time of node and browser",
-            f"{view:.0f} ms",
-            f"{TARGET_LOAD_MS:g} ms",
-        ),
-        (
-            f"a change on a page with {SERVICES * REPLICAS:,} allocations, in the browser",
-            f"{timings.update_ms:.0f} ms",
-            f"{TARGET_UPDATE_MS:g} ms",
-        ),
-        (
-            "a page that is open while nothing changes",
-            f"{timings.idle_percent:.2f} % of a core",
-            f"{TARGET_IDLE_PERCENT} %",
-        ),
-    ):
-        publish(Figure(what, measured, target=target))
-    return int(
-        view > TARGET_LOAD_MS
-        or timings.update_ms > TARGET_UPDATE_MS
-        or timings.idle_percent > TARGET_IDLE_PERCENT
-    )
+        await asyncio.to_thread(measure_pages, cluster, login_path, asyncio.get_running_loop())
 
 
 def measure_pages(
     cluster: ApiTestCluster, login_path: str, loop: asyncio.AbstractEventLoop
-) -> UiTimings:
+) -> None:
     """Browse the pages from a worker thread while the node runs on `loop`."""
     base = cluster.nodes[0].url
 
-    def node_ms() -> float:
-        return asyncio.run_coroutine_threadsafe(thread_cpu_s(), loop).result() * 1000
+    def node_s() -> float:
+        return asyncio.run_coroutine_threadsafe(thread_cpu_s(), loop).result()
 
-    def browser_ms(page: BrowserTab) -> float:
+    def browser_s(page: BrowserTab) -> float:
         metrics = page.call("Performance.getMetrics")["metrics"]
-        return 1000 * next(
-            metric["value"] for metric in metrics if metric["name"] == "TaskDuration"
-        )
+        return next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration")
 
     with launch_browser() as page:
         page.call("Performance.enable", timeDomain="threadTicks")
         page.navigate(base + login_path)
-        spent_ms, busy_ms = [], []
-        for _ in range(PAGE_LOADS):
-            before = node_ms()
+        for _ in rounds(at_least=PAGE_LOADS):
+            before = node_s()
             page.navigate(f"{base}/")
             page.wait_until(HAS_PAINTED_JS)
-            busy_ms.append(browser_ms(page))  # The metric restarts with each page load.
-            spent_ms.append(node_ms() - before)
+            # The browser's metric restarts with each page load.
+            PAGE_LOAD.record(browser_s(page) + node_s() - before)
         page.wait_until("stream.readyState === 1")
         time.sleep(SETTLE_S)
-        before = node_ms()
-        time.sleep(IDLE_MEASUREMENT_S)
-        idle = (node_ms() - before) / IDLE_MEASUREMENT_S / 10
+        for _ in rounds():
+            before = node_s()
+            time.sleep(IDLE_MEASUREMENT_S)
+            IDLE_PAGE.record(100 * (node_s() - before) / IDLE_MEASUREMENT_S)
         page.navigate(f"{base}/services")
         page.wait_until("stream.readyState === 1")
         page.evaluate(COUNT_UPDATES_JS)
         time.sleep(SETTLE_S)
-        before = browser_ms(page)
-        asyncio.run_coroutine_threadsafe(flap_allocations(cluster), loop).result()
-        page.wait_until("updates && !document.querySelector('.tree .icon.bad')")
-        return UiTimings(
-            statistics.median(spent_ms),
-            statistics.median(busy_ms),
-            (browser_ms(page) - before) / page.evaluate("updates"),
-            idle,
-        )
+        for _ in rounds():
+            page.evaluate("updates = 0")
+            before = browser_s(page)
+            asyncio.run_coroutine_threadsafe(flap_allocations(cluster), loop).result()
+            page.wait_until("updates && !document.querySelector('.tree .icon.bad')")
+            LIVE_UPDATE.record((browser_s(page) - before) / page.evaluate("updates"))
 
 
 async def thread_cpu_s() -> float:
@@ -231,5 +179,4 @@ async def record_successful_deploy(cluster: ApiTestCluster, names: list[str]) ->
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    raise SystemExit(asyncio.run(main()))
+    run_benchmark(main)

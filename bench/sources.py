@@ -1,112 +1,86 @@
 """Measure the delay from a push to its deploy, and the cost of 100 idle sources.
 
-Run: `python -m bench.sources`. Uses one node, with `git http-backend` on loopback as the forge. The
-delay runs from when the server has the push until the log has its deploy, and is measured with a
-webhook and with polling.
+Uses one node, with `git http-backend` on loopback as the forge. The delay runs from when the server
+has the push until the log has its deploy.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 import json
 import os
-import statistics
 import tempfile
 import time
+from contextlib import closing
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 import httpx
 
-from bench.cleanup import treat_termination_as_interrupt
-from bench.figures import Figure, format_duration, publish
+from bench.figures import Figure, rounds, run_benchmark
+from bench.processes import cpu_s, list_children, measure_core_percent
 from reconciler.api.client import Client
 from reconciler.api.types.sources import AddSourceRequest
-from reconciler.dev.cluster import find_node_pids
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-WEBHOOK_ROUNDS, POLL_ROUNDS = 9, 1
 IDLE_SOURCES = 100
-IDLE_S = 30.0
+BASELINE_S, POLL_INTERVAL_S = 1.0, 10.0
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+WEBHOOK_DELAY = Figure("from a push with a webhook to the start of its deploy", "s", limit=1)
+POLLING_COST = Figure(
+    f"{IDLE_SOURCES} unchanged sources, polled every {POLL_INTERVAL_S:g} s", "% of a core", limit=5
+)
 
 
 async def main() -> None:
-    """Print the median delays and the CPU usage."""
     with (
-        tempfile.TemporaryDirectory() as temp_dir,
-        local_registry(Path(temp_dir) / "images") as url,
+        tempfile.TemporaryDirectory() as name,
+        local_registry(Path(name, "images")) as url,
+        closing(GitServer(Path(name, "git"))) as forge,
     ):
         publish_demo_images(url)
-        registry = url.removeprefix("http://")
-        app = GitWorkTree(Path(temp_dir) / "git" / "app")
-        forge = GitServer(Path(temp_dir) / "git")
-        try:
-            async with (
-                run_cluster(Path(temp_dir) / "dev", registry, nodes=1) as cluster,
-                cluster.client() as client,
-            ):
-                webhook_delays_s = await _measure_push_latency(cluster, client, app, forge.url(app))
-                baseline = await _measure_idle_cpu(cluster)
-                for number in range(IDLE_SOURCES):
-                    idle_repository = GitWorkTree(Path(temp_dir) / "git" / f"r{number}")
-                    idle_repository.commit({"README": "nothing to run"})
-                    await client.add_source(
-                        AddSourceRequest(name=f"r{number}", url=forge.url(idle_repository))
-                    )
-
-                async def all_seen() -> bool:
-                    return all(row.head for row in (await client.sources()).sources)
-
-                await eventually(all_seen, 300.0)
-                share = await _measure_idle_cpu(cluster) - baseline
-                print(
-                    f"{IDLE_SOURCES} unchanged sources, polled every 10 s: {share:.1%} of "
-                    f"a core beside the {baseline:.1%} of the node without them"
-                )
-        finally:
-            forge.close()
-    publish(
-        Figure(
-            "from a push with a webhook to its deploy",
-            format_duration(webhook_delays_s),
-            target="1 s",
-        )
-    )
-    publish(
-        Figure(
-            f"{IDLE_SOURCES} unchanged sources, polled every 10 s",
-            f"{100 * share:.1f} % of a core",
-            target="5 %",
-        )
-    )
+        async with (
+            run_cluster(Path(name, "dev"), url.removeprefix("http://"), nodes=1) as cluster,
+            cluster.client() as client,
+        ):
+            app = GitWorkTree(Path(name, "git", "app"))
+            await _measure_webhook_delay(cluster, client, app, forge.url(app))
+            await _measure_polling_cost(cluster, client, forge, Path(name, "git"))
 
 
-async def _measure_push_latency(
+async def _measure_webhook_delay(
     cluster: EndToEndCluster, client: Client, app: GitWorkTree, url: str
-) -> list[float]:
-    """Print the delays with a webhook and with polling, and return the former, in seconds."""
-    app.commit({"app.mill": _manifest(cluster.registry, 0)})
+) -> None:
+    app.commit({"app.mill": _manifest(cluster.registry, "first")})
     secret = str((await client.add_source(AddSourceRequest(name="app", url=url))).webhook_secret)
     await _wait_for_deploy(client, app.head())
-    for name, rounds in (("with polling", POLL_ROUNDS), ("with a webhook", WEBHOOK_ROUNDS)):
-        latencies_s = []
-        for number in range(rounds):
-            commit = app.commit({"app.mill": _manifest(cluster.registry, f"{name} {number}")})
-            pushed = time.time()
-            if rounds == WEBHOOK_ROUNDS:
-                await _send_webhook(cluster, secret)
-            latencies_s.append(await _wait_for_deploy(client, commit) - pushed)
-        print(
-            f"{rounds} pushes {name}: deploy started after {statistics.median(latencies_s):.2f} s "
-            f"({min(latencies_s):.2f} to {max(latencies_s):.2f})",
-            flush=True,
-        )
-    return latencies_s
+    for number in rounds():
+        commit = app.commit({"app.mill": _manifest(cluster.registry, number)})
+        pushed_at = time.time()
+        await _send_webhook(cluster, secret)
+        WEBHOOK_DELAY.record(await _wait_for_deploy(client, commit) - pushed_at)
+
+
+async def _measure_polling_cost(
+    cluster: EndToEndCluster, client: Client, forge: GitServer, repositories: Path
+) -> None:
+    node_cpu_s = partial(_process_tree_cpu_s, cluster.pid("node-1"))
+    baselines = [await measure_core_percent(node_cpu_s, BASELINE_S) for _ in rounds()]
+    for number in range(IDLE_SOURCES):
+        repository = GitWorkTree(repositories / f"r{number}")
+        repository.commit({"README": "nothing to run"})
+        await client.add_source(AddSourceRequest(name=f"r{number}", url=forge.url(repository)))
+
+    async def all_seen() -> bool:
+        return all(row.head for row in (await client.sources()).sources)
+
+    await eventually(all_seen, 300.0)
+    for baseline in baselines:
+        POLLING_COST.record(await measure_core_percent(node_cpu_s, POLL_INTERVAL_S) - baseline)
 
 
 def _manifest(registry: str, version: object) -> str:
@@ -144,23 +118,16 @@ async def _wait_for_deploy(client: Client, commit: str) -> float:
     return datetime.fromisoformat(newest.started_at).timestamp()
 
 
-async def _measure_idle_cpu(cluster: EndToEndCluster) -> float:
-    """Return the fraction of a core that the idle node process and its children use."""
-    (node,) = find_node_pids(str(cluster.dev.data_dir / "node-1" / "node.json"))
-    before = _process_tree_cpu_s(node)
-    await asyncio.sleep(IDLE_S)
-    return (_process_tree_cpu_s(node) - before) / IDLE_S
-
-
 def _process_tree_cpu_s(pid: int) -> float:
     """Return the CPU seconds of a process, including its exited and running children."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return sum(map(int, fields[11:15])) / CLOCK_TICKS_PER_S + sum(
-        _process_tree_cpu_s(int(child)) for child in children
-    )
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        own_s, children = cpu_s(pid), list_children(pid)
+    except OSError:  # A child has just exited.
+        return 0.0
+    exited_s = sum(map(int, fields[13:15])) / CLOCK_TICKS_PER_S
+    return own_s + exited_s + sum(map(_process_tree_cpu_s, children))
 
 
 if __name__ == "__main__":
-    treat_termination_as_interrupt()
-    asyncio.run(main())
+    run_benchmark(main)
