@@ -15,6 +15,7 @@ from bench import tables
 from bench.figures import COUNT, ROUNDS_FILE_ENV, Baseline, Figure, Round
 from bench.store import ROUNDS_FILE, SUCCESS_FILE, RoundStore
 from bench.verdicts import estimate_median, summarize
+from tests.docs.pages import read_page, read_table
 
 ROOT = Path(__file__).parents[2]
 PAGE = "docs/internals/benchmarks.md"
@@ -40,6 +41,14 @@ daemon = subprocess.check_output("setsid sleep 600 >/dev/null 2>&1 & echo $!", s
 print(os.getpid(), int(daemon), tempfile.mkdtemp(), flush=True)
 signal.pause()
 """
+
+
+def test_readme_repeats_figures_of_the_benchmark_page():
+    page, headlines = read_page(PAGE), read_table("README.md", "what", "mill")
+    assert headlines
+    for row in headlines:
+        assert f"| {row['what']} | {row['mill']} " in page
+        assert f"| {row['compared with']}" in page
 
 
 def commit_all(root):
