@@ -26,7 +26,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns bind9-dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go apt-utils zstd
 TEST_PACKAGES := chromium fonts-dejavu-core
-BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
+BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy postgresql gcc libc6-dev $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := postgresql mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
 SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
@@ -75,6 +75,7 @@ test: $(STAMP)
 
 bench: $(STAMP)
 	@BENCH_PACKAGES="$(BENCH_PACKAGES)" bash scripts/install.sh
+	@$(BIN)/python -c 'from buildkitd.get import ensure_compiled; ensure_compiled("buildctl")'
 	$(BIN)/python -m bench
 
 screenshots: $(STAMP)

@@ -23,7 +23,7 @@ def main(arguments: Sequence[str], store: RoundStore, benchmarks: Sequence[str])
         "--resume", action="store_true", help="skip the benchmarks whose latest run finished"
     )
     parser.add_argument(
-        TRIAL_FLAG, action="store_true", help="run one round for debugging, which does not count"
+        TRIAL_FLAG, action="store_true", help="run two rounds for debugging, which do not count"
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="run only these benchmarks")
     options = parser.parse_args(arguments)

@@ -36,9 +36,12 @@ from bench.cleanup import treat_termination_as_interrupt
 
 T = TypeVar("T")
 
-ROUNDS_FILE_ENV, SINGLE_ROUND_ENV = "MILL_BENCH_ROUNDS_FILE", "MILL_BENCH_SINGLE_ROUND"
+ROUNDS_FILE_ENV, TRIAL_ENV = "MILL_BENCH_ROUNDS_FILE", "MILL_BENCH_TRIAL"
 MIN_ROUNDS = 6
 """The median of fewer rounds has no distribution-free 95 % interval."""
+TRIAL_ROUNDS = 2
+"""The second round shows whether the first has left everything ready for another."""
+SLOW_ROUND_S = 2.0
 COUNT = "count"
 """The unit of events that add up over all rounds, instead of having a median."""
 
@@ -99,13 +102,16 @@ def _append_round(values: Round) -> None:
 def rounds(budget_s: float = 0.0, *, at_least: int = MIN_ROUNDS) -> Iterator[int]:
     """Yield round numbers from 0: `at_least` of them, and more until `budget_s` has passed.
 
-    With `--trial`, yields only one.
+    With `--trial`, yields only two. Prints the duration of slow rounds, to show progress.
     """
+    if os.environ.get(TRIAL_ENV):
+        budget_s, at_least = 0.0, min(at_least, TRIAL_ROUNDS)
     deadline = time.monotonic() + budget_s
     for number in itertools.count():
+        started_at = time.monotonic()
         yield number
-        if os.environ.get(SINGLE_ROUND_ENV):
-            return
+        if (elapsed_s := time.monotonic() - started_at) >= SLOW_ROUND_S:
+            print(f"round {number + 1}: {elapsed_s:.1f} s", flush=True)
         if number + 1 >= at_least and time.monotonic() >= deadline:
             return
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from bench.cleanup import CLEANUP_TIMEOUT_S, run_and_clean_up, treat_termination_as_interrupt
-from bench.figures import ROUNDS_FILE_ENV, SINGLE_ROUND_ENV
+from bench.figures import ROUNDS_FILE_ENV, TRIAL_ENV
 from bench.store import ROUNDS_FILE, SUCCESS_FILE, RoundStore, load_rounds
 from bench.tables import ROOT, format_figures
 from bench.verdicts import Summary, summarize
@@ -63,7 +63,7 @@ def run_and_store(store: RoundStore, name: str, arguments: Sequence[str] = ()) -
     environment = {
         **os.environ,
         ROUNDS_FILE_ENV: str(run / ROUNDS_FILE),
-        SINGLE_ROUND_ENV: "1" if TRIAL_FLAG in arguments else "",
+        TRIAL_ENV: "1" if TRIAL_FLAG in arguments else "",
     }
     argv = [sys.executable, "-m", f"bench.{name}", *(a for a in arguments if a != TRIAL_FLAG)]
     if not arguments:

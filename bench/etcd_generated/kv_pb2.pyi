@@ -32,20 +32,6 @@ class PutResponse(_message.Message):
     header: ResponseHeader
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
-class RangeRequest(_message.Message):
-    __slots__ = ("key", "serializable")
-    KEY_FIELD_NUMBER: _ClassVar[int]
-    SERIALIZABLE_FIELD_NUMBER: _ClassVar[int]
-    key: bytes
-    serializable: bool
-    def __init__(self, key: _Optional[bytes] = ..., serializable: _Optional[bool] = ...) -> None: ...
-
-class RangeResponse(_message.Message):
-    __slots__ = ("header",)
-    HEADER_FIELD_NUMBER: _ClassVar[int]
-    header: ResponseHeader
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
-
 class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
