@@ -149,6 +149,7 @@ from reconciler.node.pruning import UnusedDataPruner
 from reconciler.node.resources.disk_reserve import NodeDiskReserves
 from reconciler.node.resources.monitor import ResourceMonitor
 from reconciler.node.restart_records import RestartRecordSyncer
+from reconciler.node.restored_disk import OlderDiskDetector
 from reconciler.oci.registry import list_tags, resolve_image_digest
 from reconciler.pki.certificates import CsrSigner, NodeIdentity, TlsIdentity
 from reconciler.raft.async_replica import RaftReplica
@@ -316,7 +317,11 @@ class NodeServer:
     async def run(self, stop: asyncio.Event) -> None:
         """Start all of the node's components, and serve until `stop` is set."""
         self.replica.add_log_closed_callback(self._on_log_closed)
+        older_disk = OlderDiskDetector(
+            self.config.name, self.ledger, self.replica, self.data / "allocs"
+        )
         await self.replica.start()
+        self.replica.add_applied_callback(older_disk.check)
         self.replica.add_applied_callback(self.applied_position.save)
         self.replica.add_applied_callback(self.ledger.notify_state_changed)
         self.replica.add_leadership_callback(self.leadership.on_leadership_changed)

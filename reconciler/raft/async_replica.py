@@ -155,6 +155,17 @@ class RaftReplica:
         """
         return {} if self._engine is None else self._engine.follower_progress()
 
+    def find_missed_indexes(self) -> range | None:
+        """Return the committed indexes that the log lacked when it was opened, or None if that is
+        not known yet.
+        """
+        return None if self._engine is None else self._engine.raft.find_missed_indexes()
+
+    def rejoin_with_older_disk(self) -> None:
+        """Abstain from elections as after a lost log, because the disk is an older copy."""
+        if self._engine is not None:
+            self._engine.request_rejoin()
+
     def add_applied_callback(self, callback: Callable[[int], None]) -> None:
         """Register `callback(applied_index)`, called in the event loop after one or more entries
         are applied.

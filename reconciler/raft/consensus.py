@@ -78,8 +78,8 @@ class RaftNode(SyncObjAdapter):
     """The Raft consensus logic of one cluster member, which runs elections, replicates the log and
     applies committed entries.
 
-    Other threads may only call `propose`, `transfer_leadership`, `reads.request`,
-    `members.request_change` and `members.progress`.
+    Other threads may only call `propose`, `transfer_leadership`, `find_missed_indexes`,
+    `reads.request`, `members.request_change` and `members.progress`.
     """
 
     def __init__(
@@ -100,6 +100,8 @@ class RaftNode(SyncObjAdapter):
         self.replication = LogReplication(self)
         self.members = MembershipManager(self, me, bootstrap_members, components.disk)
         self.rejoin: RejoinProtocol | None = None
+        self.is_rejoin_requested = False
+        """Set by any thread that has found this node's disk to be an older copy."""
         self.transfer: LeadershipTransfer | None = None
         self._queued_transfers: deque[tuple[str | None, TransferCallback]] = deque()
         self._queued_proposals: deque[tuple[bytes, ProposalCallback]] = deque()
@@ -134,6 +136,8 @@ class RaftNode(SyncObjAdapter):
         self._load()
         self.members.apply_latest_membership()
         self.journal.sync()
+        is_empty = self.rejoin is not None or self.journal.last_entry.index <= 1
+        self._last_index_at_open = None if is_empty else self.journal.last_entry.index
         self.reset_election_timer(FAST_ELECTION_FRACTION if self.voters else 0.0)
 
     @property
@@ -181,6 +185,15 @@ class RaftNode(SyncObjAdapter):
 
     # Called from other threads.
 
+    def find_missed_indexes(self) -> range | None:
+        """Return the committed indexes that the log lacked when it was opened, or None if no leader
+        has said yet. A log that was new, or known to be incomplete, has missed none.
+        """
+        if self._last_index_at_open is None:
+            return range(0)
+        commit = self.replication.first_leader_commit
+        return None if commit is None else range(self._last_index_at_open + 1, commit + 1)
+
     def propose(self, command: bytes, done: ProposalCallback) -> None:
         """Queue a command for appending to the Raft log.
 
@@ -203,6 +216,9 @@ class RaftNode(SyncObjAdapter):
 
         Waits up to `timeToWait` seconds for a message, or until the next deadline.
         """
+        if self.is_rejoin_requested:
+            self.is_rejoin_requested = False
+            self.rejoin_with_outdated_log(LogPosition(self.commit_index, self.term))
         self.elections.check_election_timer()
         self.reads.start_queued_reads()
         self.journal.sync()  # the leader counts its own copy, so it must be durable first
@@ -309,6 +325,7 @@ class RaftNode(SyncObjAdapter):
         self.machine.load_snapshot(received.state)
         self.journal.reset(RaftEntry(NO_OP, received.index, received.term))
         self.members.reset(received.members, [])
+        self.replication.forget_logs_except(())  # the snapshot may hide a removal
         self.members.apply_latest_membership()
         self._resume_from_snapshot(received.index)
         self._fail_orphaned(
@@ -409,6 +426,7 @@ class RaftNode(SyncObjAdapter):
         was_leader = self.is_raft_leader
         super()._SyncObj__setState(newState)
         if was_leader and not self.is_raft_leader:
+            self.replication.remember_follower_logs()
             if self._SyncObj__raftLeader is self.selfNode:
                 self._SyncObj__raftLeader = None
             self._orphan_pending()
@@ -428,7 +446,6 @@ class RaftNode(SyncObjAdapter):
         self.match_index.clear()
         for peer in self.members.followers:  # pysyncobj only knows the voters
             self.replication.add_follower(peer)
-        self.replication.remember_previous_leader()
         super()._SyncObj__onBecomeLeader()
         self.last_response_times.update(
             {peer: pysyncobj_monotonic_time() for peer in self.members.followers}
@@ -463,7 +480,11 @@ class RaftNode(SyncObjAdapter):
         match entry.command[:1]:
             case b"\0":
                 result = self.machine.apply(entry.index, entry.command[1:])
-            case b"\1" | b"\2":  # a no-op, or a configuration (in effect since it was appended)
+            case b"\1":  # a no-op
+                result = None
+            case b"\2":  # a configuration, in effect since it was appended
+                members = self.members.membership_at(entry.index).all_members
+                self.replication.forget_logs_except({member.name for member in members})
                 result = None
             case kind:
                 raise LogFailedError(

@@ -23,7 +23,8 @@ it no longer has. So it abstains until it has caught up:
 A node whose disk is an older copy does the same, once a leader has reminded it of an entry that it
 lacks. If no member has a later term than that leader, no election is needed: the node stays in that
 term with its vote used, the leader discards its acknowledgements, and step 3 also waits for the
-entry of the reminder, which is the last one that the leader had counted.
+entry of the reminder, which is the last one that the leader had counted. If no leader remembers its
+log, the node may find out from the cluster's state instead (`node/restored_disk.py`).
 
 A marker file exists from before the old files are moved aside until step 3, so a crash in between
 restarts at step 1. The node waits while another member is unreachable or has also lost its disk (a

@@ -158,6 +158,11 @@ class RaftThread:
         self.raft.transfer_leadership(to, done)
         self._wake()
 
+    def request_rejoin(self) -> None:
+        """Make the Raft thread treat its log as an older copy."""
+        self.raft.is_rejoin_requested = True
+        self._poller.wake()
+
     def _wake(self) -> None:
         self._poller.wake()
         if self._stopped:

@@ -8,7 +8,7 @@ are deferred until the journal is synced, so that one sync covers many entries.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -49,9 +49,9 @@ burst of entries costs each of them one message, one sync and one update of its 
 
 _REMINDER_TERM = 0
 """With this `prev_term`, which no entry after the first has, `prev_index` reminds a follower of the
-last entry that it has acknowledged in this term, or committed as the previous leader. Its log
-cannot end before that, unless its disk was replaced by an older copy. An older version takes the
-message for an ordinary mismatch.
+last entry that it has acknowledged in this term, or of a committed entry that it had before. Its
+log cannot end before that, unless its disk was replaced by an older copy. An older version takes
+the message for an ordinary mismatch.
 """
 
 
@@ -92,9 +92,10 @@ class LogReplication:
         self._first_valid_number: dict[
             str, int
         ] = {}  # peer -> lower numbers predate its (re)addition
-        self._last_leader = "", 0
-        """The leader that this node last followed, and an index that it had committed."""
-        self._inherited_index: dict[str, int] = {}  # the same, for this node's term as leader
+        self._stored_index: dict[str, int] = {}
+        """By peer, a committed index that it had as this node's leader or follower, in any term."""
+        self.first_leader_commit: int | None = None
+        """The commit index in the first message from a leader since the log was opened."""
         self._incoming_snapshot = bytearray()
         self._incoming_from: tuple[str, int, int, int] | None = None  # peer, term, index, size
 
@@ -113,11 +114,21 @@ class LogReplication:
         self._learners_due_at = float("-inf")
         self._probe_index.pop(peer.id, None)
         self._transfers.pop(peer.id, None)
-        self._inherited_index.pop(peer.id, None)
 
-    def remember_previous_leader(self) -> None:
-        """Note at the start of a term as leader what the previous leader must still have."""
-        self._inherited_index, self._last_leader = dict([self._last_leader]), ("", 0)
+    def remember_follower_logs(self) -> None:
+        """Note at the end of a term as leader which committed entries each follower has."""
+        raft = self._raft
+        for peer in raft.members.followers:
+            self._remember_stored(peer, min(raft.match_index.get(peer, 0), raft.commit_index))
+
+    def _remember_stored(self, peer: RaftPeer, index: int) -> None:
+        self._stored_index[peer.id] = max(self._stored_index.get(peer.id, 0), index)
+
+    def forget_logs_except(self, members: Collection[str]) -> None:
+        """Forget the logs of all other peers, because a new node may take a removed one's name."""
+        self._stored_index = {
+            name: index for name, index in self._stored_index.items() if name in members
+        }
 
     def send_entries_to_voters(self) -> None:
         """Send every voter a heartbeat with the entries it lacks."""
@@ -212,6 +223,7 @@ class LogReplication:
         if not raft.is_raft_leader or ack.term != raft.term or peer not in raft.next_index:
             return
         if not (ack.number or ack.success or ack.reset):  # it has lost entries, and is rejoining
+            self._stored_index.pop(peer.id, None)
             self.add_follower(peer)
             return
         if ack.number < self._first_valid_number.get(peer.id, 0):
@@ -251,7 +263,7 @@ class LogReplication:
 
     def _find_durable_index(self, peer: RaftPeer) -> int:
         """Return the last index that a follower is known to have stored."""
-        return max(self._raft.match_index.get(peer, 0), self._inherited_index.get(peer.id, 0))
+        return max(self._raft.match_index.get(peer, 0), self._stored_index.get(peer.id, 0))
 
     def _remind_of_acknowledged_entries(self, peer: RaftPeer) -> None:
         raft = self._raft
@@ -314,7 +326,9 @@ class LogReplication:
             return
         if not self._accept_leader(peer, message.term):
             return
-        self._last_leader = peer.id, message.commit
+        self._remember_stored(peer, message.commit)
+        if self.first_leader_commit is None:
+            self.first_leader_commit = message.commit
         journal = raft.journal
         start = message.prev_index
         if start >= journal.first_index and not journal.has_entry(start, message.prev_term):

@@ -113,20 +113,34 @@ async def test_node_on_an_older_copy_of_its_disk_rejoins_before_it_votes(
         assert len(await cluster.wait_for_agreement()) == 52
 
 
-async def test_next_leader_notices_that_the_previous_one_has_an_older_disk(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("was_leader", "transfers"),
+    [(True, 0), (True, 1), (False, 2)],
+    ids=["successor", "second-successor", "re-elected"],
+)
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["older-disk", "same-disk"])
+async def test_later_leader_remembers_what_a_node_had_stored(
+    tmp_path: Path, was_leader: bool, transfers: int, is_replaced: bool
+) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
         await _write_range(cluster, 0, 3)
-        name = cluster.name_of(await cluster.wait_for_leader())
+        name = cluster.name_of(
+            await cluster.wait_for_leader() if was_leader else cluster.followers()[0]
+        )
         shutil.copytree(tmp_path / name, tmp_path / "copy")
         await _write_range(cluster, 3, 10)
         await cluster.wait_for_agreement()
         await cluster.stop(name)
         await _write_range(cluster, 10, 12)
-        shutil.rmtree(tmp_path / name)
-        (tmp_path / "copy").rename(tmp_path / name)
+        for _ in range(transfers):
+            await (await cluster.wait_for_leader()).transfer_leadership()
+        if is_replaced:
+            shutil.rmtree(tmp_path / name)
+            (tmp_path / "copy").rename(tmp_path / name)
         await cluster.start(name)
         assert len(await cluster.wait_for_agreement()) == 12
-        assert (tmp_path / name / disk_and_quorum_recovery.OLD_DISK_MARKER_FILE).exists()
+        marker = tmp_path / name / disk_and_quorum_recovery.OLD_DISK_MARKER_FILE
+        assert marker.exists() == is_replaced
 
 
 async def _wait_for_election(cluster: ReplicaCluster, timeout_s: float) -> None:
