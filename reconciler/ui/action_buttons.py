@@ -228,10 +228,10 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
 
 def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[ActionButton]:
     """Return a volume's backup, verify and restore actions, or "mark as lost" if its node
-    is down.
+    is down and no other node reaches the machine.
     """
     name, base_path, services = volume.name, f"/volumes/{volume.name}", volume.services
-    if volume.status in ("gone", "moving") or volume.held:
+    if volume.status in ("gone", "moving") or volume.held or volume.reachable_node_hint:
         return []
     if volume.status == "waiting":
         return [

@@ -10,6 +10,7 @@ import math
 import msgspec
 
 from reconciler.api.types.rows import AllocationRow, NodeRow
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.formatting import choose_singular_or_plural, format_count, join_names
 
@@ -159,7 +160,9 @@ def describe_fault_tolerance(state: ClusterSnapshot) -> str:
         return "Single-node cluster: if the node fails, all services are down."
     if len(voters) == 1:
         return f"If {voters[0].name} fails, the cluster cannot make changes until it returns."
-    if sum(node.status != "down" for node in voters) - 1 <= len(voters) // 2:
+    if state.stale:
+        return "Fault tolerance is unknown without a quorum."
+    if any(alarm.kind == AlarmKind.MAJORITY for alarm in state.alarms):
         return "If one more voter fails, the cluster loses quorum."
     critical_nodes = [
         node.name

@@ -13,6 +13,7 @@ from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.browser_session import SESSION_TTL_MS
 from reconciler.api.types.tokens import AuditRow
 from reconciler.executor.requests import DeployRequest
+from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import AlarmChange, DeployTrigger, ServiceChange, Source
 from reconciler.language.spec import AlarmSpec
@@ -433,3 +434,25 @@ async def test_unavailable_api_renders_an_error_page(
     page = await client.get("/")
     assert (page.status_code, page.headers["content-type"]) == (503, "text/html; charset=utf-8")
     assert "Nobody answers. Try again." in page.text
+
+
+async def test_volume_is_not_offered_as_lost_while_a_node_reaches_its_machine(
+    cluster: ApiTestCluster,
+) -> None:
+    sample = SampleCluster(cluster)
+    await sample.populate()
+    await sample.fail_node("node-2")
+    client = await sign_in(cluster)
+    assert "Mark as lost" in (await client.get("/volumes")).text
+    await sample.ledger.propose_command(c.SetNodeWitnesses("node-2", ("node-3",)))
+    page = (await client.get("/volumes")).text
+    assert "Mark as lost" not in page
+    assert "its machine is running, as node-3 reaches it" in page
+
+
+async def test_failover_summary_does_not_count_a_lagging_voter(cluster: ApiTestCluster) -> None:
+    await SampleCluster(cluster).populate()
+    client, warning = await sign_in(cluster), "If one more voter fails"
+    assert warning not in (await client.get("/nodes")).text
+    cluster.nodes[0].health.lags["node-2"] = NodeLag(is_log=True, since_ms=1)
+    assert warning in (await client.get("/nodes")).text

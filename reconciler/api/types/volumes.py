@@ -220,6 +220,8 @@ class VolumeResponse(VolumeRow, frozen=True, kw_only=True):
     """The current step of the backup, restore or verification that is running, if one is."""
     job: VolumeJobRow | UnsetType = UNSET
     """The running job, or else the last one."""
+    reachable_node_hint: str | UnsetType = UNSET
+    """What to do instead of giving up the data, if its node is down but the machine still runs."""
 
 
 # Earlier names, which scripts may import.

@@ -44,7 +44,11 @@ from reconciler.plan.unprotected_volumes import (
     needs_backup,
 )
 from reconciler.plan.volume_recovery import describe_holds
-from reconciler.plan.volumes import requested_volume_size, volume_not_found_error
+from reconciler.plan.volumes import (
+    advise_on_volume_of_down_node,
+    requested_volume_size,
+    volume_not_found_error,
+)
 from reconciler.util.containment import map_contained
 
 
@@ -87,7 +91,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
     if record is None:
         raise volume_not_found_error(state, name)
     backups = backups or VolumeBackups()
-    job = backups.job or backups.last
+    job, node = backups.job or backups.last, state.nodes.get(record.node)
     return VolumeResponse(
         **msgspec.structs.asdict(
             _build_volume_row(
@@ -105,6 +109,9 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
             error=job.error,
         )
         if job
+        else UNSET,
+        reachable_node_hint=advise_on_volume_of_down_node(name, node)
+        if node and node.reached_by
         else UNSET,
         restore_warnings=(
             *warn_about_secrets_newer_than_backup(state, name),
