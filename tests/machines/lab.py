@@ -154,12 +154,15 @@ class Lab:
         cables = _nft_port_set(numbers)
         self._add_drop_rules(f"iifname {cables} drop", f"oifname {cables} drop")
 
-    def drop_one_way(self, from_: int, to: int) -> None:
-        """Drop packets from `from_` to `to`, except ARP. The reverse direction stays open."""
+    def drop_one_way(self, from_: int, to: int, match: str = "") -> None:
+        """Drop packets from `from_` to `to`, except ARP. The reverse direction stays open.
+
+        `match` limits the fault to the packets that match this nftables expression.
+        """
         # ARP needs both directions, or the open one would fail when the neighbour entry expires.
-        self._add_drop_rules(
-            f"iifname {_nft_port_set([from_])} oifname {_nft_port_set([to])} ether type != arp drop"
-        )
+        link = f"iifname {_nft_port_set([from_])} oifname {_nft_port_set([to])}"
+        packets = f"ether type ip {match}" if match else "ether type != arp"
+        self._add_drop_rules(f"{link} {packets} drop")
 
     def delay(self, number: int, ms: int) -> None:
         """Delay everything that a machine sends or receives by `ms`; 0 removes the delay."""

@@ -62,6 +62,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "pipelines": [_module("tests.proof.pipelines")],
         "registry": [_module("tests.proof.registry")],
         "new-projects": [_module("tests.proof.new_projects")],
+        "witness": [_module("tests.witness"), _module("tests.witness --quiet 30")],
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module("tests.proof.disk --builds 300")],
         "ageing": [_module("tests.proof.ageing")],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import subprocess
 from collections.abc import Iterable
@@ -23,6 +24,7 @@ PYTHON_PACKAGES = (
     *("psycopg", "psycopg_pool", "redis", "pymysql", "grpc", "urllib3"),
     *("typing_extensions.py", "six.py", "async_timeout", "deprecated", "wrapt", "packaging"),
 )
+PROGRAMS = (Path(__file__).with_name("callers.py"), Path(__file__).with_name("servers.py"))
 UNUSED_PYTHON_RE = re.compile(r"/(__pycache__|test|idlelib|tkinter|lib2to3|pydoc_data|config-.*)/")
 MARIADB_ENTRYPOINT = """set -e
 set -- --user=root --datadir=/data/db --socket=/tmp/socket --innodb-log-file-size=8M
@@ -75,12 +77,19 @@ def build_redis_image() -> BuiltTestImage:
     return build_image([build_layer(files)], {"Entrypoint": command})
 
 
-def build_python_image() -> BuiltTestImage:
-    """Return Python with the client libraries, and this package's two programs."""
-    roots = (
-        Path("/usr/lib", PYTHON.resolve().name),
-        *map(DEBIAN_PACKAGES_DIR.joinpath, PYTHON_PACKAGES),
-    )
+def build_python_image(
+    packages: tuple[str, ...] = PYTHON_PACKAGES,
+    programs: tuple[Path, ...] = PROGRAMS,
+    tag: str = "",
+) -> BuiltTestImage:
+    """Return Python with these libraries and programs. Each `tag` gives another digest."""
+    config = {"Entrypoint": [str(PYTHON)], "Labels": {"tag": tag}}
+    return build_image([_build_python_layer(packages, programs)], config)
+
+
+@functools.cache
+def _build_python_layer(packages: tuple[str, ...], programs: tuple[Path, ...]) -> tuple[bytes, str]:
+    roots = (Path("/usr/lib", PYTHON.resolve().name), *map(DEBIAN_PACKAGES_DIR.joinpath, packages))
     paths = [
         path
         for root in roots
@@ -90,10 +99,8 @@ def build_python_image() -> BuiltTestImage:
     # psycopg asks ldconfig for the path of libpq.
     paths += [PYTHON, Path("/sbin/ldconfig"), Path("/etc/ld.so.cache")]
     paths += Path("/lib").glob("*/libpq.so.5")
-    files = _copy_with_libraries(paths)
-    for name in ("callers.py", "servers.py"):
-        files.append(LayerFile(name, Path(__file__).with_name(name).read_bytes()))
-    return build_image([build_layer(files)], {"Entrypoint": [str(PYTHON)]})
+    files = [LayerFile(program.name, program.read_bytes()) for program in programs]
+    return build_layer([*_copy_with_libraries(paths), *files])
 
 
 def _copy_with_libraries(paths: Iterable[Path]) -> list[LayerFile]:
