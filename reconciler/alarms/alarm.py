@@ -91,7 +91,8 @@ def find_root_cause(alarm: Alarm, alarms_by_id: Mapping[str, Alarm]) -> Alarm:
 def group_by_root_cause(alarms: Iterable[Alarm]) -> list[list[Alarm]]:
     """Group alarms by root cause, with the root first in each group.
 
-    Groups are sorted by severity, then oldest first.
+    Groups are sorted by severity. Faults of machines come first, because they may explain the
+    others, and then the oldest.
     """
     alarms_by_id = {alarm.id: alarm for alarm in alarms}
     groups: dict[str, list[Alarm]] = {}
@@ -102,5 +103,6 @@ def group_by_root_cause(alarms: Iterable[Alarm]) -> list[list[Alarm]]:
     return sorted(groups.values(), key=lambda group: _severity_sort_key(group[0]))
 
 
-def _severity_sort_key(alarm: Alarm) -> tuple[int, bool, int, str]:
-    return SEVERITY_RANK[alarm.severity], not alarm.since_ms, alarm.since_ms, alarm.id
+def _severity_sort_key(alarm: Alarm) -> tuple[int, bool, bool, int, str]:
+    rank, is_machine_fault = SEVERITY_RANK[alarm.severity], alarm.kind.traits.in_doctor
+    return rank, not is_machine_fault, not alarm.since_ms, alarm.since_ms, alarm.id

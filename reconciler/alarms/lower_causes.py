@@ -1,5 +1,5 @@
-"""Link the failures of workloads to known causes below them: a full disk, a kernel limit or a lost
-dependency. Pure.
+"""Link the failures of workloads to known causes below them: a full disk, a kernel limit, a failing
+node or link, or a lost dependency. Pure.
 
 An alarm with a cause is shown and sent below that cause, and is not blamed on the last change.
 """
@@ -21,9 +21,11 @@ from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.spec import ServiceSpec, Workload, referenced_service_names
+from reconciler.language.spec import Workload
+from reconciler.plan.needed_services import iter_needed_services
 
 _WORKLOAD_KINDS = (AlarmKind.SERVICE, AlarmKind.RESTARTS, AlarmKind.ERRORS, AlarmKind.TASK)
+_NODE_FAILURE_KINDS = (AlarmKind.NODE, AlarmKind.RUNTIME)
 _ADVICE = "fix its cause first"
 
 
@@ -52,10 +54,17 @@ def link_to_lower_causes(
 
 
 def _breaks_traffic(alarm: Alarm) -> bool:
-    """Return True for an alarm that says that traffic between containers fails."""
-    return (alarm.kind, alarm.part) == (AlarmKind.LINK, "mtu") or (
-        alarm.kind == AlarmKind.MACHINE and alarm.part.startswith("tunnel-")
+    """Return True for an alarm that says that traffic to containers fails or is misrouted."""
+    return (
+        alarm.kind == AlarmKind.LAG
+        or (alarm.kind, alarm.part) == (AlarmKind.LINK, "mtu")
+        or (alarm.kind == AlarmKind.MACHINE and alarm.part.startswith("tunnel-"))
     )
+
+
+def _may_be_outage(alarm: Alarm) -> bool:
+    """Return True if a service is down, or may be unreachable because its node is."""
+    return alarm.severity == "now" or alarm.cause.startswith(f"{AlarmKind.NODE}:")
 
 
 class _CauseFinder:
@@ -99,17 +108,30 @@ class _CauseFinder:
 
     def _iter_workload_causes(self, alarm: Alarm, spec: Workload) -> Iterator[str]:
         yield from self._iter_machine_causes(spec)
+        if alarm.kind == AlarmKind.SERVICE:
+            for node in self._list_awaited_nodes(spec):
+                yield from (f"{kind}:{node}" for kind in _NODE_FAILURE_KINDS)
         if alarm.kind in (AlarmKind.ERRORS, AlarmKind.TASK):
             yield from (other.id for other in self._alarms.values() if _breaks_traffic(other))
-        for dependency in self._iter_dependencies(spec):
+        record = self._state.services.get(spec.name) or self._state.tasks.get(spec.name)
+        for dependency in iter_needed_services(self._state, spec, record.owner if record else ""):
             for kind in (AlarmKind.SERVICE, AlarmKind.ERRORS):
                 other = self._alarms.get(f"{kind}:{dependency.name}")
                 # An outage explains any failure, but HTTP errors explain only other errors.
-                if other and other.severity == "now" and kind in (AlarmKind.SERVICE, alarm.kind):
+                if other and _may_be_outage(other) and kind in (AlarmKind.SERVICE, alarm.kind):
                     yield other.id
             # A database that cannot write still passes its health check.
             for volume in persistent_volumes(dependency):
                 yield self._find_full_volume(volume.name)
+
+    def _list_awaited_nodes(self, spec: Workload) -> list[str]:
+        """Return the nodes that must act before the service has all its replicas."""
+        allocs = self._state.active_allocs_of_service(spec.name)
+        nodes = [alloc.node for alloc in allocs if alloc.status != "healthy"]
+        for volume in persistent_volumes(spec):
+            if record := self._state.volumes.get(volume.name):
+                nodes += [record.node, record.move.to] if record.move else [record.node]
+        return nodes
 
     def _iter_machine_causes(self, spec: Workload) -> Iterator[str]:
         if not (self._full or self._exhausted):
@@ -131,20 +153,6 @@ class _CauseFinder:
             ):
                 yield self._full.get((container.node, holds), "")
             yield from (cause for node, cause in self._exhausted if node == container.node)
-
-    def _iter_dependencies(self, spec: Workload) -> Iterator[ServiceSpec]:
-        """Yield the services that a workload needs, directly or not, the nearest first."""
-        seen, pending = {spec.name}, [spec]
-        for current in pending:
-            for name in (
-                *getattr(current, "depends_on", ()),
-                *referenced_service_names(current),
-                *getattr(current, "forward_auth_services", ()),
-            ):
-                if name not in seen and (dependency := self._state.live_spec(name)):
-                    seen.add(name)
-                    pending.append(dependency)
-                    yield dependency
 
     def _find_full_volume(self, name: str) -> str:
         record = self._state.volumes.get(name)
