@@ -146,6 +146,28 @@ def test_migration_on_a_cut_off_node_runs_once_and_decides_the_commit(
     stories.run_story(make_migration_story(exit_code, ends_while_cut_off=ends_while_cut_off))
 
 
+def test_migration_that_lost_its_database_with_the_link_runs_again() -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story = SourceStory(recorder)
+        first, second = (node.name for node in story.world.present[:2])
+        database = service("db", nodes=(first,))
+        migrate = task("migrate", TAG_OK, run="before", depends_on=("db",), nodes=(second,))
+        story.push(database)
+        recorder.until(lambda: story.source.status == "synced")
+        commit = story.push(database, tasks=(migrate,))
+        run, node = story.cut_off_first_run()
+        node.containers.by_alloc[run.id].mark_exited(ContainerExit(1, oom=False))
+        story.world.heal()
+        recorder.until(lambda: story.source.status == "failing" or len(story.state.runs) == 2)
+        assert story.source.status != "failing"
+        (again,) = story.state.runs.keys() - {run.id}
+        recorder.until(lambda: story.state.runs[again].status == "running")
+        node.containers.by_alloc[again].mark_exited(ContainerExit(0, oom=False))
+        recorder.until(lambda: story.source.applied == commit)
+
+    stories.run_story(tell)
+
+
 def test_command_of_the_alarm_gives_up_the_run_and_the_source_continues() -> None:
     def tell(recorder: stories.StoryRecorder) -> None:
         story = SourceStory(recorder)

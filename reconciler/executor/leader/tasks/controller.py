@@ -51,6 +51,7 @@ from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.diff import latest_secret_versions
+from reconciler.plan.needed_services import iter_needed_services
 from reconciler.plan.tasks import count_due_times, latest_due_time_ms, next_due_time_ms
 from reconciler.util.containment import await_contained
 
@@ -556,7 +557,8 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
                     return run
                 continue
             state = self.ctx.ledger.state
-            if late := not runs and find_late_result(state, self.ctx.current_deploy_record, change):
+            late = None if runs else find_late_result(state, self.ctx.current_deploy_record, change)
+            if late and (late.has_succeeded or not _has_needed_other_nodes(state, late)):
                 reuse = c.ReuseRunResult(late.id, self.ctx.deploy_id)
                 rejections += not await self.ctx.try_propose_command(reuse)
                 continue
@@ -595,6 +597,15 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
             state, spec, change.digest, excluded_node=failed_node or change.node
         )
         return target if isinstance(target, str) else None
+
+
+def _has_needed_other_nodes(state: State, run: TaskRun) -> bool:
+    """Return True if a deploy's run may have failed only because its node was cut off."""
+    spec, deploy = state.task_specs.get(run.spec_hash), state.deploys.get(run.deploy)
+    if spec is None or deploy is None:
+        return False
+    names = {needed.name for needed in iter_needed_services(state, spec, deploy.origin.source)}
+    return any(a.service in names and a.node != run.node for a in state.allocations.values())
 
 
 def _may_be_retried(state: State, run: TaskRun) -> bool:
