@@ -22,7 +22,6 @@ from pathlib import Path
 import msgspec
 
 from tests.runner.parallel import ROOT, end_at_the_first_signal
-from tests.support.wait import raise_priority
 from tests.witness.faults import FAULTS
 from tests.witness.operations import OPERATIONS
 from tests.witness.quiet import list_false_alarms
@@ -72,7 +71,6 @@ def take_rounds(plans: list[RoundPlan], output: Path) -> Iterator[RoundPlan]:
 def run_cluster(plans: list[RoundPlan], checkout: Path | None, output: Path) -> None:
     """Run rounds on one cluster, which is replaced only if it does not recover."""
     end_at_the_first_signal()
-    raise_priority(os.getpid())
     site, cluster_count = None, 0
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as stack:
         for plan in take_rounds(plans, output):
@@ -145,8 +143,7 @@ def run_rounds(plans: list[RoundPlan], options: argparse.Namespace) -> bool:
 def run_quiet_period(options: argparse.Namespace) -> bool:
     logs = options.output / f"quiet-{os.getpid()}"
     logs.mkdir()
-    # The nodes get no priority over the load.
-    with run_site(options.checkout, logs, agent_nice=0) as site:
+    with run_site(options.checkout, logs) as site:
         problems = list_false_alarms(site, options.quiet * 60)
     print(
         *problems, f"{options.quiet} quiet minutes: {'FAILED' if problems else 'passed'}", sep="\n"

@@ -20,12 +20,24 @@ LARGE_PAGE_BYTES = 50_000
 ROWS_FILE = "/data/rows"
 
 
+idle_connections = []
+
+
 def query(sql, *parameters):
+    """Run a statement on a pooled connection, or on a new one if that is missing or broken."""
     import psycopg
 
+    def run_on(connection):
+        rows = connection.execute(sql, parameters).fetchall()
+        idle_connections.append(connection)
+        return rows
+
+    with contextlib.suppress(IndexError, psycopg.OperationalError):
+        return run_on(idle_connections.pop())
     address = f"host=db.mill user=app dbname=shop password={os.environ['APP_PASSWORD']}"
-    with psycopg.connect(address, connect_timeout=8, tcp_user_timeout=8000) as connection:
-        return connection.execute(sql, parameters).fetchall()
+    return run_on(
+        psycopg.connect(address, autocommit=True, connect_timeout=8, tcp_user_timeout=8000)
+    )
 
 
 def insert_row(item):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -153,15 +154,19 @@ def _replace_disk(scene: Scene) -> Iterator[Inject]:
 
 @contextlib.contextmanager
 def _fill_disk(scene: Scene) -> Iterator[Inject]:
-    filler = scene.site.cluster.data_dir(scene.node) / "filler"
+    """Act as a program that takes all space, also what mill frees."""
+    filler, has_ended = scene.site.cluster.data_dir(scene.node) / "filler", threading.Event()
 
-    def inject() -> None:
-        with filler.open("wb") as file, contextlib.suppress(OSError):
-            os.posix_fallocate(file.fileno(), 0, 1 << 40)  # keeps the blocks that it gets
+    def keep_filling() -> None:
+        with filler.open("wb") as file:
+            while not has_ended.wait(0.2):
+                with contextlib.suppress(OSError):
+                    os.posix_fallocate(file.fileno(), 0, 1 << 40)  # keeps the blocks that it gets
 
     try:
-        yield inject
+        yield threading.Thread(target=keep_filling).start
     finally:
+        has_ended.set()
         filler.unlink(missing_ok=True)
 
 

@@ -47,7 +47,10 @@ class Observer:
             def do_POST(self) -> None:
                 message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 if message["began"]:
-                    record.notifications.append(Notification(time.monotonic(), message["title"]))
+                    notification = Notification(
+                        time.monotonic(), message["title"], message["level"]
+                    )
+                    record.notifications.append(notification)
                 self.send_response(204)
                 self.end_headers()
 

@@ -36,6 +36,7 @@ class Notification(NamedTuple):
 
     received_at: float
     title: str
+    level: str
 
 
 @dataclass

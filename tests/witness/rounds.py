@@ -199,7 +199,11 @@ class Round:
         self._check_most_urgent_alarm()
 
     def _check_outage_is_reported(self, outage_start: float) -> None:
-        received = [n for n in self.record.notifications if n.received_at > self.injected_at]
+        received = [
+            notification
+            for notification in self.record.notifications
+            if notification.received_at > self.injected_at and notification.level != "warning"
+        ]
         if received:
             self.result.notified_after_s = max(0, received[0].received_at - outage_start)
             self.site.log(

@@ -18,7 +18,7 @@ from tests.machines.cluster import LabCluster, MachineCommandError
 from tests.machines.lab import Lab
 from tests.proof.database_images import build_postgres_image
 from tests.proof.real_clients.images import build_python_image
-from tests.support.wait import NICE, poll_interval_s
+from tests.support.wait import poll_interval_s
 from tests.witness.observer import HOSTS, RECEIVER_ADDRESS, Observer
 from tests.witness.outside import FORGE, REGISTRY, STORE, STORE_KEY, Outside, run_outside
 
@@ -248,7 +248,7 @@ def run(*command: str | Path) -> None:
 
 
 @contextlib.contextmanager
-def run_site(checkout: Path | None, logs: Path, agent_nice: int = NICE) -> Iterator[Site]:
+def run_site(checkout: Path | None, logs: Path) -> Iterator[Site]:
     """Run the site with the mill of `checkout`, or with this one. Agents log to `logs`."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mill-witness-")))
@@ -256,7 +256,8 @@ def run_site(checkout: Path | None, logs: Path, agent_nice: int = NICE) -> Itera
         outside = stack.enter_context(run_outside(lab, directory))
         observer = stack.enter_context(contextlib.closing(Observer(lab)))
         trees = dict.fromkeys(NODES, checkout) if checkout else {}
-        cluster = LabCluster(lab, directory, REGISTRY, trees=trees, agent_nice=agent_nice)
+        # With a higher priority, the agents would starve their containers.
+        cluster = LabCluster(lab, directory, REGISTRY, trees=trees, agent_nice=0)
         site = Site(cluster, outside, observer)
         for node in NODES:
             (directory / f"agent-{node}.log").symlink_to(logs / f"node-{node}.log")
