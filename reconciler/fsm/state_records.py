@@ -1439,7 +1439,9 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     previous_stores: tuple[PreviousStoreBackups, ...] = added_in_format(12, ())
     rivals: tuple[RivalCluster, ...] = added_in_format(12, ())
     verification: BackupVerification | None = added_in_format(12, None)
-    """The last test of the newest backup that has been tested. It outlives that backup."""
+    """The result of the latest test of the newest tested backup. It is kept after that backup is
+    pruned.
+    """
     not_verified_reason: str = added_in_format(12, "")
     """Why a later test could not run."""
 

@@ -355,8 +355,8 @@ def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]
 
 
 def list_lasting_effects(rollback: Deploy) -> list[str]:
-    """Return those of a rollback's recorded warnings that say what it has not undone, or
-    which secrets went back.
+    """Return a rollback's recorded warnings about migrations that it has not undone, and about
+    secrets that returned to an older version.
     """
     return [
         *(text for text in rollback.warnings if _LASTING_EFFECT_RE.search(text)),

@@ -31,7 +31,9 @@ RolloutStrategy = Literal["surge", "rolling", "recreate"]
 WATCH_RESULT_FORMAT = 12
 """The first data format that extends a watch, records why it ended, and watches workers."""
 _OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
-"""How `describe_alloc_failure` begins if an agent has seen the program itself fail."""
+"""The prefixes of the reasons from `describe_alloc_failure` which show that the program itself has
+failed.
+"""
 
 
 class StrategyChoice(msgspec.Struct, frozen=True):

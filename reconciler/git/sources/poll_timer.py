@@ -13,7 +13,7 @@ than a short poll interval.
 class PollTimer:
     """Waits for a source's next poll. Setting `wake` ends the wait.
 
-    `next_poll_ms` is the wall time at which the wait ends otherwise, or 0 before the first one.
+    `next_poll_ms` is the wall time at which the wait times out, or 0 before the first wait.
     """
 
     def __init__(self) -> None:

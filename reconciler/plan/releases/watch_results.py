@@ -118,7 +118,9 @@ def _list_replaced_services(deploy: Deploy, owner: str = "") -> list[str]:
 
 
 def _record_watches(last_watches: dict[str, Deploy], deploy: Deploy, owner: str = "") -> None:
-    """Update the deploy that watched the running version of each service."""
+    """Record in `last_watches`, for each service, the deploy whose watch covers its running
+    version.
+    """
     for name in _list_replaced_services(deploy, owner):
         change = deploy.find_service_change(name)
         if change is not None and change.action == "update" and change.watch_ms:
