@@ -36,7 +36,7 @@ def warn_about_change_of_store(state: State) -> Iterator[str]:
     automatic = find_volumes_to_back_up_in_new_store(state)
     if automatic:
         yield (
-            f"this store has no recorded backup of {', '.join(automatic)}: mill starts one "
+            f"this store has no recorded backup of {', '.join(automatic)}: a backup starts "
             "automatically; keep the previous store until `mill volume list` shows it"
         )
     if others := [
