@@ -80,7 +80,8 @@ def check_for_old_volumes(log_dir: Path, state: State, node: str) -> MachineFaul
         name for name, item in state.volumes.items() if item.node == node and item.filled
     )
     if not names:
-        if node in state.nodes and not (log_dir / REJOIN_MARKER_FILE).exists():  # it has caught up
+        # An empty list is reliable only once the node has caught up with the log.
+        if node in state.nodes and not (log_dir / REJOIN_MARKER_FILE).exists():
             marker.unlink(missing_ok=True)
         return None
     return MachineFault(
