@@ -355,7 +355,7 @@ def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]
 
 
 def list_lasting_effects(rollback: Deploy) -> list[str]:
-    """Return a rollback's recorded warnings about migrations that it has not undone, and about
+    """Return a rollback's recorded warnings about changes that it has not undone, and about
     secrets that returned to an older version.
     """
     return [
