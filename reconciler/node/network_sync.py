@@ -61,9 +61,10 @@ SESSION_EXPIRY_S = 200.0
 active.
 """
 ACTIVE_TUNNEL_TIMEOUT_S, IDLE_TUNNEL_TIMEOUT_S = 15.0, 40.0
-"""How long a peer may send nothing before it is reported. Without a session, WireGuard requests one
-every 5 s while it has data to send, as the pings on the active tunnel are; otherwise only with each
-keepalive.
+"""How long a suspect peer may send nothing before it is reported. Without a session, WireGuard
+requests one every 5 s while it has data to send, as the pings on the active tunnel are; otherwise
+only with each keepalive. A peer becomes suspect after as long without an answer to pings, so the
+alarm takes twice the active timeout, plus the check intervals: see docs/reference/machines.md.
 """
 
 
