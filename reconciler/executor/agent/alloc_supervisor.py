@@ -377,6 +377,9 @@ class AllocSupervisor:
                 restarts=request.restarts,
                 exit_code=exit_status.code if exit_status else None,
                 oom=exit_status.oom if exit_status else False,
+                timed_out=exit_status is not None
+                and exit_status.code != 0
+                and _has_exited_after_timeout(request, exit_status) is True,
             )
         actor.report = actor.with_local_restarts(actor.report)
         self._launch(actor)
@@ -764,7 +767,9 @@ class AllocRunner(msgspec.Struct):
                 exit_code=exit_status.code,
                 oom=exit_status.oom,
                 tail=await self._read_tail(),
-                timed_out=self.timed_out,
+                # The timer of an agent that was frozen fires before it learns of an earlier exit.
+                timed_out=self.timed_out
+                and _has_exited_after_timeout(request, exit_status) is not False,
                 since_start_s=since_start_s,
                 healthy=self.report.healthy,
             )
@@ -863,6 +868,13 @@ class AllocRunner(msgspec.Struct):
                 await asyncio.sleep(STOP_RETRY_DELAY_S)
         self.has_container = False
         return exit_status
+
+
+def _has_exited_after_timeout(request: StartRequest, exit_status: ContainerExit) -> bool | None:
+    """Return whether a run exited only after its timeout, or None if that is not known."""
+    if exit_status.time_left_s is None:
+        return None
+    return exit_status.time_left_s <= request.stop_timeout_ms / 1000
 
 
 def _can_retry_on_full_disk(error: Exception, attempt: int, make_room: Callable[[], bool]) -> bool:

@@ -10,6 +10,7 @@ import re
 import shlex
 import shutil
 import socket
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Set
 from functools import partial
 from pathlib import Path
@@ -360,21 +361,26 @@ class NodeContainerRuntime:
     async def wait_for_exit(self, alloc: str) -> ContainerExit:
         """Wait for the container to exit. A missing container counts as killed."""
         try:
-            code = (await wait_for_container(self._client, alloc)).code
+            process_exit = await wait_for_container(self._client, alloc)
+            code, time_left_s = process_exit.code, self._measure_time_left(alloc, process_exit)
         except RuntimeNotFoundError:
-            code = KILLED_EXIT_CODE
+            code, time_left_s = KILLED_EXIT_CODE, None
         self._exited.add(alloc)
         if code != KILLED_EXIT_CODE:
             # The main process may have exited because a child was OOM-killed.
-            return ContainerExit(
-                code, oom=code != 0 and count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0
-            )
+            oom = code != 0 and count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0
+            return ContainerExit(code, oom, time_left_s)
         if alloc not in self._oom_killed and not count_oom_kills(f"{self._cgroup_prefix}/{alloc}"):
             await asyncio.sleep(OOM_EVENT_WAIT_S)
-        return ContainerExit(
-            code,
-            oom=alloc in self._oom_killed or count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0,
-        )
+        oom = alloc in self._oom_killed or count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0
+        return ContainerExit(code, oom, time_left_s)
+
+    def _measure_time_left(self, alloc: str, process_exit: containers.ProcessExit) -> float | None:
+        """Return how long before its deadline a run exited, which may have been long ago."""
+        deadline = self._logs.read_deadline(alloc)
+        if deadline is None or process_exit.at_ms <= 0:
+            return None
+        return deadline - time.monotonic() + time.time() - process_exit.at_ms / 1000
 
     async def terminate(self, alloc: str, grace_s: float) -> None:
         """Stop the container's processes, but keep its record and exit code."""
@@ -430,10 +436,12 @@ class NodeContainerRuntime:
             return ExistingContainer(
                 state.id, running=True, age_s=process_age_s(state.pid), volumes=volumes
             )
-        code = state.exit.code if state.exit else None
-        oom = bool(code) and count_oom_kills(f"{self._cgroup_prefix}/{state.id}") > 0
+        if state.exit is None:
+            return ExistingContainer(state.id, running=False)
+        oom = state.exit.code != 0 and count_oom_kills(f"{self._cgroup_prefix}/{state.id}") > 0
+        time_left_s = self._measure_time_left(state.id, state.exit)
         return ExistingContainer(
-            state.id, running=False, exit=None if code is None else ContainerExit(code, oom=oom)
+            state.id, running=False, exit=ContainerExit(state.exit.code, oom, time_left_s)
         )
 
     def get_health_probe_target(self, request: StartRequest) -> ProbeTarget:

@@ -22,10 +22,14 @@ class ContainerStartError(MillError):
 
 
 class ContainerExit(msgspec.Struct, frozen=True):
-    """A container's exit code, and whether it ran out of memory."""
+    """A container's exit code, and whether it ran out of memory.
+
+    `time_left_s`: how long before the end of its timeout and stop timeout a run exited, if known.
+    """
 
     code: int
     oom: bool
+    time_left_s: float | None = None
 
 
 class ExistingContainer(msgspec.Struct, frozen=True):

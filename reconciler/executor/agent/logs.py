@@ -38,7 +38,9 @@ from reconciler.executor.agent.logfile import (
 )
 from reconciler.executor.agent.logsearch import LogLineFilter, MatchContext
 from reconciler.executor.agent.singleton_lease import (
+    EXPIRED,
     mark_alloc_to_kill_on_lease_expiry,
+    read_lease_expiry,
     write_lease_expiry,
 )
 from reconciler.util.aligned_timers import sleep_until_next_tick
@@ -145,9 +147,17 @@ class LogStore:
         """Make the log writer process kill an allocation shortly after a delay, even if the agent
         is down. This gives the allocation a lease of its own, which nothing extends.
         """
-        lease_path = self._directory / _validate_alloc_id(alloc) / "deadline"
+        lease_path = self._deadline_path(alloc)
         write_lease_expiry(lease_path, time.monotonic() + delay_s)
         self.kill_alloc_on_lease_expiry(alloc, lease_path, cgroup)
+
+    def read_deadline(self, alloc: str) -> float | None:
+        """Return the monotonic time at which the delay of `kill_alloc_after` ends, or None."""
+        deadline = read_lease_expiry(self._deadline_path(alloc))
+        return None if deadline == EXPIRED else deadline
+
+    def _deadline_path(self, alloc: str) -> Path:
+        return self._directory / _validate_alloc_id(alloc) / "deadline"
 
     async def start_capturing_output(self, alloc: str) -> tuple[str, str]:
         """Start logging an allocation, and return the paths of its stdout and stderr FIFOs.
