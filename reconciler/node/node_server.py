@@ -60,6 +60,7 @@ from reconciler.executor.agent.server import (
     AgentServer,
     LeaderTermStore,
 )
+from reconciler.executor.agent.singleton_lease import link_lease_to
 from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts
 from reconciler.executor.builds.builder import ImageBuilder
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
@@ -773,6 +774,9 @@ class NodeServer:
             sync_stop_mark=self.restart_records.sync_stop_mark,
             make_room=self.disk_reserves.make_room,
             dependencies=self._create_dependency_gate(),
+            lease_path=link_lease_to(
+                lease_path_for(self.data / "allocs"), Path(self.config.run) / "lease"
+            ),
         )
         handlers: RpcHandlers = {
             HEALTHY_ALLOCS_RPC: supervisor.list_healthy_allocs,

@@ -80,6 +80,7 @@ class AllocSupervisor:
         sync_stop_mark: Callable[[str], Awaitable[None]] | None = None,
         make_room: Callable[[], bool] = lambda: False,
         dependencies: DependencyGate | None = None,
+        lease_path: Path | None = None,
     ) -> None:
         self._dependencies = dependencies
         self._make_room = make_room
@@ -89,7 +90,7 @@ class AllocSupervisor:
         self._missing: dict[str, int] = {}
         """Those among them whose container was gone at startup, with their local restarts."""
         self._are_acks_required = False
-        self._lease = SingletonLease(now, lease_path_for(requests_dir), lease_s)
+        self._lease = SingletonLease(now, lease_path or lease_path_for(requests_dir), lease_s)
         self.start_permits = StartPermits(send_report, now)
         self._runtime = runtime
         self._requests_dir = requests_dir

@@ -48,6 +48,24 @@ def write_lease_expiry(lease_path: Path, expires_at: float) -> None:
     temp_path.replace(lease_path)
 
 
+def link_lease_to(lease_path: Path, target: Path) -> Path:
+    """Move the lease to `target`, which is in memory, and return the path at which to write it.
+
+    It is renewed every second, which must not wait for a disk. A link remains at `lease_path`,
+    because running containers are marked with that path, and earlier versions use it.
+    """
+    link = lease_path.with_suffix(".link")
+    try:
+        if lease_path.resolve() != target.resolve():
+            write_lease_expiry(target, read_lease_expiry(lease_path))
+            link.unlink(missing_ok=True)
+            link.symlink_to(target.absolute())
+            link.replace(lease_path)
+    except OSError:
+        return lease_path
+    return target
+
+
 def mark_alloc_to_kill_on_lease_expiry(log_dir: Path, lease_path: Path, cgroup: str) -> None:
     """Mark an allocation to be killed when the node's lease expires, by recording the lease file
     and its cgroup in its log directory.

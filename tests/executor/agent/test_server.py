@@ -344,7 +344,7 @@ async def test_repeated_start_request_starts_nothing(tmp_path: Path) -> None:
 
 
 def test_term_store_persists_term_and_tolerates_disk_errors(tmp_path: Path) -> None:
-    LeaderTermStore(tmp_path / "agent.term").save(16)
+    LeaderTermStore(tmp_path / "agent.term", timeout_s=None).save(16)
     store = LeaderTermStore(tmp_path / "agent.term")
     assert store.load() == 16
     (tmp_path / "agent.term").write_text("garbage")

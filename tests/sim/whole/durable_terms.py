@@ -20,7 +20,7 @@ class PowerCutTermStore(LeaderTermStore):
     """
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path)
+        super().__init__(path, timeout_s=None)  # real time must not affect a simulation
         self._file = path
         self._durable: bytes | None = (
             None  # content that survives any power cut; None means no file
