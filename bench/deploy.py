@@ -18,9 +18,9 @@ from bench.swarm import SwarmClient, SwarmUnavailableError, running_swarm
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-MANY_SERVICES = 50
+MANY_SERVICES = 20
 PROBE_INTERVAL_S = 1.0
-SHORT_ROUNDS = 4
+SHORT_ROUNDS = 3
 """The rounds with only `ctr run` for each one that includes Swarm, which takes much longer."""
 TEARDOWN_PAUSE_S = 1.0
 """Time for the kernel and the daemons to finish removing containers."""

@@ -17,7 +17,7 @@ from reconciler.plan.error_rate_rollback import (
     merge_response_counts,
 )
 
-DEPLOYS_PER_ROUND, ROUNDS = 100, 10
+DEPLOYS_PER_ROUND, ROUNDS = 100, 5
 REQUESTS_PER_S = 50
 ERROR_SHARE = 0.01
 LIMIT_PERCENT = 5

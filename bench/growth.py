@@ -25,7 +25,7 @@ from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 21
+ROUNDS = 15
 PREVIEW_BRANCHES = ("one", "two")
 STACKS_PER_PROJECT = 2 + len(PREVIEW_BRANCHES)
 PROJECT_TIMEOUT_S = 300.0

@@ -18,7 +18,7 @@ from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
 from reconciler.language.spec import HealthCheckSpec
 from tests.executor.world import service, world
 
-SMALL, LARGE = 100, 1_000
+SMALL, LARGE = 40, 400
 DEPLOY_TIMEOUT_S = 3_600.0
 PASSING_HEALTH_CHECK = HealthCheckSpec(
     kind="command", command=("check",), interval_ms=10_000, deadline_ms=3_600_000

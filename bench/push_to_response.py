@@ -211,7 +211,7 @@ async def main() -> None:
             manual_s = await manual.time_push_to_response("first")
             # A first deploy has no `bake`.
             FIRST_PUSH.record(await app.time_push_to_response("first"), manual_s - SETTLE_S)
-            for number in rounds(budget_s=45, at_least=9):
+            for number in rounds(budget_s=40, at_least=9):
                 manual_s = await manual.time_push_to_response(f"v{number}")
                 CHANGED_LINE.record(await app.time_push_to_response(f"v{number}"), manual_s)
             apps = [

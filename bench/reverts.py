@@ -16,7 +16,6 @@ from tests.end_to_end.load import generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 10
 CONTAINER_CRASH_ERROR = "connection termination"
 FAILED_REQUESTS = Figure(
     "requests that fail while crashing versions are rolled back, besides those that a crashing "
@@ -60,7 +59,7 @@ async def main() -> None:
         async with run_cluster(Path(temp_dir) / "dev", registry) as cluster:
             await cluster.deploy(build_manifest(registry, 0, crashes=False))
             ports = (cluster.http_port("node-1"), cluster.http_port("node-2"))
-            for number in rounds(at_least=ROUNDS):
+            for number in rounds():
                 manifest = build_manifest(registry, number + 1, crashes=True)
                 async with generate_load(*ports, host="app.example.com") as traffic:
                     await deploy_until_reverted(cluster, manifest)

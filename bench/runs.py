@@ -20,7 +20,7 @@ from bench.verdicts import Summary, summarize
 EXIT_INTERRUPTED = 130
 TRIAL_FLAG = "--trial"
 RUN_TIMEOUT_S = 600
-"""A benchmark that hangs must not hold up the others. The longest needs about four minutes."""
+"""A benchmark that hangs must not hold up the others. The longest needs about five minutes."""
 BENCHMARKS = (
     "push_to_response",
     "deploy",
@@ -33,28 +33,28 @@ BENCHMARKS = (
     "reverts",
     "false_reverts",
     "sources",
-    "builds",
-    "pushes",
-    "edge",
-    "certificates",
-    "slow_clients",
     "service_names",
     "forward",
     "idle_pool",
     "backups",
-    "moves",
     "logs",
     "log_export",
     "cli",
     "screen",
     "idle",
+    "large_deploy",
+    "growth",
     "language",
     "plan",
     "schedules",
-    "large_deploy",
-    "growth",
+    "builds",
+    "pushes",
+    "moves",
+    "edge",
+    "certificates",
+    "slow_clients",
 )
-"""In the order of the page. `growth` is last, because its cleanup keeps the kernel busy."""
+"""In the order of the page: those with headlines, those with targets, and the rest."""
 
 
 def run_and_store(store: RoundStore, name: str, arguments: Sequence[str] = ()) -> bool:

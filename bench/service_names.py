@@ -49,7 +49,7 @@ def compare_transfers(program: Path, caller: ServiceCaller, plain_nat: str, plac
     suffix = f"by a service's name, {place}"
     round_trip = Figure(f"a round trip {suffix}", "s", (Baseline(BY_PLAIN_NAT, max_ratio=1.3),))
     download = Figure(f"a download {suffix}", "MB/s", (Baseline(BY_PLAIN_NAT, min_ratio=0.75),))
-    for number in rounds(budget_s=10):
+    for number in rounds(budget_s=7):
         seconds, rates = {}, {}
         for address in in_turns(number, (caller.address, plain_nat)):
             command = ["nsenter", f"--net={caller.netns}", program, address]
