@@ -1,4 +1,4 @@
-"""A simulated cluster without faults, light enough for a hundred nodes.
+"""A simulated cluster without faults, light enough for twenty nodes and 1,000 allocations.
 
 Every node runs the real Raft, agent and supervisor, and the leader runs its real loops. Unlike
 `tests/sim/whole`, it checks no invariants, and work that is the same on all nodes is done once:

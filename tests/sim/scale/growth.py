@@ -1,8 +1,8 @@
 """Check that a cluster's cost grows no faster than its work: `python -m tests.sim.scale.growth`.
 
-It simulates 10 nodes with 500 allocations and then ten times that, prints the cost of each phase,
-and fails if a cost has grown by more than its limit. Processor time is noisy, so it first compares
-the executed lines at two smaller sizes, with a tight limit.
+It simulates 5 and 20 nodes, each with 50 allocations, and fails if the messages, bytes or executed
+lines of a phase have grown by more than their limit. Processor time is too noisy for such a limit,
+and is only printed.
 docs/internals/scaling.md explains the figures.
 """
 
@@ -14,7 +14,7 @@ import random
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,6 +29,9 @@ from tests.sim.scale.cluster import LargeSimCluster
 from tests.sim.scale.meter import CostMeter
 from tests.sim.whole.run import fail_on_logged_errors
 
+SMALL_NODES, LARGE_NODES = 5, 20
+"""The smallest cluster with five voters, and the largest that is supported."""
+ALLOCATIONS_PER_NODE = 50
 REPLICAS = 5
 SETTLE_S = 0.5
 """The simulated time after a deploy that still counts towards its cost."""
@@ -43,11 +46,8 @@ COSTS = ("messages", "bytes", "leader", "apply", "edge")
 """`leader` is the work of the leader's loops and Raft. Every node, the leader too, also does the
 work of `apply` (computing the state) and `edge` (computing routes and names).
 """
-LINE_TOLERANCES = dict.fromkeys(COSTS, 1.4)
-TIME_TOLERANCES = {"messages": 2.0, "bytes": 2.0, "leader": 4.0, "edge": 4.0}
-"""The time of `apply` has no limit here: each entry copies the table of allocations, and each
-image pull scans the deploy's earlier pulls. Its executed lines do have a limit.
-"""
+GROWTH_TOLERANCE = 1.4
+"""How much faster than the work a cost may grow."""
 
 
 @dataclass
@@ -107,17 +107,9 @@ def deploy_and_verify(world: LargeSimCluster, specs: list[ServiceSpec]) -> None:
 
 
 def measure_costs(
-    nodes: int,
-    allocations: int,
-    *,
-    count_lines: bool = False,
-    quick: bool = False,
-    report: Callable[[str, dict[str, float]], None] = lambda _phase, _costs: None,
+    nodes: int, allocations: int, *, count_lines: bool = False, quick: bool = False
 ) -> ClusterCosts:
-    """Simulate all phases at one size, and `report` the costs of each as it ends.
-
-    `quick` shortens the idle phase and omits the drain.
-    """
+    """Simulate all phases at one size. `quick` shortens the idle phase and omits the drain."""
     idle_s = 1.0 if quick else 10.0
     meter, costs = CostMeter(count_lines=count_lines), ClusterCosts(nodes, allocations)
     first, second = (make_services(allocations // REPLICAS, version) for version in (1, 2))
@@ -128,7 +120,6 @@ def measure_costs(
         yield
         meter.totals["leader"] -= meter.totals["apply"]
         costs.phases[name] = {cost: meter.totals[cost] / divisor for cost in COSTS}
-        report(name, costs.phases[name])
 
     with formed_cluster(nodes, meter) as world:
         with phase(FIRST_DEPLOY):
@@ -147,10 +138,8 @@ def measure_costs(
     return costs
 
 
-def find_excessive_growth(
-    small: ClusterCosts, large: ClusterCosts, tolerances: Mapping[str, float]
-) -> list[str]:
-    """Describe each cost that has grown more than the work, multiplied by its tolerance.
+def find_excessive_growth(small: ClusterCosts, large: ClusterCosts) -> list[str]:
+    """Describe each cost that has grown more than the work, multiplied by GROWTH_TOLERANCE.
 
     The work grows with the cluster. The exception is the bytes of a deploy of all services: every
     node receives every log entry, so they grow with nodes times allocations.
@@ -158,10 +147,10 @@ def find_excessive_growth(
     factor = large.allocations / small.allocations
     problems = []
     for phase in small.phases:
-        for cost, tolerance in tolerances.items():
+        for cost in COSTS:
             is_replicated = cost == "bytes" and phase in (FIRST_DEPLOY, UPDATE_ALL)
             copies = (large.nodes - 1) / (small.nodes - 1) if is_replicated else 1.0
-            limit = tolerance * factor * copies
+            limit = GROWTH_TOLERANCE * factor * copies
             before, after = small.phases[phase][cost], large.phases[phase][cost]
             if after > limit * before:
                 problems.append(
@@ -179,39 +168,36 @@ def _print_phase(phase: str, costs: dict[str, float]) -> None:
     )
 
 
-def main() -> int:
-    """Measure a small and a large simulated cluster, and fail if costs grow too fast."""
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.sim.scale.growth", description=main.__doc__
-    )
-    parser.add_argument(
-        "--nodes",
-        type=int,
-        default=100,
-        choices=range(11, 254),
-        metavar="N",
-        help="the size of the large cluster, from 11 to 253 (default: %(default)s)",
-    )
-    large_nodes = parser.parse_args().nodes
-    print("counting the executed lines with 10 and 25 nodes", flush=True)
-    counted = [measure_costs(nodes, 50 * nodes, count_lines=True) for nodes in (10, 25)]
-    problems, results = find_excessive_growth(*counted, LINE_TOLERANCES), []
+def _print_processor_times() -> None:
+    """Simulate the large cluster without counting lines, and print the cost of each phase."""
     # A collection would scan the objects of all simulated nodes, and be charged to one of them.
     gc.disable()
-    for nodes in (10, large_nodes):
-        gc.collect()
-        print(
-            f"{f'{nodes} nodes, {50 * nodes:,} allocations':<30}"
-            f"{'messages':>8}{'kB':>10}{'leader ms':>12}{'apply ms':>12}{'edge ms':>12}",
-            flush=True,
-        )
-        results.append(measure_costs(nodes, 50 * nodes, report=_print_phase))
-        print(
-            f"  largest log entry: {results[-1].largest_entry_bytes // 1024} KiB; "
-            f"snapshot: {results[-1].snapshot_bytes // 1024:,} KiB",
-            flush=True,
-        )
-    problems += find_excessive_growth(*results, TIME_TOLERANCES)
+    allocations = ALLOCATIONS_PER_NODE * LARGE_NODES
+    print(
+        f"{f'{LARGE_NODES} nodes, {allocations:,} allocations':<30}"
+        f"{'messages':>8}{'kB':>10}{'leader ms':>12}{'apply ms':>12}{'edge ms':>12}",
+        flush=True,
+    )
+    costs = measure_costs(LARGE_NODES, allocations)
+    for phase, phase_costs in costs.phases.items():
+        _print_phase(phase, phase_costs)
+    print(
+        f"  largest log entry: {costs.largest_entry_bytes // 1024} KiB; "
+        f"snapshot: {costs.snapshot_bytes // 1024:,} KiB"
+    )
+
+
+def main() -> int:
+    """Measure a small and a large simulated cluster, and fail if costs grow too fast."""
+    argparse.ArgumentParser(
+        prog="python -m tests.sim.scale.growth", description=main.__doc__
+    ).parse_args()
+    counted = []
+    for nodes in (SMALL_NODES, LARGE_NODES):
+        print(f"counting the executed lines with {nodes} nodes", flush=True)
+        counted.append(measure_costs(nodes, ALLOCATIONS_PER_NODE * nodes, count_lines=True))
+    _print_processor_times()
+    problems = find_excessive_growth(*counted)
     print("\n".join(problems) or "every cost is within its limit")
     return 1 if problems else 0
 

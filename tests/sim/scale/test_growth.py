@@ -1,4 +1,4 @@
-"""The work of a simulated cluster grows no faster than its size. `make soak` runs 100 nodes."""
+"""The work of a simulated cluster grows no faster than its size. `make soak` runs 20 nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.raft.settings_and_members import AddLearner, Membership, apply_membership_change
 from tests.fsm.machine import make_cluster, make_service
 from tests.sim.scale.growth import (
-    LINE_TOLERANCES,
     SETTLE_S,
     find_excessive_growth,
     formed_cluster,
@@ -31,7 +30,7 @@ def test_executed_lines_messages_and_bytes_grow_no_faster_than_the_cluster() -> 
         measure_costs(nodes, 15 * nodes, count_lines=True, quick=True) for nodes in (3, 9)
     )
     assert all(costs["leader"] and costs["messages"] for costs in small.phases.values())
-    assert find_excessive_growth(small, large, LINE_TOLERANCES) == []
+    assert find_excessive_growth(small, large) == []
 
 
 def test_one_more_service_beside_400_allocations_scans_them_only_a_few_times() -> None:
