@@ -15,7 +15,7 @@ import shutil
 import subprocess
 import tarfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -58,13 +58,14 @@ def install_docker() -> None:
             )
 
 
-def _start_engine(directory: Path, cgroup: str) -> subprocess.Popen[bytes]:
-    directory.mkdir(parents=True)
-    with (directory / "log").open("wb") as log:
+def start_engine(directory: Path, cgroup: str, netns: str = "") -> subprocess.Popen[bytes]:
+    """Start dockerd in the network namespace at the path `netns`, or in a new one."""
+    directory.mkdir(parents=True, exist_ok=True)
+    network = ["nsenter", f"--net={netns}", "unshare"] if netns else ["unshare", "--net"]
+    with (directory / "log").open("ab") as log:
         return subprocess.Popen(
             [
-                "unshare",
-                "--net",
+                *network,
                 "--mount",
                 "--pid",
                 "--fork",
@@ -83,12 +84,23 @@ def _start_engine(directory: Path, cgroup: str) -> subprocess.Popen[bytes]:
         )
 
 
+def pack_executables(files: Mapping[str, bytes]) -> bytes:
+    """Return a tar archive of executable files by path, which the engine can import as an image."""
+    raw = io.BytesIO()
+    with tarfile.open(fileobj=raw, mode="w") as tar:
+        for path, contents in files.items():
+            entry = tarfile.TarInfo(path)
+            entry.size, entry.mode = len(contents), 0o755
+            tar.addfile(entry, io.BytesIO(contents))
+    return raw.getvalue()
+
+
 @contextlib.asynccontextmanager
 async def running_swarm(directory: Path) -> AsyncIterator[SwarmClient]:
     """Yield a single-node swarm that has the test image, and remove it afterwards."""
     install_docker()
     cgroup = f"/mill-bench-{os.getpid()}"
-    engine = _start_engine(directory, cgroup)
+    engine = start_engine(directory, cgroup)
     try:
         transport = httpx.AsyncHTTPTransport(uds=str(directory / "s"))
         async with httpx.AsyncClient(
@@ -106,7 +118,7 @@ async def running_swarm(directory: Path) -> AsyncIterator[SwarmClient]:
     finally:
         engine.kill()  # This also kills everything in its PID namespace.
         engine.wait()
-        await asyncio.to_thread(_remove_cgroups, cgroup)
+        await asyncio.to_thread(remove_cgroups, cgroup)
 
 
 class SwarmClient:
@@ -245,16 +257,10 @@ class SwarmClient:
         """Import the test server as an image and return its id, which avoids any
         registry lookup.
         """
-        raw = io.BytesIO()
-        with tarfile.open(fileobj=raw, mode="w") as tar:
-            entry = tarfile.TarInfo("server")
-            program = compile_server()
-            entry.size, entry.mode = len(program), 0o755
-            tar.addfile(entry, io.BytesIO(program))
         result = await self._client.post(
             "/images/create",
             params={"fromSrc": "-", "changes": 'ENTRYPOINT ["/server"]'},
-            content=raw.getvalue(),
+            content=pack_executables({"server": compile_server()}),
             headers={"Content-Type": "application/x-tar"},
         )
         at = result.raise_for_status().text.index("sha256:")
@@ -269,7 +275,7 @@ class SwarmClient:
         return result.json() if result.content else None
 
 
-def _remove_cgroups(cgroup: str) -> None:
+def remove_cgroups(cgroup: str) -> None:
     """Remove the empty cgroups that the engine leaves behind."""
     for root in Path("/sys/fs/cgroup").glob(f"**{cgroup}"):
         directories = sorted((p for p in root.rglob("*") if p.is_dir()), reverse=True)
