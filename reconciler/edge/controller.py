@@ -32,6 +32,7 @@ from reconciler.edge.envoy.tcp_udp_ports import (
 from reconciler.edge.envoy.upstreams import http_cluster_name
 from reconciler.edge.envoy.xds import RDS, AdsServer, XdsPublishResult, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.hang_detector import CHECK_INTERVAL_S, HangDetector
 from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
 from reconciler.edge.rejections import EnvoyRejections
 from reconciler.edge.routing_table import (
@@ -112,11 +113,17 @@ class EdgeController:
         certificates: HostCertificateCache | None = None,
         logins: BasicAuthCredentialsCache | None = None,
         nat: ServiceNatController | None = None,
+        hang_check_interval_s: float = CHECK_INTERVAL_S,
     ) -> None:
         self._nat = nat
         self._logins = logins
         self._certificates = certificates
         self._supervisor = EnvoySupervisor(envoy, ads, on_change)
+        self._hangs = HangDetector(
+            {"Envoy": self._supervisor.check_response, "the DNS process": dns.check_response},
+            on_change,
+            hang_check_interval_s,
+        )
         self._builder = builder
         self._dns = dns
         self._on_change = on_change
@@ -169,7 +176,7 @@ class EdgeController:
         """The reason why Envoy or DNS is not serving the newest cluster state, or "" if
         both are.
         """
-        return self._supervisor.error or self._error
+        return self._supervisor.error or self._hangs.error or self._error
 
     @property
     def envoy_upgrade_blocked_reason(self) -> str:
@@ -239,6 +246,7 @@ class EdgeController:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._supervisor.run())
+                group.create_task(self._hangs.run())
                 group.create_task(self._watch_drains())
                 group.create_task(self._ports.poll_unavailable_ports())
                 group.create_task(self._ipv6.poll_closed_ports())

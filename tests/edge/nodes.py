@@ -59,7 +59,7 @@ class EdgeNode:
         self.identity = issue_tls_identity(self.authority, "node-1", names=(HOST, PLAIN_HOST))
         return self
 
-    def start(self, log: FakeLedger) -> None:
+    def start(self, log: FakeLedger, **options: float) -> None:
         self.log, self.builder = log, XdsResourceBuilder(self.ingress, self.identity)
         self.edge = EdgeController(
             self.envoy,
@@ -69,6 +69,7 @@ class EdgeNode:
             self._wake,
             self.certificates,
             self.logins,
+            **options,
         )
         self._task = asyncio.create_task(self.edge.run(log))
 

@@ -24,6 +24,7 @@ from reconciler.language.spec import Route
 from reconciler.pki.certificates import certificate_fingerprint, create_ca, issue_tls_identity
 from reconciler.util.asyncio_helpers import completes_within
 from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_address
+from tests.edge.companions import companion_pids
 from tests.edge.dns.lookups import build_dns_zone
 from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction, start_web_service
 from tests.edge.states import (
@@ -155,6 +156,26 @@ async def test_killed_envoy_restarts_with_full_configuration(node: EdgeNode) -> 
     node.log.write(without_service(node.log.state, "web"))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
+    await web.backend.kill_node()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("program", ["Envoy", "the DNS process"])
+async def test_frozen_process_is_reported_although_nothing_changes(
+    node: EdgeNode, shared_dns: tuple[Path, object], program: str
+) -> None:
+    web = await start_web_service()
+    node.start(FakeLedger(web.state), hang_check_interval_s=0.1)
+    await node.wait_until_confirmed()
+    await node.envoy.wait_until_ready()
+    assert node.edge.last_error == ""
+    (pid,) = [node.envoy.pid] if program == "Envoy" else companion_pids(shared_dns[0])
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        await node.wait_until(lambda edge: f"{program} does not respond" in edge.last_error)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    await node.wait_until(lambda edge: edge.last_error == "")
     await web.backend.kill_node()
 
 

@@ -152,6 +152,11 @@ class DnsProcess:
                     at=str(self._directory),
                 ) from error
 
+    async def check_response(self) -> None:
+        """Send the newest zone again. Raises DnsAckTimeoutError unless the process responds."""
+        if self._newest is not None:
+            await self.publish(self._newest.index, self._newest.zone)
+
     async def close(self) -> None:
         """Disconnect from the DNS process without stopping it. It keeps serving the last zone that
         it received.

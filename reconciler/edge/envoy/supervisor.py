@@ -148,6 +148,11 @@ class EnvoySupervisor:
         ]
         return {ip for item in counts for ip, _ in item}
 
+    async def check_response(self) -> None:
+        """Raise EnvoyError if an Envoy that has finished starting does not respond."""
+        if self._serving.is_set() and not self.error:
+            await self._envoy.admin_request("/ready")
+
     def pids(self) -> list[int]:
         """Return the PIDs of the current and the draining Envoy."""
         return [pid for envoy in self._processes() if (pid := envoy.pid) is not None]
