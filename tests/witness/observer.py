@@ -46,10 +46,8 @@ class Observer:
         class Receiver(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if message["began"]:
-                    notification = Notification(
-                        time.monotonic(), message["title"], message["level"]
-                    )
+                if ids := {a["id"] for root in message["began"] for a in (root, *root["so"])}:
+                    notification = Notification(time.monotonic(), message["title"], ids)
                     record.notifications.append(notification)
                 self.send_response(204)
                 self.end_headers()

@@ -36,7 +36,7 @@ class Notification(NamedTuple):
 
     received_at: float
     title: str
-    level: str
+    alarm_ids: set[str]
 
 
 @dataclass

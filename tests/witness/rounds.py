@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import random
-import re
 import shlex
 import threading
 import time
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -199,10 +199,15 @@ class Round:
         self._check_most_urgent_alarm()
 
     def _check_outage_is_reported(self, outage_start: float) -> None:
+        serious = {
+            alarm["id"]
+            for alarm in self._list_new_alarms()
+            if alarm["severity"] != "soon" and not is_about_past_event(alarm)
+        }
         received = [
             notification
             for notification in self.record.notifications
-            if notification.received_at > self.injected_at and notification.level != "warning"
+            if notification.received_at > self.injected_at and notification.alarm_ids & serious
         ]
         if received:
             self.result.notified_after_s = max(0, received[0].received_at - outage_start)
@@ -214,7 +219,7 @@ class Round:
                 "W1", f"requests failed for {NOTIFICATION_LIMIT_S} s without a notification"
             )
         check = self.site.mill(self.scene.bystander, "status", "--check")
-        if not check.returncode or all(a["severity"] == "soon" for a in self._list_new_alarms()):
+        if not (check.returncode and serious):
             self._report("W1", "requests fail, but no new alarm fails `mill status --check`")
 
     def _list_new_alarms(self) -> list[Alarm]:
@@ -261,13 +266,17 @@ class Round:
         """Run the first command of an alarm that has not been run yet, and confirm it."""
         for alarm in self.alarms:
             line = alarm["line"]
-            if line.startswith("mill ") and line not in self.result.advice:
-                self.site.log(f"following the advice of {alarm['id']}, because {problem}")
-                self.result.advice.append(line)
-                result = self.site.mill(self.scene.bystander, *shlex.split(line)[1:])
-                if result.returncode and re.search(r"--yes\b", result.stderr):
-                    self.site.mill(self.scene.bystander, *shlex.split(line)[1:], "--yes")
-                return
+            if not line or line in self.result.advice:
+                continue
+            self.site.log(f"following the advice of {alarm['id']}, because {problem}")
+            self.result.advice.append(line)
+            program, *args = shlex.split(line)
+            if program == "mill":
+                if "--yes" in self.site.mill(self.scene.bystander, *args).stderr:
+                    self.site.mill(self.scene.bystander, *args, "--yes")
+            elif program == "rm" and Path(*args).is_relative_to(self.site.cluster.directory):
+                Path(*args).unlink()
+            return
 
     def _check_overlaps(self) -> None:
         for role in ("worker", "migrate", "report"):

@@ -160,9 +160,15 @@ class Site:
         return max(self.get(f"volumes/{volume}", via)["backups"], key=lambda row: row["at"])["id"]
 
     def read_rows(self, volume: str) -> set[str]:
-        status, body = self.observer.fetch(1, "GET", HOSTS[volume], "/rows")
-        if status != 200:
-            raise MachineCommandError(f"the rows of {volume} cannot be read: {status} {body}")
+        """Return a volume's rows. PostgreSQL opens its port a moment before it accepts queries."""
+        body = {}
+
+        def read() -> bool:
+            body.update(self.observer.fetch(1, "GET", HOSTS[volume], "/rows")[1])
+            return "rows" in body
+
+        if not wait_for(read, 10):
+            raise MachineCommandError(f"the rows of {volume} cannot be read: {body}")
         return set(body["rows"])
 
     def force_election(self) -> None:
