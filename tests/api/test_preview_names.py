@@ -7,16 +7,15 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.preview_removal import remove_preview
 from reconciler.executor.leader.previews import preview_namespace
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
+from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source, TaskChange
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
-from reconciler.language.spec import Volume
+from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
 from reconciler.plan.preview_names import plan_volume_release
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
@@ -160,11 +159,18 @@ async def test_volume_that_an_older_version_let_production_use_outlives_the_prev
 ) -> None:
     state = shop.ledger.state
     assert plan_volume_release(state) is None
-    key = state.live_revision("web").spec_hash
-    spec = replace(state.specs[key], volumes=(Volume(name="data-v2", path="/d", size_bytes=1),))
-    release = plan_volume_release(replace(state, specs={**state.specs, key: spec}))
-    assert release is not None
-    await shop.ledger.propose_command(release)
+    volume = Volume(name="data-v2", path="/d", size_bytes=1)
+    spec = TaskSpec(name="export", image="r.test/a:1", volumes=(volume,))
+    key = spec_hash(spec)
+    change = TaskChange(
+        task="export", action="create", spec_hash=key, digest="sha256:1", to_revision=1
+    )
+    for command in (  # admission would evict the preview first
+        c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"),
+        c.StartDeploy(changes=(), tasks=(change,), origin=DeployTrigger(), budget_ms=60_000),
+    ):
+        await shop.ledger.propose_command(command)
+    await shop.ledger.wait_until(lambda now: not now.running_deploys())
     await remove_preview(shop.ledger, shop.deploys.start, "shop-v2")
     assert shop.ledger.state.volumes["data-v2"].folder == state.volumes["data-v2"].folder
 

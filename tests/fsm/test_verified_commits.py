@@ -116,3 +116,12 @@ def test_commit_that_a_hotfix_masks_is_not_promoted_until_it_has_run_without_it(
     discarded = first, hotfix, masked, deploy(600, "b")
     assert list_promotable("b", 699, *discarded, has_hotfix=False) == "a"
     assert list_promotable("b", 700, *discarded, has_hotfix=False) == "ba"
+
+
+def test_commit_with_an_interrupted_watch_is_promoted_only_once_the_next_watch_has_ended() -> None:
+    interrupted = deploy(0, "a", watch_ended_early=True)
+    restart = deploy(200, "", origin=DeployTrigger(kind="restart"))
+    watched = replace(restart, watch_until_ms=200 + WATCH_MS)
+    assert list_promotable("a", 250, interrupted, has_hotfix=False) == ""
+    assert list_promotable("a", 250, interrupted, watched, has_hotfix=False) == ""
+    assert list_promotable("a", 300, interrupted, restart, has_hotfix=False) == "a"

@@ -18,7 +18,7 @@ from reconciler.fsm.backup_contents import (
 )
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import BackupSnapshot, Task
+from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, Task
 from reconciler.language.spec import (
     EnvVar,
     SecretRef,
@@ -145,6 +145,38 @@ def test_later_restore_by_a_user_runs_no_migration_but_warns() -> None:
     cluster.submit(c.ActivateRestoredVolume("db", "u", backup=old.state.backups["db"].snapshots[0]))
     assert "task schema" not in statuses(cluster)
     assert "mill run schema" in warn_about_migrations_newer_than_data(cluster.state, "db")[0]
+
+
+def rebuild_before_migration(*, drill: bool = False) -> PlanningCluster:
+    """Return a rebuild whose data lacks the migration `schema`."""
+    old = running(database("db"))
+    add_task(old, "schema", "db")
+    back_up(old)
+    run_task(old, "schema")
+    return rebuild(old, drill=drill)
+
+
+def test_migration_waits_for_a_deploy_of_its_database() -> None:
+    cluster = rebuild_before_migration()
+
+    def list_tasks_to_start() -> list[str]:
+        items = assess_rebuild(cluster.state, cluster.state.time_ms)
+        return [item.name for item in items if item.start_on]
+
+    assert list_tasks_to_start() == ["schema"]
+    changes = cluster.plan(database("db"), build=2).changes
+    cluster.submit(c.StartDeploy(changes=changes, origin=DeployTrigger(), budget_ms=60_000))
+    assert list_tasks_to_start() == []
+
+
+@pytest.mark.parametrize(("drill", "status"), [(False, "ok"), (True, "failed")])
+def test_manual_repeat_of_a_failed_migration_completes_a_rebuild_but_not_a_drill(
+    drill: bool, status: str
+) -> None:
+    cluster = rebuild_before_migration(drill=drill)
+    run_task(cluster, "schema", exit_code=1)
+    run_task(cluster, "schema")
+    assert statuses(cluster)["task schema"] == status
 
 
 def with_secret(spec: ServiceSpec, key: str, secret: str) -> ServiceSpec:

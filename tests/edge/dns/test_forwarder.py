@@ -154,9 +154,11 @@ def test_resolv_conf_without_nameserver_defaults_to_localhost() -> None:
     assert parse_resolv_conf("search example.com\n") == (("127.0.0.1", 53),)
 
 
-@pytest.mark.parametrize("has_uplink", [True, False])
+@pytest.mark.parametrize(
+    ("uplink_answer", "own"), [("192.0.2.7", ["192.0.2.7"]), ("127.0.1.1", []), ("", [])]
+)
 async def test_machines_own_name_never_resolves_to_loopback(
-    has_uplink: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    uplink_answer: str, own: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first server stands for systemd-resolved, and the second for the server behind it."""
     local = {
@@ -169,7 +171,7 @@ async def test_machines_own_name_never_resolves_to_loopback(
     stub, uplink = next_loopback_address(), next_loopback_address()
     (tmp_path / "hosts").write_text("127.0.0.1 localhost Web.example.com web # own\n\n")
     (tmp_path / "stub").write_text(f"nameserver {stub}\n")
-    if has_uplink:
+    if uplink_answer:
         (tmp_path / "uplink").write_text(f"nameserver {uplink}\n")
     monkeypatch.setattr(own_host_names, "HOSTS_FILE", tmp_path / "hosts")
     monkeypatch.setattr(own_host_names, "UPLINK_RESOLV_CONF", tmp_path / "uplink")
@@ -178,7 +180,7 @@ async def test_machines_own_name_never_resolves_to_loopback(
         stub: ScriptedNameServer(
             lambda q: reply_with_address(local[str(q.question[0].name)])(q), 0
         ),
-        uplink: ScriptedNameServer(reply_with_address("192.0.2.7"), 0),
+        uplink: ScriptedNameServer(reply_with_address(uplink_answer), 0),
     }
     async with AsyncExitStack() as stack:
         for address, server in servers.items():
@@ -189,5 +191,4 @@ async def test_machines_own_name_never_resolves_to_loopback(
         forwarder = DnsForwarder((), frozenset())
         queries = (dns.message.make_query(name, "A").to_wire() for name in local)
         answers = [list_addresses(await forwarder.forward(query, False)) for query in queries]
-    own = ["192.0.2.7"] if has_uplink else []
     assert answers == [own, own, ["127.0.0.1"], ["127.0.1.1"], ["127.0.0.1"]]

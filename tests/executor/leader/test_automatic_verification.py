@@ -14,9 +14,17 @@ from reconciler.alarms.volume_rules import evaluate_backup_alarms
 from reconciler.executor.leader.volumes import automatic_verification
 from reconciler.executor.leader.volumes.automatic_verification import AutomaticVerificationLoop
 from reconciler.executor.rpc.messages import Heartbeat, MachineUsage, VolumeSpaceReport
-from reconciler.language.spec import VERIFY_NEVER_MS
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import BackupStore, EncryptedText
+from reconciler.language.spec import VERIFY_NEVER_MS, Device
 from reconciler.plan.backup_verification import find_backup_to_verify, find_verification_problem
 from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
+from tests.executor.virtual_time import enable_virtual_time
+from tests.executor.world import LoopClock
+from tests.plan.test_rebuild_with_old_data import back_up, rebuild
+from tests.plan.test_volume_recovery import database, running
+from tests.support.fake_replica import memory_ledger
+from tests.support.wait import wait_until
 
 __all__ = ["backup_harness"]
 GB = 10**9
@@ -153,3 +161,38 @@ async def test_running_test_yields_to_a_command_and_a_lost_backup_fails(site: Si
     path.unlink()
     site.memory_free_bytes = 8 * GB
     assert "not found" in await site.until_tested(snapshot)
+
+
+async def test_temporary_instance_gets_no_device_of_the_running_service(site: Site) -> None:
+    cluster = site.harness.cluster
+    devices = (Device(path="/dev/ttyUSB0", target="/dev/ttyUSB0"),)
+    spec = replace(cluster.ledger.state.live_spec("db"), devices=devices, privileged=True)
+    assert (await cluster.has_ended(await cluster.deploy(spec, scale=True))).outcome == "deployed"
+    site.runtime.failing_probes.add("db")  # keeps the instance running
+    await site.back_up()
+    await wait_until(lambda: bool(site.runtime.running), "the temporary instance runs")
+    (instance,) = site.runtime.running.values()
+    assert (instance.devices, instance.privileged) == ((), False)
+
+
+async def test_no_test_is_attempted_until_a_restore_is_finished() -> None:
+    enable_virtual_time()
+    old = running(database("db"))
+    back_up(old)
+    state = rebuild(old).state
+    store = BackupStore(location="/srv/backups", password=EncryptedText(b"", b""))
+    ledger, replica = memory_ledger(LoopClock())
+    replica.machine.state = replace(state, index=0, store=store, backups=old.state.backups)
+
+    async def is_attempted() -> bool:  # without a heartbeat, an attempt only records a reason
+        return await ledger.wait_until_or_timeout(
+            60, lambda state: bool(state.backups["db"].not_verified_reason)
+        )
+
+    loop = asyncio.create_task(AutomaticVerificationLoop(ledger, None, lambda _: None, str).run())
+    try:
+        assert not await is_attempted()
+        await ledger.propose_command(c.FinishRestore())
+        assert await is_attempted()
+    finally:
+        loop.cancel()

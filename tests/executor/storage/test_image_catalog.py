@@ -95,6 +95,9 @@ async def test_tag_is_resolved_at_the_first_mirror_that_has_it(
                     silent_url = f"http://127.0.0.1:{silent.getsockname()[1]}"
                     await ledger.propose_command(c.SetRegistryMirrors(host, (silent_url,)))
                     digest = await catalog.resolve_tag_to_digest(f"{host}/web:v1", login)
+                    # The HTTP client's own, longer timeout would say "is not responding".
+                    with pytest.raises(ImagePullError, match=f"{silent_url} failed: timed out"):
+                        await catalog.resolve_tag_to_digest(f"{host}/web:v3", login)
                 assert digest == newer.digest
 
             await ledger.propose_command(c.SetRegistryMirrors(host, (silent_url, mirror)))

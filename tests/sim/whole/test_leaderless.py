@@ -135,6 +135,31 @@ def test_reboot_starts_the_service_and_leader_waits_until_it_is_healthy() -> Non
     play(story, DB)
 
 
+def test_replicas_that_all_refuse_connections_are_restarted_one_at_a_time() -> None:
+    def story(scene: DeployedService) -> None:
+        scene.lose_quorum()
+        scene.advance(LONGER_THAN_ANY_WAIT_S)
+        containers = scene.node.containers.by_alloc
+        old = dict(containers)
+        assert len(old) == 2
+
+        def count_restarted() -> int:
+            return sum(containers.get(alloc) is not old[alloc] for alloc in old)
+
+        for container in old.values():
+            container.serves_at_s = float("inf")
+        scene.recorder.until(lambda: count_restarted() > 0)
+        (first,) = (alloc for alloc in old if containers.get(alloc) is not old[alloc])
+        scene.recorder.until(lambda: first in containers)
+        containers[first].serves_at_s = scene.recorder.world.now_s + 3
+        scene.advance(2.5)
+        assert count_restarted() == 1
+        scene.recorder.until(lambda: count_restarted() == 2)
+
+    health = replace(WEB.health, kind="tcp", command=())
+    play(story, replace(WEB, replicas=2, nodes=("n1",), health=health))
+
+
 def _lose_election(scene: DeployedService) -> None:
     scene.recorder.world.kill(scene.recorder.wait_for_leader())
 

@@ -14,6 +14,7 @@ from reconciler.alarms.rules import evaluate_alarms
 from reconciler.api.server.node_health_view import NodeHealthView
 from reconciler.edge.routing_table import exclude_endpoints_in_networks
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.leader.nodes.lag_monitor import MAX_EDGE_LAG_S
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import Volume
@@ -69,6 +70,20 @@ def log_port_is_blocked(recorder: stories.StoryRecorder) -> None:
 
 def test_node_without_the_log_raises_an_alarm_and_gets_no_containers() -> None:
     stories.run_story(log_port_is_blocked)
+
+
+def test_nodes_keep_taking_containers_if_all_of_them_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        world = recorder.world
+        recorder.wait_for_leader()
+        monkeypatch.setattr("tests.sim.whole.process.EDGE_DELAYS_S", (3600.0,))
+        change = c.SetRegistryMirrors("docker.io", ("https://mirror.example.com",))
+        assert send(recorder, lambda process: process.ledger.propose_command(change)) is None
+        wait(recorder, MAX_EDGE_LAG_S + 15)
+        assert {f"lag:{name}" for name in world.all_nodes} <= list_alarms(recorder).keys()
+        assert all(node.is_schedulable for node in world.cluster_invariants.newest.nodes.values())
+
+    stories.run_story(tell)
 
 
 def cut_leader_from_database(
