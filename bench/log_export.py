@@ -6,13 +6,14 @@ without a `log_export` block, whose receiver runs in the benchmark's process.
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 import time
 from functools import partial
 from pathlib import Path
 
 from bench.figures import Figure, rounds, run_benchmark
-from bench.processes import cpu_s, measure_core_percent
+from bench.processes import cpu_s, measure_extra_core_percent
 from tests.end_to_end.conftest import run_cluster
 from tests.images.build import push_image, server_image
 from tests.images.registry import local_registry
@@ -20,8 +21,8 @@ from tests.log_export.fake_receiver import FakeReceiver
 from tests.support.wait import wait_until
 
 LINES_PER_S = 1_000
-BASELINE_S, EXPORT_S = 1.0, 4.0
-"""The second is a multiple of the export's interval of 2 s."""
+EXPORT_S = 4.0
+"""A multiple of the export's interval of 2 s."""
 EXPORT_COST = Figure(f"exporting {LINES_PER_S:,} log lines a second", "% of a core", limit=2)
 SERVICE = """service "loud" {
   image = "REG/web:v1"
@@ -36,23 +37,24 @@ variables {
 async def main() -> None:
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name) / "images") as url:
         push_image(url, "web", "v1", server_image("v1"))
+        registry = url.removeprefix("http://")
         async with (
             FakeReceiver().listen() as receiver,
-            run_cluster(Path(name) / "dev", url.removeprefix("http://"), nodes=1) as cluster,
+            run_cluster(Path(name, "exporting"), registry, nodes=1) as cluster,
+            run_cluster(Path(name, "plain"), registry, nodes=1) as plain,
         ):
-            await cluster.deploy(SERVICE)
-            node_cpu_s = partial(cpu_s, cluster.pid("node-1"))
-            baselines = [await measure_core_percent(node_cpu_s, BASELINE_S) for _ in rounds()]
+            await asyncio.gather(cluster.deploy(SERVICE), plain.deploy(SERVICE))
+            clocks = [partial(cpu_s, item.pid("node-1")) for item in (cluster, plain)]
             await cluster.deploy(f'log_export "bench" {{ url = "{receiver.url}" }}')
             # The earlier lines are sent first, at once.
             await wait_until(
                 lambda: receiver.records and time.time_ns() - receiver.records[-1].time_ns < 1e9
             )
-            for baseline in baselines:
+            for _ in rounds():
                 count_before = len(receiver.records)
-                exporting = await measure_core_percent(node_cpu_s, EXPORT_S)
+                percent = await measure_extra_core_percent(*clocks, EXPORT_S)
                 lines_per_s = (len(receiver.records) - count_before) / EXPORT_S
-                EXPORT_COST.record((exporting - baseline) * LINES_PER_S / lines_per_s)
+                EXPORT_COST.record(percent * LINES_PER_S / lines_per_s)
 
 
 if __name__ == "__main__":

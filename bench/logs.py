@@ -80,6 +80,7 @@ async def measure_follow_lag(cluster: EndToEndCluster) -> None:
         lag_s = 0.0
         for count in range(LINES_PER_ROUND):
             line = await reader.stdout.readline()
+            assert line, f"mill logs -f ended with exit code {await reader.wait()}"
             if count % 1000 == 0:
                 written_at = datetime.fromisoformat(line.split()[0].decode()).timestamp()
                 lag_s = max(lag_s, time.time() - written_at)
@@ -126,13 +127,14 @@ async def main() -> None:
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name) / "images") as url:
         publish_demo_images(url)
         async with run_cluster(Path(name) / "dev", url.removeprefix("http://"), nodes=1) as cluster:
-            await cluster.deploy(
+            steps = await cluster.deploy(
                 LOGGING_MANIFEST
                 % (
                     BURST_INTERVAL_MS,
                     round(SLEEP_OVERSHOOT_FACTOR * LINES_PER_S * BURST_INTERVAL_MS / 1000),
                 )
             )
+            assert steps[-1][0] == "done", steps[-1]
             await measure_follow_lag(cluster)
             # Read once, because the node may keep the memory of an earlier round.
             before_mb = memory_mb(cluster.pid("node-1"))

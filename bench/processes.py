@@ -18,11 +18,14 @@ def list_children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-async def measure_core_percent(read_cpu_s: Callable[[], float], duration_s: float) -> float:
-    """Wait, and return the share of a core by which `read_cpu_s` grew meanwhile."""
-    started_at, before_s = time.monotonic(), read_cpu_s()
+async def measure_extra_core_percent(
+    read_cpu_s: Callable[[], float], read_baseline_cpu_s: Callable[[], float], duration_s: float
+) -> float:
+    """Wait, and return the share of a core that one process used beyond another meanwhile."""
+    started_at, before_s = time.monotonic(), read_cpu_s() - read_baseline_cpu_s()
     await asyncio.sleep(duration_s)
-    return 100 * (read_cpu_s() - before_s) / (time.monotonic() - started_at)
+    extra_s = read_cpu_s() - read_baseline_cpu_s() - before_s
+    return 100 * extra_s / (time.monotonic() - started_at)
 
 
 def memory_mb(pid: int, kind: str = "Rss") -> float:

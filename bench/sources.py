@@ -19,7 +19,7 @@ from pathlib import Path
 import httpx
 
 from bench.figures import Figure, rounds, run_benchmark
-from bench.processes import cpu_s, list_children, measure_core_percent
+from bench.processes import cpu_s, list_children, measure_extra_core_percent
 from reconciler.api.client import Client
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
@@ -28,7 +28,7 @@ from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
 IDLE_SOURCES = 100
-BASELINE_S, POLL_INTERVAL_S = 1.0, 10.0
+POLL_INTERVAL_S = 10.0
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 WEBHOOK_DELAY = Figure("from a push with a webhook to the start of its deploy", "s", limit=1)
 POLLING_COST = Figure(
@@ -49,7 +49,15 @@ async def main() -> None:
         ):
             app = GitWorkTree(Path(name, "git", "app"))
             await _measure_webhook_delay(cluster, client, app, forge.url(app))
-            await _measure_polling_cost(cluster, client, forge, Path(name, "git"))
+        async with (
+            run_cluster(Path(name, "polling"), "", nodes=1) as cluster,
+            run_cluster(Path(name, "idle"), "", nodes=1) as idle,
+            cluster.client() as client,
+        ):
+            await _add_idle_sources(client, forge, Path(name, "git"))
+            clocks = [partial(_process_tree_cpu_s, item.pid("node-1")) for item in (cluster, idle)]
+            for _ in rounds():
+                POLLING_COST.record(await measure_extra_core_percent(*clocks, POLL_INTERVAL_S))
 
 
 async def _measure_webhook_delay(
@@ -65,11 +73,7 @@ async def _measure_webhook_delay(
         WEBHOOK_DELAY.record(await _wait_for_deploy(client, commit) - pushed_at)
 
 
-async def _measure_polling_cost(
-    cluster: EndToEndCluster, client: Client, forge: GitServer, repositories: Path
-) -> None:
-    node_cpu_s = partial(_process_tree_cpu_s, cluster.pid("node-1"))
-    baselines = [await measure_core_percent(node_cpu_s, BASELINE_S) for _ in rounds()]
+async def _add_idle_sources(client: Client, forge: GitServer, repositories: Path) -> None:
     for number in range(IDLE_SOURCES):
         repository = GitWorkTree(repositories / f"r{number}")
         repository.commit({"README": "nothing to run"})
@@ -79,8 +83,6 @@ async def _measure_polling_cost(
         return all(row.head for row in (await client.sources()).sources)
 
     await eventually(all_seen, 300.0)
-    for baseline in baselines:
-        POLLING_COST.record(await measure_core_percent(node_cpu_s, POLL_INTERVAL_S) - baseline)
 
 
 def _manifest(registry: str, version: object) -> str:
