@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -29,6 +30,15 @@ with open(os.environ["MILL_BENCH_ROUNDS_FILE"], "a") as file:
 raise SystemExit(int(exit_code))
 """
 """Records the values in the environment variable of its name, and exits with the last one."""
+LIST_HEADLINES = """
+import importlib
+from bench.runs import BENCHMARKS
+from bench.figures import Figure
+for name in BENCHMARKS:
+    for value in vars(importlib.import_module(f"bench.{name}")).values():
+        if isinstance(value, Figure) and value.is_headline:
+            print(value.what)
+"""
 RUNNER = """
 import os, pathlib, sys
 from bench.cleanup import run_and_clean_up, treat_termination_as_interrupt
@@ -49,6 +59,13 @@ def test_readme_repeats_figures_of_the_benchmark_page():
     for row in headlines:
         assert f"| {row['what']} | {row['mill']} " in page
         assert f"| {row['compared with']}" in page
+
+
+def test_benchmarks_import_and_have_ten_headlines_without_mills_own_terms():
+    # In another process, because a benchmark may change the product's constants.
+    output = subprocess.check_output([sys.executable, "-c", LIST_HEADLINES], cwd=ROOT, text=True)
+    assert len(set(output.splitlines())) == 10
+    assert not re.findall(r"\b(?:bake|watch|alloc\w*|edge|ledger|source)\b", output)
 
 
 def commit_all(root):
