@@ -2,16 +2,18 @@
 
 Run `python -m tests.proof.traffic`. Each has four replicas and is under load. An overloaded service
 must stay available, without restarts; a request that crashes the server may cost at most two
-replicas; downloads must survive a deploy; and WebSockets must work.
+replicas, and only the requests whose two attempts both met those; downloads must survive a deploy;
+and WebSockets must work.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import tempfile
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -72,6 +74,10 @@ class ProxiedSite(Protocol):
         """Return the number of replica exits since the latest deploy."""
         ...
 
+    async def count_drops_by_crashed_replicas(self, path: str) -> int:
+        """Return how many requests for `path` failed last at a replica that has since exited."""
+        ...
+
 
 class MillSite:
     """The test server as a mill service with default settings."""
@@ -94,6 +100,13 @@ class MillSite:
     async def has_ended(self) -> int:
         allocs = (await self._client.service("site")).allocations
         return sum(alloc.restarts if alloc.id in self._initial_allocs else 1 for alloc in allocs)
+
+    async def count_drops_by_crashed_replicas(self, path: str) -> int:
+        allocs = (await self._client.service("site")).allocations
+        crashed = {alloc.id for alloc in allocs if alloc.restarts}
+        rows = self._client.stream_access_log("site", status="5xx")
+        entries = [json.loads(row.line) async for row in rows]
+        return sum(entry["path"] == path and entry.get("alloc") in crashed for entry in entries)
 
 
 class HAProxySite:
@@ -135,6 +148,9 @@ class HAProxySite:
     async def has_ended(self) -> int:
         return self._exit_count
 
+    async def count_drops_by_crashed_replicas(self, path: str) -> int:
+        return 0  # it keeps no log, and its losses are only printed
+
     async def stop(self) -> None:
         await _stop_replicas(self._replicas)
         if self._proxy is not None:
@@ -175,8 +191,18 @@ async def wait_for_port(port: int) -> None:
             await asyncio.sleep(0.05)
 
 
-async def fetch_error(site: ProxiedSite, path: str) -> str:
-    """Request `path` and return a description of the failure, or "" for a complete 200 response."""
+class FailedRequest(NamedTuple):
+    """A request without a complete 200 response. `was_retried` is what Envoy's 503 says."""
+
+    description: str
+    sent_s: float
+    ended_s: float
+    was_retried: bool = False
+
+
+async def fetch_error(site: ProxiedSite, path: str) -> FailedRequest | None:
+    """Request `path` and return the failure, or None for a complete 200 response."""
+    sent_s = time.monotonic()
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
@@ -186,7 +212,7 @@ async def fetch_error(site: ProxiedSite, path: str) -> str:
                 )
                 head, _, body = (await reader.read(-1)).partition(b"\r\n\r\n")
     except (OSError, TimeoutError) as error:
-        return repr(error)
+        return FailedRequest(repr(error), sent_s, time.monotonic())
     length = next(
         (
             int(line[15:])
@@ -195,21 +221,26 @@ async def fetch_error(site: ProxiedSite, path: str) -> str:
         ),
         -1,
     )
-    return (
-        ""
-        if head[9:12] == b"200" and len(body) == length
-        else f"{head[:30]!r}, {len(body)} of {length} bytes"
+    if head[9:12] == b"200" and len(body) == length:
+        return None
+    return FailedRequest(
+        f"{head[:30]!r}, {len(body)} of {length} bytes: {body[:160]!r}",
+        sent_s,
+        time.monotonic(),
+        was_retried=head[9:12] == b"503" and b"retried and the latest reset reason" in body,
     )
 
 
 @contextlib.asynccontextmanager
-async def background_load(site: ProxiedSite, path: str, rate: float) -> AsyncIterator[list[str]]:
+async def background_load(
+    site: ProxiedSite, path: str, rate: float
+) -> AsyncIterator[list[FailedRequest]]:
     """Send `rate` requests per second.
 
     The yielded list contains the errors once the context exits.
     """
-    errors: list[str] = []
-    requests: list[asyncio.Task[str]] = []
+    errors: list[FailedRequest] = []
+    requests: list[asyncio.Task[FailedRequest | None]] = []
 
     async def generate() -> None:
         started = time.monotonic()
@@ -226,10 +257,18 @@ async def background_load(site: ProxiedSite, path: str, rate: float) -> AsyncIte
 
 
 class ScenarioResult(NamedTuple):
-    """The failed requests and the number of replica exits in one scenario."""
+    """The failed requests and the number of replica exits in one scenario.
+
+    `allowed_losses` counts the further failed requests that the manual allows.
+    """
 
     errors: list[str]
     exits: int
+    allowed_losses: int = 0
+
+
+def describe(failures: Iterable[FailedRequest | None]) -> list[str]:
+    return [failure.description for failure in failures if failure]
 
 
 async def run_overload(site: ProxiedSite) -> ScenarioResult:
@@ -237,17 +276,31 @@ async def run_overload(site: ProxiedSite) -> ScenarioResult:
     await site.deploy({"ONE_AT_A_TIME": "1", "WORK_MS": "500"})
     async with background_load(site, "/work", 12) as errors:
         await asyncio.sleep(20)
-    return ScenarioResult(errors, await site.has_ended())
+    return ScenarioResult(describe(errors), await site.has_ended())
 
 
 async def run_crash(site: ProxiedSite) -> ScenarioResult:
-    """Send one request that crashes the server."""
+    """Send one request that crashes the server.
+
+    It is retried once, and so crashes two replicas. Any other GET also has only one retry, and is
+    lost if both of its attempts meet those two. That happens in about one run of thirty.
+    """
     await site.deploy({"WORK_MS": "50"})
     async with background_load(site, "/work", 40) as errors:
         await asyncio.sleep(2)
-        await fetch_error(site, "/end")
+        crash = await fetch_error(site, "/end")
         await asyncio.sleep(8)
-    return ScenarioResult(errors, await site.has_ended())
+    assert crash is not None, "/end gets no response"
+    exits = await site.has_ended()
+    # Once the crashing request has failed, the proxy knows to avoid both replicas.
+    allowed = [
+        error
+        for error in errors
+        if error.was_retried and error.sent_s < crash.ended_s and error.ended_s > crash.sent_s
+    ]
+    if exits != 2 or len(allowed) != await site.count_drops_by_crashed_replicas("/work"):
+        allowed = []
+    return ScenarioResult(describe(e for e in errors if e not in allowed), exits, len(allowed))
 
 
 async def run_downloads(site: ProxiedSite) -> ScenarioResult:
@@ -258,7 +311,7 @@ async def run_downloads(site: ProxiedSite) -> ScenarioResult:
         await asyncio.sleep(2)
         await site.deploy({"ROUND": "2"})
         results = await asyncio.gather(*downloads)
-    return ScenarioResult([*errors, *filter(None, results)], await site.has_ended())
+    return ScenarioResult(describe([*errors, *results]), await site.has_ended())
 
 
 async def run_websocket(site: ProxiedSite) -> ScenarioResult:
@@ -280,7 +333,7 @@ async def run_websocket(site: ProxiedSite) -> ScenarioResult:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     missed += [] if await reader.readexactly(4) == sent else [f"not {sent!r}"]
                 await asyncio.sleep(0.1)
-    return ScenarioResult([*errors, *missed], await site.has_ended())
+    return ScenarioResult([*describe(errors), *missed], await site.has_ended())
 
 
 MAX_EXITS_BY_SCENARIO = {run_overload: 0, run_crash: 2, run_downloads: 0, run_websocket: 0}
@@ -288,7 +341,7 @@ MAX_EXITS_BY_SCENARIO = {run_overload: 0, run_crash: 2, run_downloads: 0, run_we
 
 
 async def main() -> int:
-    """Run the scenarios, and return 1 if mill loses a response or too many replicas."""
+    """Run the scenarios, and return 1 if mill loses too many responses or replicas."""
     missed = 0
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name) / "images") as url:
         publish_demo_images(url)
@@ -306,7 +359,7 @@ async def main() -> int:
                     for proxy_name, result in (("mill", mill_result), ("HAProxy", haproxy_result)):
                         print(
                             f"{scenario.__name__}, {proxy_name}: {len(result.errors)} answers "
-                            "lost, "
+                            f"lost ({result.allowed_losses} more after their only retry), "
                             f"{result.exits} replicas ended; {result.errors[:2] or ''}",
                             flush=True,
                         )
