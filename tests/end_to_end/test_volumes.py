@@ -12,6 +12,7 @@ from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.volumes import VolumeRow
 from reconciler.dev.cluster import terminate_node_processes
 from reconciler.errors import MillError
+from reconciler.raft.disk_and_quorum_recovery import OLD_DISK_MARKER_FILE
 from tests.end_to_end.conftest import EndToEndCluster, eventually, try_start_node
 from tests.end_to_end.test_volume_backups import publish_shell
 
@@ -70,6 +71,13 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
         assert await read_rows() == ["v1", "v2", "v2", "v2"]
         after = await client.volume("db")
         assert (after.node, after.copies[0].node) == (target_node, before.node)
+
+        marker = cluster.dev.data_dir / target_node / "log" / OLD_DISK_MARKER_FILE
+        marker.touch()  # as Raft does if the node's disk is an older copy
+        try:
+            await eventually(lambda: _has_warning(client, "lack later writes: db."))
+        finally:
+            marker.unlink(missing_ok=True)
 
         (volume_dir(cluster, after) / "much").write_bytes(b"x" * 900_000)
         await eventually(lambda: _has_warning(client, "volume db on"), 120)
