@@ -195,6 +195,25 @@ async def test_second_tab_scales_to_its_own_number_and_double_click_acts_once(
     assert "Scaled web to 3\u00a0replicas" in (await client.get("/deploys")).text
 
 
+@MODULE_EVENT_LOOP
+async def test_volume_is_marked_as_lost_only_on_the_node_that_the_page_showed(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+) -> None:
+    world = FormCluster(admission_cluster)
+    await world.prepare_calm_day()
+    await world.prepare_incident()
+    client = await sign_in(admission_cluster.cluster)
+    page = (await client.get("/volumes")).text.partition("/volumes/thumbs/forget")[2]
+    shown = re.search(r'name="expected" value="(.*?)"', page)[1]
+    for expected, status in ((shown.replace("node-3", "node-2"), 409), (shown, 303)):
+        assert world.node.state.volumes["thumbs"].node == "node-3"
+        form = {"typed": "thumbs", "expected": expected}
+        response = await client.post(
+            "/volumes/thumbs/forget", data=form, headers=same_origin_headers(client)
+        )
+        assert response.status_code == status
+
+
 async def test_form_returns_only_to_a_page_of_the_web_ui(cluster: ApiTestCluster) -> None:
     await SampleCluster(cluster).populate()
     client = await sign_in(cluster)
