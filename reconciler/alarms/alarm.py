@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 
 Severity = Literal["now", "failed", "soon"]
 SEVERITY_RANK: dict[Severity, int] = {"now": 0, "failed": 1, "soon": 2}
@@ -104,5 +104,5 @@ def group_by_root_cause(alarms: Iterable[Alarm]) -> list[list[Alarm]]:
 
 
 def _severity_sort_key(alarm: Alarm) -> tuple[int, bool, bool, int, str]:
-    rank, is_machine_fault = SEVERITY_RANK[alarm.severity], alarm.kind.traits.in_doctor
+    rank, is_machine_fault = SEVERITY_RANK[alarm.severity], get_alarm_traits(alarm.kind).in_doctor
     return rank, not is_machine_fault, not alarm.since_ms, alarm.since_ms, alarm.id

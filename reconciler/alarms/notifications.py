@@ -27,7 +27,9 @@ RESOLVE_DELAY_S, MAX_RESOLVE_DELAY_S = 300.0, 3_600.0
 RECURRENCE_WINDOW_MS = 24 * 3_600_000
 """An alarm that fires again within a day of being resolved counts as a recurrence."""
 MIN_RECOVERY_S = 60.0
-"""An outage that keeps returning sooner than this is one flapping problem."""
+"""An outage that keeps returning sooner than this is one flapping problem, until it also lasts this
+long.
+"""
 MAX_CAUSES, MAX_SYMPTOMS = 10, 5
 """Limits for one notification; further causes and symptoms are only counted."""
 MAX_RESOLVED = 100
@@ -86,8 +88,8 @@ class ObservedOutage(NamedTuple):
 class AlarmFirstAndLastSeen(msgspec.Struct):
     """When this leader first and last observed an alarm, by the monotonic clock.
 
-    `first_ms` is `first_s` by the wall clock. `outage` is the last period in which the alarm had
-    the severity `now`.
+    `first_ms` is `first_s` by the wall clock. `outage` is the last period in which the alarm may
+    have affected users.
     """
 
     first_s: float
@@ -98,7 +100,7 @@ class AlarmFirstAndLastSeen(msgspec.Struct):
     def observe(self, alarm: Alarm | None, now_s: float, now_ms: int) -> None:
         """Record the alarm as it is now, or None if it is absent."""
         outage = self.outage
-        if alarm is not None and alarm.severity == "now":
+        if alarm is not None and _may_affect_users(alarm):
             if outage is None and self.first_s == now_s:
                 # The outage may have begun under an earlier leader. Only these kinds of alarm have
                 # a stable start time that shows this.
@@ -169,7 +171,7 @@ def build_due_notification(
         ):
             continue
         is_new_outage = previous is not None and _is_new_outage(
-            root, previous, observations[root.id].outage, now_s - notify_delay_s
+            root, previous, observations[root.id].outage, now_s, notify_delay_s
         )
         # The stored severity is a plain string, but always one of the three severities.
         if (
@@ -219,8 +221,19 @@ def build_due_notification(
     )
 
 
+def _may_affect_users(alarm: Alarm) -> bool:
+    """Return True for an outage, or a machine's failure, which may break its ingress unnoticed."""
+    return alarm.severity == "now" or (
+        alarm.severity == "failed" and get_alarm_traits(alarm.kind).in_doctor
+    )
+
+
 def _is_new_outage(
-    alarm: Alarm, previous: SentNotification, outage: ObservedOutage | None, begun_by_s: float
+    alarm: Alarm,
+    previous: SentNotification,
+    outage: ObservedOutage | None,
+    now_s: float,
+    notify_delay_s: float,
 ) -> bool:
     """Return True if users are affected again, before the end of the last outage was announced.
 
@@ -228,13 +241,13 @@ def _is_new_outage(
     """
     return (
         outage is not None
-        and alarm.severity == previous.severity == "now"
+        and _may_affect_users(alarm)
         and not previous.over_ms
         and outage.start_ms > previous.at_ms
-        and outage.start_s <= begun_by_s
+        and now_s - outage.start_s >= notify_delay_s
         and (
             previous.times == 1
-            or outage.recovery_s >= MIN_RECOVERY_S
+            or max(outage.recovery_s, now_s - outage.start_s) >= MIN_RECOVERY_S
             or alarm.kind == AlarmKind.ERRORS
         )
     )

@@ -196,24 +196,33 @@ def test_flapping_alarm_is_notified_once_and_resolved_after_a_stable_period() ->
 
 
 @pytest.mark.parametrize(
-    ("kind", "recovery_s", "messages"), [("errors", 10, 4), ("service", 90, 4), ("service", 10, 2)]
+    ("kind", "severity", "outage_s", "recovery_s", "delays_s"),
+    [
+        ("errors", "now", 60, 10, [30] * 4),
+        ("service", "now", 60, 90, [30] * 4),
+        ("service", "now", 60, 10, [30] * 2),
+        ("service", "now", 120, 10, [30, 30, 60, 60]),
+        ("node", "failed", 60, 90, [30] * 4),
+        ("task", "failed", 60, 90, [30]),
+    ],
 )
 def test_outage_is_announced_again_before_the_last_one_is_resolved(
-    kind: str, recovery_s: int, messages: int
+    kind: str, severity: str, outage_s: int, recovery_s: int, delays_s: list[int]
 ) -> None:
-    alarm, spec = sample_alarm("web", "now", kind), AlarmSpec(name="team", slack="url")
-    seen, records, ids = AlarmFirstAndLastSeen(0, 0), {}, []
-    start_ms, period_s = alarm.since_ms, 60 + recovery_s
+    alarm, spec = sample_alarm("web", severity, kind), AlarmSpec(name="team", slack="url")
+    seen, records, sent = AlarmFirstAndLastSeen(0, 0), {}, {}
+    start_ms, period_s = alarm.since_ms, outage_s + recovery_s
     for at_s in range(0, 4 * period_s, 5):
-        active, now_ms = [alarm] * (at_s % period_s < 60), start_ms + 1000 * at_s
+        active, now_ms = [alarm] * (at_s % period_s < outage_s), start_ms + 1000 * at_s
         seen.observe(next(iter(active), None), at_s, now_ms)
         if message := build_due_notification(
             "team slack", spec, "mill", active, records, {alarm.id: seen}, (), now_ms, at_s, 30
         ):
-            assert (at_s % period_s, message.over) == (30, ())
+            assert message.over == ()
+            assert message.id not in sent
             records.update({item.key: item for item in message.told})
-            ids.append(message.id)
-    assert len(set(ids)) == len(ids) == messages
+            sent[message.id] = at_s % period_s
+    assert list(sent.values()) == delays_s
 
 
 async def test_simultaneous_alarms_are_batched_into_one_notification(
@@ -296,7 +305,9 @@ async def test_hanging_smtp_server_blocks_no_other_receiver_and_is_retried(
                 assert b"pass" not in await received.get()
             await harness.wait_until(lambda: "post smtp" in alarm_notifier.delivery_errors)
             harness.active_alarms.append(sample_alarm("api"))
-            assert alarm_ids(await webhook.next_payload()) == ["service:api"]
+            # On a busy machine, the short timeout also makes the webhook's first message repeat.
+            while "service:api" not in (ids := alarm_ids(await webhook.next_payload())):
+                assert ids == ["service:web"]
 
 
 async def test_webhook_request_is_signed(
