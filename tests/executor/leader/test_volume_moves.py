@@ -211,9 +211,7 @@ async def test_drain_moves_volumes(tmp_path: Path) -> None:
         assert steps[-1].phase == "done", steps
         assert [step.phase for step in steps if step.volume == "data"] == ["moving", "moved"]
         assert volume_record(w).node != source
-        await w.until(
-            lambda s: any(a.status == "healthy" for a in s.active_allocs_of_service("db"))
-        )
+        assert [a.status for a in w.ledger.state.active_allocs_of_service("db")] == ["healthy"]
         assert read_rows(w)[0] == first
 
 

@@ -26,6 +26,7 @@ from reconciler.fsm.commands import RecordDrift
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.backups import unhealthy_services_using_volume
 from reconciler.plan.drain import (
     drain_moves_in_progress,
     draining_nodes,
@@ -46,6 +47,10 @@ LEADER_TRANSFER_TIMEOUT_S = 10.0
 """How long to wait for a drained node to give up leadership before warning about it."""
 
 
+SERVICE_START_TIMEOUT_S = 60.0
+"""How long a drain waits for the services of a moved volume, before it ends with a warning."""
+
+
 class _DrainReporter(msgspec.Struct):
     """Produces the progress stream of one drain, reporting each step only once."""
 
@@ -55,6 +60,8 @@ class _DrainReporter(msgspec.Struct):
     blocked_volumes: Callable[[], Mapping[str, str]] = dict
     _volumes: dict[str, str] = msgspec.field(default_factory=dict)
     """Maps each volume on the node to its destination, or "" if that is not known yet."""
+    _moved_at: dict[str, float] = msgspec.field(default_factory=dict)
+    """When each volume arrived on another node, where its services must start again."""
     _started_at: float = 0.0
     _remaining: dict[str, str] = msgspec.field(default_factory=dict)  # allocation → its service
     # Allocation → its replacement's node.
@@ -140,6 +147,7 @@ class _DrainReporter(msgspec.Struct):
             self._volumes[name] = target or self._volumes.get(name, "")
         for name in sorted(self._volumes.keys() - local_volumes.keys()):
             del self._volumes[name]
+            self._moved_at[name] = self._now()
             record_now = state.volumes.get(name)
             yield NodeDrainProgress(
                 phase="moved",
@@ -170,6 +178,9 @@ class _DrainReporter(msgspec.Struct):
         for volume, reason in self.blocked_volumes().items():
             if volume in self._volumes and reason:
                 yield f"volume {volume} cannot move: {reason}"
+        for service, is_overdue in self._list_starting_services(state):
+            if is_overdue:
+                yield f"{service} is not healthy after its volume has moved: mill logs {service}"
         now_ms = self.ledger.clock.wall_ms()
         for pair in drain_moves_in_progress(state):
             if pair.retiring.node == self.name and is_drain_move_overdue(state, pair, now_ms):
@@ -183,6 +194,18 @@ class _DrainReporter(msgspec.Struct):
             and self._now() - self._started_at >= LEADER_TRANSFER_TIMEOUT_S
         ):
             yield f"{self.name} is still the leader: no other node can take over leadership now"
+
+    def _list_starting_services(self, state: State) -> list[tuple[str, bool]]:
+        """Return the services of moved volumes that are not healthy, and whether they are late."""
+        now = self._now()
+        return [
+            (
+                service,
+                now - at > SERVICE_START_TIMEOUT_S or now - self._started_at >= self.timeout_s,
+            )
+            for volume, at in self._moved_at.items()
+            for service in unhealthy_services_using_volume(state, volume)
+        ]
 
     def _allocs_due_for_capacity_check(self, state: State) -> list[Allocation]:
         """Return the node's next allocations to move, unless they were checked a moment ago.
@@ -201,7 +224,8 @@ class _DrainReporter(msgspec.Struct):
         elapsed = self._now() - self._started_at
         remaining = len(self._remaining)
         awaits_transfer = self._is_still_leader(state) and elapsed < LEADER_TRANSFER_TIMEOUT_S
-        if remaining == 0 and not self._volumes and not awaits_transfer:
+        awaits_start = not all(is_overdue for _, is_overdue in self._list_starting_services(state))
+        if remaining == 0 and not (self._volumes or awaits_transfer or awaits_start):
             return NodeDrainProgress(phase="done", node=self.name, left=0, elapsed=elapsed)
         if self.name not in draining_nodes(state):
             return NodeDrainProgress(
