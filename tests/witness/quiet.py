@@ -26,7 +26,9 @@ def list_false_alarms(site: Site, duration_s: float) -> list[str]:
 
     def has_ended() -> bool:
         for alarm in site.get("alarms")["alarms"]:
-            problems.setdefault(alarm["id"], f"alarm {alarm['id']}: {alarm['what']}")
+            if alarm["id"] not in problems:
+                problems[alarm["id"]] = f"alarm {alarm['id']}: {alarm['what']}"
+                site.log(problems[alarm["id"]])
         return not deploys.is_alive()
 
     with contextlib.ExitStack() as stack:

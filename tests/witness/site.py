@@ -75,8 +75,8 @@ task "migrate" {
 }
 
 task "report" {
-  image = "REGISTRY/app:base"; command = ["/app.py", "report", "100"]
-  schedule = "* * * * *"; overlap = "skip"; timeout = "110s"; memory = "64M"; cpu = 0.2
+  image = "REGISTRY/app:base"; command = ["/app.py", "report", "90"]
+  schedule = "* * * * *"; overlap = "skip"; timeout = "115s"; memory = "64M"; cpu = 0.2
 }
 
 alarm "team" { webhook = "hook"; key = "hook-key" }
