@@ -42,7 +42,7 @@ class HangDetector:
                 except MillError:
                     failures[name] += 1
             error = "; ".join(
-                f"{name} does not respond; if you end that process with SIGKILL, mill restarts it"
+                f"{name} does not respond; end that process with SIGKILL, and a new one starts"
                 for name, count in failures.items()
                 if count >= MAX_FAILED_CHECKS
             )
