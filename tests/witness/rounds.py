@@ -175,7 +175,10 @@ class Round:
 
     def _check_blame(self, source: dict[str, Any]) -> None:
         is_good = source["head"] == self.site.commit and "-" not in self.site.release
-        if source["status"] == "failing" and is_good and "after its switch" not in source["reason"]:
+        # A watch may roll back, and a reason that names the failing registry blames no commit.
+        excuses = ("after its switch", *(self.fault.names if self.fault.operations else ()))
+        is_excused = any(text in source["reason"] for text in excuses)
+        if source["status"] == "failing" and is_good and not is_excused:
             self._report("W2", f"a good commit is blamed: {source['reason']}")
 
     def _hold_fault(self) -> None:
