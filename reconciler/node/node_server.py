@@ -314,9 +314,15 @@ class NodeServer:
         )
         self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
         self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
+        self._loopback_api_listeners: list[socket.socket] = []
 
     async def run(self, stop: asyncio.Event) -> None:
         """Start all of the node's components, and serve until `stop` is set."""
+        local = self.config.local_peer
+        if not is_loopback(local.host):
+            # Commands on this machine then wait for the start, instead of being refused.
+            listener = socket.create_server((LOOPBACK, local.api_port), backlog=1024)
+            self._loopback_api_listeners.append(listener)
         self.replica.add_log_closed_callback(self._on_log_closed)
         older_disk = OlderDiskDetector(
             self.config.name, self.ledger, self.replica, self.data / "allocs"
@@ -625,11 +631,10 @@ class NodeServer:
             await api.start(host=local.host, port=local.api_port, plain=[webhook_socket])
             return
         identity_dir = self.data / "identity"
-        internal_listener = socket.create_server((LOOPBACK, local.api_port), backlog=1024)
         await api.start(
             host=local.host,
             port=local.api_port,
-            plain=[internal_listener, webhook_socket],
+            plain=[*self._loopback_api_listeners, webhook_socket],
             tls=create_server_tls_context(identity_dir / "cert.pem", identity_dir / "key.pem"),
         )
 
