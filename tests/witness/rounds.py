@@ -142,6 +142,8 @@ class Round:
         leader = site.cluster.leader()
         third = next(node for node in NODES if node not in (leader, database))
         site.log(f"the leader is node-{leader}, and the database is on node-{database}")
+        # If the migration is cut off together with its database, a second run cannot start.
+        site.migration_nodes = (leader, third) if self.plan.position == "migration" else NODES
         if self.plan.position == "database":
             return Scene(site, database, leader, third)
         return Scene(site, leader, third, database)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -71,6 +72,7 @@ service "worker" {
 task "migrate" {
   image = "REGISTRY/app:@release@"; command = ["/app.py", "migrate", "@migration_s@"]
   run = "before"; depends_on = ["db"]; timeout = "90s"; memory = "96M"; cpu = 0.2
+  nodes = @migration_nodes@
   env { RELEASE = "@release@"; APP_PASSWORD = "${secret(db.app)}" }
 }
 
@@ -104,6 +106,7 @@ class Site:
         self.release, self.commit, self._release_count = "", "", 0
         self.lost_rows: dict[str, set[str]] = {volume: set() for volume in VOLUMES}
         """Acknowledged rows that earlier rounds have lost, rightly or not."""
+        self.migration_nodes: tuple[int, ...] = NODES
         self._repository = outside.repositories / "app"
 
     def log(self, text: str) -> None:
@@ -142,6 +145,8 @@ class Site:
         dump = 'command = ["pg_dumpall", "-U", "postgres"]'  # 0.11.0 has no `dump`
         manifest = MANIFEST.replace("DUMP", dump if self.cluster.trees else 'dump = "postgres"')
         manifest = manifest.replace("@release@", self.release)
+        nodes = json.dumps([f"node-{node}" for node in self.migration_nodes])
+        manifest = manifest.replace("@migration_nodes@", nodes)
         (self._repository / "app.mill").write_text(
             manifest.replace("@migration_s@", f"{migration_s}")
         )
