@@ -136,14 +136,16 @@ class Round:
     def _choose_scene(self) -> Scene:
         site = self.site
         database = site.find_volume_node("db")
-        site.elect(*(node for node in NODES if node != database))
+        others = tuple(node for node in NODES if node != database)
+        # A second run of the migration needs the leader and the database, so they stay connected.
+        is_migration = self.plan.position == "migration"
+        site.migration_nodes = others if is_migration else NODES
+        site.elect(*((database,) if is_migration else others))
         if not wait_for(lambda: not find_remaining_problem(site), RECOVERY_LIMIT_S):
             raise MachineCommandError(f"before the round, {find_remaining_problem(site)}")
         leader = site.cluster.leader()
         third = next(node for node in NODES if node not in (leader, database))
         site.log(f"the leader is node-{leader}, and the database is on node-{database}")
-        # If the migration is cut off together with its database, a second run cannot start.
-        site.migration_nodes = (leader, third) if self.plan.position == "migration" else NODES
         if self.plan.position == "database":
             return Scene(site, database, leader, third)
         return Scene(site, leader, third, database)
