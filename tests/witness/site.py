@@ -27,8 +27,8 @@ NODES = (1, 2, 3)
 VOLUMES = tuple(HOSTS)
 DISK_SIZE = "4G"
 """The disks are sparse files, and are filled without writing."""
-MIGRATION_S = 25
-"""Longer than it takes to mark a node as down."""
+MIGRATION_S = 40
+"""Longer than it takes to mark a node as down, and to start the migration again elsewhere."""
 COMMAND_TIMEOUT_S = 480
 MANIFEST = """
 secret "db.admin" { generate = 32 }
