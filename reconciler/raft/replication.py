@@ -95,7 +95,9 @@ class LogReplication:
         self._stored_index: dict[str, int] = {}
         """By peer, a committed index that it had as this node's leader or follower, in any term."""
         self.first_leader_commit: int | None = None
-        """The commit index in the first message from a leader since the log was opened."""
+        """The first commit index of a leader's own term since the log was opened. Until then, a
+        leader that has just started does not know what is committed.
+        """
         self._incoming_snapshot = bytearray()
         self._incoming_from: tuple[str, int, int, int] | None = None  # peer, term, index, size
 
@@ -327,8 +329,6 @@ class LogReplication:
         if not self._accept_leader(peer, message.term):
             return
         self._remember_stored(peer, message.commit)
-        if self.first_leader_commit is None:
-            self.first_leader_commit = message.commit
         journal = raft.journal
         start = message.prev_index
         if start >= journal.first_index and not journal.has_entry(start, message.prev_term):
@@ -340,6 +340,8 @@ class LogReplication:
         # Indexes below the journal's first are in the snapshot, so they are committed and match.
         self._append_entries(message.entries)
         matched = start + len(message.entries)
+        if self.first_leader_commit is None and journal.has_entry(message.commit, message.term):
+            self.first_leader_commit = message.commit
         raft.advance_commit_index(min(message.commit, matched))
         if message.number:
             self._defer_ack(
