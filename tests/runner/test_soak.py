@@ -34,7 +34,9 @@ def test_every_part_refers_to_existing_modules_and_files() -> None:
         paths = [a for a in arguments if a.startswith(("tests/", "reconciler/"))]
         assert modules or paths, name
         for module in modules:
-            assert '"__main__"' in (ROOT / f"{module.replace('.', '/')}.py").read_text(), module
+            path = ROOT / module.replace(".", "/")
+            script = path / "__main__.py" if path.is_dir() else path.with_suffix(".py")
+            assert '"__main__"' in script.read_text(), module
         for path in paths:
             assert list(ROOT.glob(path)), path
 
