@@ -7,6 +7,7 @@ another architecture. Users run `mill buildkit install`.
 from __future__ import annotations
 
 import argparse
+import signal
 import sys
 from pathlib import Path
 
@@ -36,6 +37,8 @@ def main() -> int:
     except MillError as error:
         print(f"error: {error}; {error.hint}", file=sys.stderr)
         return 1
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
     if options.into:
         create_buildkitd_symlink(program, options.into)
     print(program)

@@ -67,7 +67,7 @@ class Demo:
         check: bool = True,
         cwd: str = ".",
     ) -> str:
-        """Run a command, print it and its output, and return the output."""
+        """Run a command, print it and each line of its output at once, and return the output."""
         print_line(f"$ {display_as or ' '.join(argv)}")
         program = MILL if argv[0] == "mill" else argv[0]
         child = await asyncio.create_subprocess_exec(
@@ -79,13 +79,24 @@ class Demo:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
-        stdout, _ = await child.communicate(stdin_text.encode())
-        output = stdout.decode().rstrip()
-        if output:
-            print_line(output)
+        assert child.stdin is not None
+        assert child.stdout is not None
+        child.stdin.write(stdin_text.encode())
+        child.stdin.close()
+        lines = []
+        try:
+            async for line in child.stdout:
+                lines.append(line.decode().rstrip())
+                print_line(lines[-1])
+        except BaseException:
+            with contextlib.suppress(ProcessLookupError):
+                child.terminate()
+            raise
+        finally:
+            await child.wait()
         if check and child.returncode:
             raise DemoError(f"{' '.join(argv)} exited with code {child.returncode}")
-        return output
+        return "\n".join(lines)
 
     async def run_quietly(self, *argv: str) -> None:
         """Run a command without printing anything."""
@@ -102,6 +113,7 @@ class Demo:
             cwd=self.directory,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C must not reach the command that deletes the cluster
         )
         stdout, errors = await child.communicate()
         if check and child.returncode:
@@ -146,10 +158,18 @@ class Demo:
             yield
             drain_task.cancel()
         finally:
-            with contextlib.suppress(ProcessLookupError):
-                child.send_signal(signal.SIGINT)
-            await child.wait()
-            await self.run_quietly(MILL, "dev", "--reset", "--volumes", "--data", "dev")
+            deleting = asyncio.create_task(self.delete_cluster(child))
+            try:
+                await asyncio.shield(deleting)
+            finally:
+                await deleting  # also if a signal arrives meanwhile
+
+    async def delete_cluster(self, dev: asyncio.subprocess.Process) -> None:
+        """Stop `mill dev`, and delete its containers, mounts and data."""
+        with contextlib.suppress(ProcessLookupError):
+            dev.send_signal(signal.SIGINT)
+        await dev.wait()
+        await self.run_quietly(MILL, "dev", "--reset", "--volumes", "--data", "dev")
 
     def manifest(self, tag: str = "v1", deadline: str = "") -> str:
         text = (DEMO_DIR / "app.mill").read_text().replace("registry.example.com", self.registry)
@@ -289,8 +309,27 @@ class Demo:
         await show_shop_stack(self)
 
 
+def cancel_at_first_signal() -> list[int]:
+    """Cancel the current task at the first SIGINT or SIGTERM, and return a list that receives the
+    signals. Later signals are only recorded, so that they cannot interrupt the cleanup.
+    """
+    task, received = asyncio.current_task(), list[int]()
+    assert task is not None
+
+    def cancel(number: int) -> None:
+        print_line("\nstopping: removing everything that the demo created...")
+        if not received:
+            task.cancel()
+        received.append(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, cancel, number)
+    return received
+
+
 async def main() -> int:
     started_at = time.monotonic()
+    signals = cancel_at_first_signal()
     try:
         check_prerequisites()
         with tempfile.TemporaryDirectory(prefix="mill-demo-") as directory:
@@ -310,6 +349,8 @@ async def main() -> int:
                 print_line("\n# start three empty nodes, and bring everything back")
                 async with demo.run_cluster():
                     await show_rebuild(demo, token)
+    except asyncio.CancelledError:
+        return 128 + signals[0]
     except Exception as error:  # noqa: BLE001  # a traceback does not help someone who tries mill
         print(f"error: {describe_failure(error)}", file=sys.stderr)
         return 1
