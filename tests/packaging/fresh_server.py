@@ -8,14 +8,18 @@ and a tmpfs at /run. The kernel and the cgroups are this machine's.
 from __future__ import annotations
 
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.runner.parallel import ROOT
+from tests.runner.parallel import ROOT, end_at_the_first_signal
+from tests.runner.soak import run_part
 
 SUITES = ("bookworm", "trixie")
+TARGETS = ("demo", "demo", "demo", "test")
+"""The demo is repeated, because a race may show in only some of its runs."""
 BASE_PACKAGES = "ca-certificates,git,make,python3"
 """What a user installs to get a checkout and run `make`."""
 HOST_SETTINGS = ("etc/hosts", "etc/resolv.conf", "etc/pip.conf")
@@ -58,20 +62,27 @@ def install_minimal_debian(suite: str, root: Path) -> None:
 
 def main(suites: list[str]) -> int:
     """Run both commands on each release, print the results, and return the exit code."""
-    exit_codes = {}
+    results = []
     for suite in suites:
         with tempfile.TemporaryDirectory(prefix="mill-fresh-", dir="/var/tmp") as directory:
             root = Path(directory, suite)
             install_minimal_debian(suite, root)
-            for target in ("demo", "test"):
-                enter = ["unshare", "--mount", "--propagation=private", "bash", "-ec"]
-                exit_codes[f"{suite}: make {target}"] = subprocess.call(
-                    [*enter, ENTER_ROOT_SCRIPT, "bash", root, target]
-                )
-    for name, code in exit_codes.items():
-        print(f"{name}: {'FAILED' if code else 'passed'}")
-    return int(any(exit_codes.values()))
+            script = Path(directory, "enter-root")
+            script.write_text(ENTER_ROOT_SCRIPT)
+            enter = ["unshare", "--mount", "--propagation=private", "bash", "-e", str(script)]
+            for target in TARGETS:
+                result = run_part([[*enter, str(root), target]])
+                if result == "interrupted":
+                    raise KeyboardInterrupt
+                results.append((f"{suite}: make {target}", result))
+    for name, result in results:
+        print(f"{name}: {result}")
+    return int(any(result != "passed" for _, result in results))
 
 
 if __name__ == "__main__":
-    raise SystemExit(main(sys.argv[1:] or list(SUITES)))
+    end_at_the_first_signal()
+    try:
+        sys.exit(main(sys.argv[1:] or list(SUITES)))
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)

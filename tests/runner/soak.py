@@ -105,7 +105,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
     }
 
 
-def _run_part(commands: Sequence[Command]) -> str:
+def run_part(commands: Sequence[Command]) -> str:
     """Run a part's commands and return its result: passed, failed or interrupted."""
     for command in commands:
         print(shlex.join(command), flush=True)
@@ -136,7 +136,7 @@ def run_parts(parts: Mapping[str, Sequence[Command]]) -> int:
     for number, (name, commands) in enumerate(parts.items(), 1):
         print(f"\n-- {name} ({number} of {len(parts)})", flush=True)
         started_at = time.monotonic()
-        results[name] = _run_part(commands)
+        results[name] = run_part(commands)
         durations[name] = timedelta(seconds=round(time.monotonic() - started_at))
         if results[name] == "interrupted":
             break
