@@ -29,7 +29,7 @@ from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import VolumeRecord
 from reconciler.language.spec import Volume
-from tests.executor.drain_helpers import drain_node, service
+from tests.executor.drain_helpers import drain_node, fail_probes, service
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, world
 
 
@@ -213,6 +213,22 @@ async def test_drain_moves_volumes(tmp_path: Path) -> None:
         assert volume_record(w).node != source
         assert [a.status for a in w.ledger.state.active_allocs_of_service("db")] == ["healthy"]
         assert read_rows(w)[0] == first
+
+
+async def test_drain_warns_about_service_that_is_unhealthy_after_its_volume_moved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_loops, "SERVICE_START_TIMEOUT_S", 0.3)
+    async with world(tmp_path) as w:
+        await deploy_db(w)
+        source = volume_record(w).node
+        fail_probes(w, "db", *(w.nodes.keys() - {source}))
+        *steps, last = await drain_node(w, source)
+        assert "db is not healthy after its volume has moved: mill logs db" in [
+            step.reason for step in steps if step.phase == "warning"
+        ]
+        assert last.phase == "done"
+        assert volume_record(w).node != source
 
 
 async def test_drain_retries_move_soon_after_node_returns(
