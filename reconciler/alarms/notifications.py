@@ -27,8 +27,8 @@ RESOLVE_DELAY_S, MAX_RESOLVE_DELAY_S = 300.0, 3_600.0
 RECURRENCE_WINDOW_MS = 24 * 3_600_000
 """An alarm that fires again within a day of being resolved counts as a recurrence."""
 MIN_RECOVERY_S = 60.0
-"""An outage that keeps returning sooner than this is one flapping problem, until it also lasts this
-long.
+"""Limits the notifications about a flapping alarm. From its third outage, an outage is announced
+only if it, or the recovery before it, has lasted this long.
 """
 MAX_CAUSES, MAX_SYMPTOMS = 10, 5
 """Limits for one notification; further causes and symptoms are only counted."""

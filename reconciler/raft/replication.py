@@ -93,7 +93,9 @@ class LogReplication:
             str, int
         ] = {}  # peer -> lower numbers predate its (re)addition
         self._stored_index: dict[str, int] = {}
-        """By peer, a committed index that it had as this node's leader or follower, in any term."""
+        """Maps each peer to the highest committed index that it is known to have stored. Unlike
+        `match_index`, this outlasts the term, so a new leader can detect a peer's older disk.
+        """
         self.first_leader_commit: int | None = None
         """The first commit index of a leader's own term since the log was opened. Until then, a
         leader that has just started does not know what is committed.

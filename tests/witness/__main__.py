@@ -157,7 +157,7 @@ def main() -> int:
         "rounds", nargs="*", metavar="FAULT:POSITION:OPERATION", help="run only these rounds"
     )
     parser.add_argument("--seed", type=int, default=0, help="chooses operations and moments")
-    parser.add_argument("--clusters", type=int, default=3, help="how many run at once")
+    parser.add_argument("--clusters", type=int, default=3, help="number of parallel clusters")
     parser.add_argument("--resume", action="store_true", help="keep the last run's results")
     parser.add_argument("--checkout", type=Path, help="test the mill in this directory")
     parser.add_argument("--output", type=Path, default=ROOT / "build/witness")
