@@ -59,6 +59,7 @@ def _begin_outage(world: SimCluster) -> None:
             cut_off(world, node, raft=False, agents=True)
         case _:
             for each in world.present:
+                world.cluster_invariants.record_fault(each.name)
                 world.crash(each)
             world.restart(node)
 
