@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLMSG_DONE, _NLMSG_ERROR = 4, 20, 3, 
 _DUMP_FLAGS = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
 _NETLINK_HEADER = struct.Struct("=IHHII")  # nlmsghdr
 _DIAG_REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states
-_DIAG_RESPONSE = struct.Struct("=B3x2s62xI")  # inet_diag_msg: family, port, and last the inode
+_DIAG_RESPONSE = struct.Struct("=B3x2s2x16s44xI")  # inet_diag_msg: family, port, address, inode
 _LISTEN_STATE, _UNCONNECTED_STATE = 1 << 10, 1 << 7
 """State masks (TCP_LISTEN, TCP_CLOSE) for listening TCP and unconnected UDP sockets."""
 
@@ -34,6 +35,19 @@ class ListeningSocket(NamedTuple):
     port: int
     inode: int
     family: int = socket.AF_INET
+    packed_address: bytes = bytes(16)
+
+    def may_occupy(self, ipv4_address: str) -> bool:
+        """Return True if this socket can keep another from binding its port on that address."""
+        own = (
+            IPv4Address(self.packed_address[:4])
+            if self.family == socket.AF_INET
+            else IPv6Address(self.packed_address).ipv4_mapped
+        )
+        if own is None:  # of the other IPv6 addresses, only `::` includes IPv4 ones
+            return not any(self.packed_address)
+        wanted = IPv4Address(ipv4_address)
+        return own == wanted or own.is_unspecified or wanted.is_unspecified
 
 
 def listening_sockets() -> Iterator[ListeningSocket]:
@@ -60,8 +74,8 @@ def parse_socket_dump(dump: SocketDump) -> Iterator[ListeningSocket]:
         while offset < len(messages):
             size = _NETLINK_HEADER.unpack_from(messages, offset)[0]
             start = offset + _NETLINK_HEADER.size
-            family, port, inode = _DIAG_RESPONSE.unpack_from(messages, start)
-            yield ListeningSocket(protocol, int.from_bytes(port), inode, family)
+            family, port, address, inode = _DIAG_RESPONSE.unpack_from(messages, start)
+            yield ListeningSocket(protocol, int.from_bytes(port), inode, family, address)
             offset += (size + 3) & ~3
 
 

@@ -330,7 +330,7 @@ class PortUsageMonitor:
         for bound_socket in parse_socket_dump(dump or dump_listening_sockets()):
             if bound_socket.family == socket.AF_INET:
                 ipv4_inodes.add(bound_socket.inode)
-            if bound_socket.port < FIRST_EPHEMERAL_PORT:
+            if bound_socket.port < FIRST_EPHEMERAL_PORT and bound_socket.may_occupy(self._address):
                 inodes_by_port.setdefault((bound_socket.protocol, bound_socket.port), set()).add(
                     bound_socket.inode
                 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -170,6 +171,24 @@ async def test_port_conflict_warning_names_new_owner(node: EdgeNode, db: RawPort
     finally:
         child.kill()
         await child.wait()
+
+
+async def test_port_conflict_warning_does_not_name_program_on_another_address(
+    node: EdgeNode, db: RawPortService
+) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        # The owner starts first, because the newest processes are searched first.
+        for address, program in ((node.ingress.address, "cat"), ("127.255.0.9", "tee")):
+            with socket.create_server((address, db.port)) as listener:
+                child = await asyncio.create_subprocess_exec(
+                    program, stdin=asyncio.subprocess.PIPE, pass_fds=[listener.fileno()]
+                )
+            stack.push_async_callback(child.wait)
+            stack.callback(child.kill)
+        node.start(FakeLedger(db.state()))
+        await node.wait_until_confirmed()
+        await node.wait_until(lambda edge: "another program" not in edge.warnings[0])
+        assert " by cat: " in node.edge.warnings[0]
 
 
 async def test_envoy_upgrade_takes_over_raw_ports_and_keeps_connections(

@@ -28,6 +28,7 @@ from reconciler.edge.envoy.upstreams import build_cluster_load_assignment, build
 from reconciler.edge.listening_sockets import (
     PortKey,
     is_port_free,
+    listening_sockets,
     port_inodes,
     socket_inodes,
     socket_owner_names,
@@ -320,5 +321,9 @@ class TcpUdpPortTracker:
         return bool(inodes) and any(inodes & socket_inodes(pid) for pid in self._pids())
 
     def _other_inodes(self, key: PortKey) -> set[int]:
-        """Return the sockets on a port, except Envoy's, which may have it on IPv6."""
-        return port_inodes(key).difference(*map(socket_inodes, self._pids()))
+        """Return the sockets that occupy a port, except Envoy's, which may have it on IPv6."""
+        return {
+            sock.inode
+            for sock in listening_sockets()
+            if (sock.protocol, sock.port) == key and sock.may_occupy(self._address)
+        }.difference(*map(socket_inodes, self._pids()))
