@@ -131,8 +131,11 @@ async def count_resources(cluster: EndToEndCluster) -> Counter[str]:
     counts["mounts"] = sum(
         dev.resource_name_tag in line or str(dev.data_dir) in line for line in mounts
     )
+    # Unlike `Path.glob`, this skips the cgroups that other tests remove meanwhile.
     counts["cgroups"] = sum(
-        path.is_dir() for path in Path("/sys/fs/cgroup").glob(f"**/mill-{dev.resource_name_tag}*/*")
+        len(children)
+        for parent, children, _ in os.walk("/sys/fs/cgroup")
+        if Path(parent).name.startswith(f"mill-{dev.resource_name_tag}")
     )
     for pid, command in list_cluster_processes(cluster):
         if "containerd-shim" in command:
