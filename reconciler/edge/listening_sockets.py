@@ -38,7 +38,7 @@ class ListeningSocket(NamedTuple):
     packed_address: bytes = bytes(16)
 
     def may_occupy(self, ipv4_address: str) -> bool:
-        """Return True if this socket can keep another from binding its port on that address."""
+        """Return True if this socket may conflict with a bind to its port on `ipv4_address`."""
         own = (
             IPv4Address(self.packed_address[:4])
             if self.family == socket.AF_INET

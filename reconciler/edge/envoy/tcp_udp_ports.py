@@ -321,7 +321,10 @@ class TcpUdpPortTracker:
         return bool(inodes) and any(inodes & socket_inodes(pid) for pid in self._pids())
 
     def _other_inodes(self, key: PortKey) -> set[int]:
-        """Return the sockets that occupy a port, except Envoy's, which may have it on IPv6."""
+        """Return the inodes of the sockets that conflict with a port on this node's address.
+
+        Envoy's own sockets are excluded, because Envoy may listen on the port over IPv6.
+        """
         return {
             sock.inode
             for sock in listening_sockets()
