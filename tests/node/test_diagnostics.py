@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import socket
 import subprocess
@@ -48,6 +49,23 @@ def test_owner_of_a_port_is_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> N
         with socket.create_server(("127.0.0.1", free_port())) as second:
             monitor.scan()
             assert [lookups[os.fstat(sock.fileno()).st_ino] for sock in (first, second)] == [1, 1]
+
+
+def test_program_on_another_address_is_not_named_as_the_owner_of_a_port() -> None:
+    port = free_port()
+    with contextlib.ExitStack() as stack:
+        # The scan picks any of a port's sockets, so most of them are on other addresses.
+        for number in range(1, 21):
+            with socket.create_server((f"127.0.0.{number}", port)) as listener:
+                child = subprocess.Popen(
+                    "cat" if number == 7 else "tee",
+                    stdin=subprocess.PIPE,
+                    pass_fds=[listener.fileno()],
+                )
+            stack.enter_context(child)
+        monitor = PortUsageMonitor("127.0.0.7", lambda: (), lambda: None)
+        monitor.scan()
+    assert OccupiedPort("tcp", port, "cat") in monitor.ports_in_use
 
 
 async def test_port_is_reported_when_it_is_bound_and_when_it_is_released(
