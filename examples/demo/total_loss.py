@@ -21,18 +21,9 @@ async def prepare_for_total_loss(demo: Demo) -> str:
     """Keep the backup password, and return a new token once a cluster backup holds it."""
     password = await demo.capture_output("mill", "volume", "store", "--show-password")
     (demo.directory / "password.txt").write_text(password)
-    token = await create_token_and_wait_for_backup(demo, "ada")
-    # A backup's time is that of its upload, so it may have read the state just before the token
-    # was created. Backups run one at a time, so the next one has the token.
-    await create_token_and_wait_for_backup(demo, "ci")
-    return token
-
-
-async def create_token_and_wait_for_backup(demo: Demo, name: str) -> str:
-    """Create a token, and return it once the cluster has uploaded another backup."""
-    token = await demo.capture_output("mill", "--quiet", "token", "create", "--name", name)
+    token = await demo.capture_output("mill", "--quiet", "token", "create", "--name", "ada")
     changed_at, started_at = datetime.now(UTC), time.monotonic()
-    print_line(f"  (created token {name}; the cluster backs itself up within a minute of a change)")
+    print_line("  (created a token; the cluster backs itself up within a minute of any change)")
     while time.monotonic() - started_at < BACKUP_TIMEOUT_S:
         store = json.loads(await demo.capture_output("mill", "--json", "volume", "store"))
         backup = store["cluster_backup"]

@@ -22,7 +22,7 @@ if b"reconciler.node" in open("/proc/self/cmdline", "rb").read():
     asyncio.sleep = lambda delay, result=None: sleep(5.0 if delay >= 60 else delay, result)
 """
 RESTIC = """#!/bin/sh
-case " $* " in *" backup "*)
+case " $* " in *" --time "*) ;; *" backup "*)
   now=$(( $(date +%s) + $(od -An -td8 -N8 {offsets}) ))
   set -- "$@" --time "$(date -d @$now '+%F %T')"
 esac

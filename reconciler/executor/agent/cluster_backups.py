@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import hashlib
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
 import structlog
@@ -51,9 +51,16 @@ DIGEST_TAG_PREFIX = "sha256="
 
 
 async def back_up_cluster(
-    request: ClusterBackupRequest, repository: restic.ResticRepository, data: bytes
+    request: ClusterBackupRequest,
+    repository: restic.ResticRepository,
+    export_cluster: Callable[[str], Awaitable[bytes]],
 ) -> BackupJobReport:
-    """Store a cluster backup, and delete the cluster's expired ones."""
+    """Export the cluster's state, store it, and delete the cluster's expired backups.
+
+    The backup is dated before the export, so it contains every change made before its time.
+    """
+    started_at = datetime.now(UTC)
+    data = await export_cluster(repository.password)
 
     async def source() -> AsyncGenerator[bytes, None]:
         yield data
@@ -64,12 +71,12 @@ async def back_up_cluster(
     if request.replaces:
         tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
     try:
-        summary = await restic.back_up_stream(repository, source(), tags)
+        summary = await restic.back_up_stream(repository, source(), tags, started_at)
     except restic.StoreLockedError:  # A power cut during the last pruning has left its lock.
         await restic.remove_stale_locks(repository)
-        summary = await restic.back_up_stream(repository, source(), tags)
+        summary = await restic.back_up_stream(repository, source(), tags, started_at)
     listed = (
-        [ResticSnapshot(summary.snapshot_id, summary.snapshot_id, datetime.now(UTC), tags)]
+        [ResticSnapshot(summary.snapshot_id, summary.snapshot_id, started_at, tags)]
         if request.is_first
         else await restic.list_snapshots(repository)
     )

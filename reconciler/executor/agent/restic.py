@@ -302,9 +302,12 @@ async def back_up_files(
 
 
 async def back_up_stream(
-    repository: ResticRepository, source: AsyncGenerator[bytes, None], tags: tuple[str, ...]
+    repository: ResticRepository,
+    source: AsyncGenerator[bytes, None],
+    tags: tuple[str, ...],
+    started_at: datetime | None = None,
 ) -> ResticSummary:
-    """Back up the bytes from `source`.
+    """Back up the bytes from `source`. The snapshot is dated `started_at`, or else now.
 
     If `source` raises, no snapshot remains, because restic is killed before it writes one.
     """
@@ -316,6 +319,7 @@ async def back_up_stream(
         "--stdin",
         "--stdin-filename",
         _DUMP_PATH[1:],
+        *(("--time", f"{started_at.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f}") if started_at else ()),
         *_tag_args(tags),
     )
     code, stdout, stderr_lines = await _run_restic(repository, args, source=source)
@@ -356,10 +360,16 @@ async def list_snapshots(
 def sort_snapshots(snapshots: Iterable[ResticSnapshot], now_ms: int) -> list[ResticSnapshot]:
     """Return snapshots in the order in which they were made, even if a clock was ahead meanwhile.
 
-    A snapshot that is dated in the future gets the time of the next one, or else `now_ms`.
+    Their times are converted to UTC. A snapshot that is dated in the future gets the time of the
+    next one, or else `now_ms`.
     """
     ordered = sorted(
-        (msgspec.structs.replace(item, order_ms=_read_order_ms(item)) for item in snapshots),
+        (
+            msgspec.structs.replace(
+                item, time=item.time.astimezone(UTC), order_ms=_read_order_ms(item)
+            )
+            for item in snapshots
+        ),
         key=lambda snapshot: (snapshot.order_ms, snapshot.time, snapshot.id),
     )
     next_time = datetime.fromtimestamp(now_ms / 1000, UTC)
@@ -646,6 +656,7 @@ def _build_environment(repository: ResticRepository) -> dict[str, str]:
         "RESTIC_CACHE_DIR": str(repository.state_dir / "cache"),
         "RESTIC_PROGRESS_FPS": "0.1",
         "HOME": str(repository.state_dir),
+        "TZ": "UTC",  # restic reads `--time` as local time
     }
     if repository.location.startswith("s3:"):
         user, _, secret = repository.key.strip().partition("\n")[0].strip().partition(":")

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -302,6 +303,34 @@ async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) ->
     ):
         data += report.data
     assert data == b"all of the cluster under a password of a store"
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_cluster_backup_is_dated_before_any_change_that_it_lacks(
+    node: BackupTestNode, monkeypatch: pytest.MonkeyPatch, is_first: bool
+) -> None:
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    read_times_ms = []
+
+    def export_cluster(_password: str) -> bytes:
+        read_times_ms.append(time.time() * 1000)
+        return b"the state"
+
+    node.export_cluster = export_cluster
+    config = node.backup_location("cluster")
+    requested_ms = time.time() * 1000
+    backup = await node.run_job(
+        ClusterBackupRequest(term=1, job="one", place=config, line="c", is_first=is_first)
+    )
+    repository = restic.ResticRepository(str(node.store / "cluster"), node.state_dir, PASSWORD_TEXT)
+    [reported], [stored] = backup.snapshots, await restic.list_snapshots(repository)
+    assert round(requested_ms) <= reported.at_ms == stored.started_at_ms <= round(read_times_ms[0])
+
+
+def test_snapshot_from_a_node_in_another_time_zone_is_listed_in_utc() -> None:
+    written = restic.ResticSnapshot("a", "a", datetime.fromisoformat("2026-01-02T03:04:05+09:00"))
+    [listed] = restic.sort_snapshots([written], written.started_at_ms)
+    assert f"{listed.time:%Y-%m-%d %H:%M}" == "2026-01-01 18:04"
 
 
 async def test_fetch_returns_the_chosen_backup_even_if_restic_takes_another_for_the_newest(
