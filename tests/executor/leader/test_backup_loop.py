@@ -493,6 +493,26 @@ async def test_cluster_backup_that_was_chosen_by_its_id_resumes_no_source(
         assert backup.contents.running_sources == resumed
 
 
+async def test_change_during_a_cluster_backup_is_backed_up_after_a_leader_change(
+    backup_harness: BackupHarness,
+) -> None:
+    node, ledger = backup_harness.node, backup_harness.cluster.ledger
+    node.export_cluster = lambda password: create_backup(
+        ledger.state, backup_node.KEY, password, os.urandom
+    )
+    # The previous leader started a backup, but did not record its end.
+    await ledger.propose_command(c.BeginBackupJob(job="a", kind="backup", volume="", node="node-1"))
+    place, line = node.backup_location("cluster"), cluster_backup_lineage_id(ledger.state)
+    await node.run_job(ClusterBackupRequest(term=1, job="a", place=place, line=line))
+    await ledger.propose_command(c.PutSource(Source(name="prod", url="file:///app")))
+    backup_harness.cluster.clock.step_ms += 60_000
+    backup_harness.start_leader()
+    async with asyncio.timeout(TIMEOUT_S):
+        state = await ledger.wait_until(lambda state: len(state.backups[""].snapshots) == 2)
+    backup, _ = await backup_harness.operations.fetch_cluster_backup(state.store, "")
+    assert backup.contents.running_sources == ("prod",)
+
+
 async def test_cluster_that_was_replaced_raises_an_alarm_for_a_day(
     backup_harness: BackupHarness,
 ) -> None:

@@ -240,15 +240,15 @@ class BackupLoop(msgspec.Struct):
         with contain("backup", "new store"):
             await self._start_first_backup_in_new_store(self.ledger.state, now_ms)
         with contain("backup", "cluster"):
-            if self._cluster_schedule.is_due(state, now_ms):
-                await self._propose_job(
-                    c.BeginBackupJob(
-                        job=self.new_id(),
-                        kind="backup",
-                        volume=CLUSTER_BACKUP_KEY,
-                        node=self.local_node,
-                    )
+            if self._cluster_schedule.is_due(state, now_ms) and await self._propose_job(
+                c.BeginBackupJob(
+                    job=self.new_id(),
+                    kind="backup",
+                    volume=CLUSTER_BACKUP_KEY,
+                    node=self.local_node,
                 )
+            ):
+                self._cluster_schedule.record_attempt(state)
         with contain("backup", "images"):
             image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
             if image_job is not None:
@@ -287,11 +287,14 @@ class BackupLoop(msgspec.Struct):
                 )
             )
 
-    async def _propose_job(self, command: c.BeginBackupJob) -> None:
+    async def _propose_job(self, command: c.BeginBackupJob) -> bool:
+        """Return True if the job was accepted."""
         try:
             await self.ledger.propose_command(command)
         except ProposalRejectedError as rejection:
             log.info("job_refused", volume=command.volume, reason=rejection.what)
+            return False
+        return True
 
     # -- one job -------------------------------------------------------------------------------
 
@@ -322,8 +325,6 @@ class BackupLoop(msgspec.Struct):
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _run_job(self, volume: str, job: BackupJob) -> None:
-        if volume == CLUSTER_BACKUP_KEY:
-            self._cluster_schedule.record_attempt(self.ledger.state)
         report = BackupJobReport(done=True)
         if volume == IMAGES_BACKUP_KEY:
             report = await self._run_image_job(job)

@@ -26,7 +26,9 @@ class ClusterBackupSchedule(msgspec.Struct):
     _attempted: str = ""
 
     def record_attempt(self, state: State) -> None:
-        """Note that a backup of `state` starts."""
+        """Note that a new backup of `state` starts. A resumed job does not count, because it may
+        have exported an earlier state.
+        """
         self._attempted = _fingerprint(state)
 
     def is_due(self, state: State, now_ms: int) -> bool:
