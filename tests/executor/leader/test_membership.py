@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.fsm import commands as c
 from reconciler.node.membership_tracking import wait_until_removed_from_state
-from tests.executor.raft_cluster import raft_cluster
+from reconciler.raft.errors import OutcomeUnknownError
+from tests.executor.raft_cluster import TIMEOUT_S, RaftTestCluster, raft_cluster
 
 NAMES = [f"node-{n}" for n in range(1, 7)]
 
@@ -52,9 +54,14 @@ async def test_membership_changes_continue_across_leader_failures(tmp_path: Path
             await removed.down()
 
 
-async def _register_all(w: object) -> None:
+async def _register_all(w: RaftTestCluster) -> None:
+    """Register the new nodes. If the leader stops during a registration, repeat it."""
     for number in (4, 5):
-        await w.register(number)
+        async with asyncio.timeout(TIMEOUT_S):
+            while True:
+                with contextlib.suppress(OutcomeUnknownError):
+                    await w.register(number)
+                    break
 
 
 async def test_partial_bootstrap_removes_no_voter(tmp_path: Path) -> None:
