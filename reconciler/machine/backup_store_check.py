@@ -7,8 +7,8 @@ from pathlib import Path
 
 from reconciler.api.types.rebuilds import RebuildRequest
 from reconciler.errors import MillError, Unprocessable
-from reconciler.executor.agent.cluster_backups import fetch_cluster_backup
-from reconciler.executor.agent.restic import ResticRepository
+from reconciler.executor.agent.backups.cluster_backups import fetch_cluster_backup
+from reconciler.executor.agent.backups.restic import ResticRepository
 from reconciler.executor.leader.cluster_backup import decrypt_backup
 from reconciler.executor.leader.cluster_rebuild import explain_unreadable_backup
 from reconciler.executor.leader.volumes.backup_scheduler import CLUSTER_REPOSITORY_NAME

@@ -36,8 +36,9 @@ from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.service_nat_controller import ServiceNatController
 from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor, lease_path_for
-from reconciler.executor.agent.backup_commands import BackupCommandRunner
-from reconciler.executor.agent.backups import (
+from reconciler.executor.agent.backups.commands import BackupCommandRunner
+from reconciler.executor.agent.backups.image_backups import ImageBackups
+from reconciler.executor.agent.backups.jobs import (
     BackupContainerController,
     BackupJobRunner,
     VolumeRestorer,
@@ -52,7 +53,6 @@ from reconciler.executor.agent.drift_correction import DriftCorrector
 from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
-from reconciler.executor.agent.image_backups import ImageBackups
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.metrics import METRICS_RPC, MetricsCollector, read_machine_usage
 from reconciler.executor.agent.server import (

@@ -11,12 +11,8 @@ import pytest
 from reconciler.alarms import notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
-from reconciler.executor.agent import (
-    alloc_supervisor,
-    backup_lineage,
-    cluster_backups,
-    file_backups,
-)
+from reconciler.executor.agent import alloc_supervisor
+from reconciler.executor.agent.backups import backup_lineage, cluster_backups, file_backups
 from reconciler.executor.builds import sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader import cluster_backup, control_loops

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.executor.agent.restic import ResticSnapshot, order_tags, sort_snapshots
+from reconciler.executor.agent.backups.restic import ResticSnapshot, order_tags, sort_snapshots
 from reconciler.executor.leader.clock_correction import UNEXPLAINED_WAIT_S, is_correction_justified
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.dump_formats import choose_load_command, detect_dump_format
+from reconciler.executor.agent.backups.dump_formats import choose_load_command, detect_dump_format
 from reconciler.language.backups import infer_restore_method
 from reconciler.language.dump_scripts import build_dump_command, build_load_command
 

@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from msgspec.structs import asdict, replace
 
 from reconciler.errors import MillError
-from reconciler.executor.agent.cluster_backups import MAX_CLUSTER_BACKUPS
+from reconciler.executor.agent.backups.cluster_backups import MAX_CLUSTER_BACKUPS
 from reconciler.executor.requests import ConfigureAcmeRequest
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.state import State

@@ -19,7 +19,7 @@ import pytest
 
 from reconciler.api.calls.alarms import ListAlarms
 from reconciler.api.types.volumes import SetBackupStoreRequest
-from reconciler.executor.agent.file_backups import MAX_PAUSE_S
+from reconciler.executor.agent.backups.file_backups import MAX_PAUSE_S
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.conftest import registry as registry  # noqa: PLC0414
 from tests.end_to_end.seed import curl

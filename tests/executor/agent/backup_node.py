@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
-from reconciler.executor.agent.backup_commands import BackupCommandError, ChunkProducer
-from reconciler.executor.agent.backups import BackupJobRunner, VolumeRestorer
-from reconciler.executor.agent.image_backups import ImageBackups
+from reconciler.executor.agent.backups.commands import BackupCommandError, ChunkProducer
+from reconciler.executor.agent.backups.image_backups import ImageBackups
+from reconciler.executor.agent.backups.jobs import BackupJobRunner, VolumeRestorer
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.agent import file_backups, restic, volume_mirror
+from reconciler.executor.agent.backups import file_backups, restic, volume_mirror
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     ClusterBackupRequest,

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent import backup_lineage as lineage
-from reconciler.executor.agent.image_backups import find_unused_image_snapshots
-from reconciler.executor.agent.restic import ResticSnapshot, is_remote_store
+from reconciler.executor.agent.backups import lineage
+from reconciler.executor.agent.backups.image_backups import find_unused_image_snapshots
+from reconciler.executor.agent.backups.restic import ResticSnapshot, is_remote_store
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 NOW_MS = round(NOW.timestamp() * 1000)

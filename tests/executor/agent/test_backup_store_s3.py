@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 
-from reconciler.executor.agent import restic
+from reconciler.executor.agent.backups import restic
 
 
 class FakeS3Handler(BaseHTTPRequestHandler):

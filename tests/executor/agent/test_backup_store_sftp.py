@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent import restic
+from reconciler.executor.agent.backups import restic
 from reconciler.language.backups import parse_backup_location
 from tests.executor.stores import init_repository
 from tests.support.ports import free_port

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 import pytest
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.executor.agent.cluster_backups import (
+from reconciler.executor.agent.backups.cluster_backups import (
     find_expired_cluster_backups,
     find_rival_clusters,
     select_cluster_backup,
 )
-from reconciler.executor.agent.restic import COMPLETE_TAG, ResticSnapshot
+from reconciler.executor.agent.backups.restic import COMPLETE_TAG, ResticSnapshot
 
 
 def make_snapshot(cluster: str, minute: int, *tags: str) -> ResticSnapshot:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.backup_commands import ChunkProducer
-from reconciler.executor.agent.backup_loader import STAGING_DIR
+from reconciler.executor.agent.backups.commands import ChunkProducer
+from reconciler.executor.agent.backups.loader import STAGING_DIR
 from reconciler.executor.rpc.messages import BackupJobReport, ProbeConfig, StartRequest
 from tests.executor.agent.backup_node import BackupTestNode, FakeVolumeContainers
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent import restic
-from reconciler.executor.agent.image_backups import ImageBackups, snapshot_tags_for_images
+from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.image_backups import ImageBackups, snapshot_tags_for_images
 from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.executor.rpc.messages import (
     BackupJobReport,

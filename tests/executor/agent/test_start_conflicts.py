@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
-from reconciler.executor.agent.backups import BackupContainerController
+from reconciler.executor.agent.backups.jobs import BackupContainerController
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.containerd.client import format_start_error
 from reconciler.executor.rpc.messages import StartRequest

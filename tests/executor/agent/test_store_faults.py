@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent import file_backups, restic_activity, volume_mirror
+from reconciler.executor.agent.backups import file_backups, restic_activity, volume_mirror
 from reconciler.executor.rpc.messages import VolumeRestoreRequest
 from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
 from tests.support import faulty_s3

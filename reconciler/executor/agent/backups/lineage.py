@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from reconciler.executor.agent.restic import (
+from reconciler.executor.agent.backups.restic import (
     FIRST_PASS_TAG,
     ResticSnapshot,
     filter_complete_snapshots,

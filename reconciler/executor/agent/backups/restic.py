@@ -31,8 +31,8 @@ from typing import NamedTuple
 import msgspec
 
 from reconciler.errors import MillError, printable
-from reconciler.executor.agent import restic_activity
-from reconciler.executor.agent.restic_activity import ResticActivity, find_last_retry_error
+from reconciler.executor.agent.backups import restic_activity
+from reconciler.executor.agent.backups.restic_activity import ResticActivity, find_last_retry_error
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.util.linux_syscalls import memfd_create

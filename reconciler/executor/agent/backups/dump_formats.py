@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Literal, assert_never
 
-from reconciler.executor.agent.mongodb_archive import ARCHIVE_MAGIC
+from reconciler.executor.agent.backups.mongodb_archive import ARCHIVE_MAGIC
 from reconciler.language import dump_scripts
 from reconciler.language.backups import infer_restore_method
 from reconciler.language.dump_scripts import DUMP_HEADER, DatabaseFamily

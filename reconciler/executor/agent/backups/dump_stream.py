@@ -8,7 +8,7 @@ import zlib
 from collections.abc import AsyncIterator
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent.backup_commands import PIPE_CHUNK_BYTES, ChunkProducer
+from reconciler.executor.agent.backups.commands import PIPE_CHUNK_BYTES, ChunkProducer
 
 HEAD_BYTES = 4096
 _GZIP_MAGIC, _GZIP_WINDOW_BITS = b"\x1f\x8b", 31

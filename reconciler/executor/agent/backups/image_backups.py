@@ -16,9 +16,13 @@ from typing import TYPE_CHECKING
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.executor.agent import restic
-from reconciler.executor.agent.backup_lineage import get_snapshot_owner, owner_tags
-from reconciler.executor.agent.restic import COMPLETE_TAG, ResticSnapshot, get_snapshot_lineage
+from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.lineage import get_snapshot_owner, owner_tags
+from reconciler.executor.agent.backups.restic import (
+    COMPLETE_TAG,
+    ResticSnapshot,
+    get_snapshot_lineage,
+)
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     ImageBackupRequest,

@@ -24,19 +24,19 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unprocessable
-from reconciler.executor.agent import backup_lineage, restic
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
-from reconciler.executor.agent.backup_commands import BackupCommandRunner, ChunkConsumer
-from reconciler.executor.agent.backup_loader import STAGING_DIR, STAGING_TRASH_DIR, BackupLoader
-from reconciler.executor.agent.cluster_backups import (
+from reconciler.executor.agent.backups import lineage as backup_lineage
+from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.cluster_backups import (
     back_up_cluster,
     fetch_cluster_backup,
     find_rival_clusters,
 )
-from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
-from reconciler.executor.agent.file_backups import FileBackup
-from reconciler.executor.agent.image_backups import ImageBackups
-from reconciler.executor.agent.restic import (
+from reconciler.executor.agent.backups.commands import BackupCommandRunner, ChunkConsumer
+from reconciler.executor.agent.backups.file_backups import FileBackup
+from reconciler.executor.agent.backups.image_backups import ImageBackups
+from reconciler.executor.agent.backups.loader import STAGING_DIR, STAGING_TRASH_DIR, BackupLoader
+from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
     DUMP_TAG,
     FIRST_PASS_TAG,
@@ -46,6 +46,7 @@ from reconciler.executor.agent.restic import (
     snapshot_lineage_tag,
     to_snapshot_records,
 )
+from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
 from reconciler.executor.agent.volumes import sync_filesystem
 from reconciler.executor.containerd.cgroups import freeze_cgroups
 from reconciler.executor.rpc.messages import (

@@ -13,28 +13,28 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent.backup_commands import (
+from reconciler.executor.agent.backups.commands import (
     BackupCommandError,
     BackupCommandRunner,
     ChunkConsumer,
     ChunkProducer,
 )
-from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
-from reconciler.executor.agent.dump_formats import (
+from reconciler.executor.agent.backups.dump_formats import (
     FAMILIES,
     DumpFormat,
     choose_load_command,
     detect_dump_format,
 )
-from reconciler.executor.agent.dump_stream import DumpStream, open_dump
-from reconciler.executor.agent.mongodb_archive import keep_own_users
-from reconciler.executor.agent.temporary_instances import (
+from reconciler.executor.agent.backups.dump_stream import DumpStream, open_dump
+from reconciler.executor.agent.backups.mongodb_archive import keep_own_users
+from reconciler.executor.agent.backups.temporary_instances import (
     BackupCheckError,
     BackupCheckNotRunError,
     run_backup_check_container,
     run_temporary_service_container,
     wait_until_server_is_public,
 )
+from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
 from reconciler.executor.containerd.client import ContainerRuntimeError
 from reconciler.executor.rpc.messages import StartRequest, VolumeRestoreRequest
 from reconciler.language import dump_scripts

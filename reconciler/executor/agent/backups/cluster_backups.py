@@ -15,9 +15,9 @@ from datetime import UTC, datetime
 import structlog
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.executor.agent import restic
-from reconciler.executor.agent.image_backups import snapshot_tags_for_images
-from reconciler.executor.agent.restic import (
+from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.image_backups import snapshot_tags_for_images
+from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
     DUMP_TAG,
     ResticSnapshot,

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent import restic
-from reconciler.executor.agent.backup_loader import STAGING_DIR
-from reconciler.executor.agent.volume_mirror import VolumeMirror
+from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.loader import STAGING_DIR
+from reconciler.executor.agent.backups.volume_mirror import VolumeMirror
 
 MAX_PAUSE_S = 30.0
 """The limit of a pause. A local disk copies several gigabytes in that time."""

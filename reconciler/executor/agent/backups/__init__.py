@@ -1,0 +1,1 @@
+"""Back up, restore and verify volumes, images and the cluster's state on a node."""
