@@ -15,9 +15,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Source
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.node.leadership import LeaderLoopSupervisor
 from tests.api.admission_cluster import AdmissionCluster

@@ -14,9 +14,9 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import PollResult
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.ledger.replicated_state import Ledger
 from tests.git.git_fixtures import GitWorkTree

@@ -35,8 +35,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import HostedRepository, Source
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.ledger.replicated_state import Ledger

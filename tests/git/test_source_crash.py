@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer
 from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.git.leader_harness import LeaderHarness, running_controller
 

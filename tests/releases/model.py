@@ -35,10 +35,11 @@ from reconciler.fsm.secret_encryption import encrypt_with_new_nonce
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger, ReleaseGates, Source
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_sync import SourceSync
-from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.read import read_manifest
 from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.plan import watches

@@ -24,6 +24,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import CommitManifests, RepositoryUnreachable
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
+from reconciler.git.sources.commit_deployer import StartCommitDeploy
 from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
@@ -34,7 +35,7 @@ from reconciler.git.sources.preview_decisions import (
 )
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_repositories import ReadSecret, load_source_credentials
-from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
+from reconciler.git.sources.sync_decisions import SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.preview_names import plan_volume_release
 from reconciler.util.clock_jumps import settled_time_ms

@@ -1,7 +1,8 @@
 """Run one poll of a source: read its branch, carry out the decision, and record the result.
 
-The decisions are in `sync_decisions.py` and `sync_memory.py`. If a poll is cancelled at any point,
-as when leadership is lost, the next leader finds in the log what was applied.
+From `SourceSync.poll`, the steps follow in order: read the next commit, decide
+(`sync_decisions.py`), check the gates, deploy (`commit_deployer.py`) and record. If a poll is
+cancelled at any point, as when leadership is lost, the next leader finds the result in the log.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from reconciler.git.sources.cancel_outdated_builds import (
     find_deploy_still_building_images,
     make_supersede_deploy_command,
 )
+from reconciler.git.sources.commit_deployer import sync_result_from_error
 from reconciler.git.sources.poll_timer import PollTimer
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.git.sources.release_gate_decisions import describe_closed_gates
@@ -50,7 +52,6 @@ from reconciler.git.sources.sync_decisions import (
     make_sync_result_command,
     needs_redeploy_to_rebuild_lost_image,
     next_poll_delay_s,
-    sync_result_from_error,
 )
 from reconciler.git.sources.sync_memory import (
     REPAIR_RETRY_DELAY_S,

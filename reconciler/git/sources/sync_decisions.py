@@ -6,12 +6,11 @@ Nothing is written if nothing changed: a command is None if the state already ma
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
 from typing import assert_never
 
 import msgspec
 
-from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unprocessable
+from reconciler.errors import MillError
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.commands import RecordSourcePoll
 from reconciler.fsm.images import find_workloads_without_image
@@ -28,8 +27,6 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
-from reconciler.language.source_text_and_errors import InvalidManifestError
-from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 
 MAX_REASON_CHARS = 2_000
@@ -435,100 +432,6 @@ def next_poll_delay_s(
     return max(
         spread_s, min(retry_after_s, MAX_RETRY_AFTER_S) * (1 + POLL_JITTER_RATIO * random_fraction)
     )
-
-
-# Applying a commit: start one deploy, then read its outcome from the log.
-
-
-StartCommitDeploy = Callable[[Source, CommitManifests, SyncOptions], Awaitable[str]]
-"""A callback that admits a commit as one deploy, pruning the source's other services, and returns
-the deploy's id.
-
-Its exception determines the result: `CommitNeedsConfirmationError` carries one,
-`InvalidManifestError` and other 4xx errors reject the commit, `Conflict` makes it wait, and
-anything else is retried.
-"""
-
-
-class CommitNeedsConfirmationError(MillError):
-    """The commit needs a user's confirmation. `result` is the result to record."""
-
-    problem_type = "declined"
-
-    def __init__(self, result: CommitPreviouslyRolledBack | WouldDiscardHotfix) -> None:
-        super().__init__(result.reason)
-        self.result = result
-
-
-CountServices = Callable[[Mapping[str, bytes], Mapping[str, str]], Awaitable[int | None]]
-"""A callback that counts the services in manifests, given their variables. It returns None if they
-are invalid.
-"""
-
-
-class CommitDeployer:
-    """Deploys a commit for the source controller. If the call is cancelled, a started deploy keeps
-    running.
-    """
-
-    def __init__(
-        self, ledger: Ledger, start_deploy: StartCommitDeploy, count_services: CountServices
-    ) -> None:
-        self._ledger = ledger
-        self._start_deploy = start_deploy
-        self._count_services = count_services
-
-    async def __call__(
-        self, source: Source, commit: CommitManifests, ask: SyncOptions
-    ) -> SyncResult:
-        """Start the deploy and wait for it to finish. The deploy's own timeouts limit the wait."""
-        try:
-            if (
-                not ask.allow_empty
-                and services_owned_by_source(self._ledger.state, source.name)
-                and await self._count_services(commit.files, dict(source.variables)) == 0
-            ):
-                return WouldRemoveAllServices("its manifests define no service")
-            deploy = await self._start_deploy(source, commit, ask)
-        except MillError as error:
-            return sync_result_from_error(error)
-        state = await self._ledger.wait_until(
-            lambda s: deploy not in s.deploys or s.deploys[deploy].is_finished
-        )
-        return sync_result_from_deploy(state.deploys.get(deploy), deploy)
-
-
-def sync_result_from_deploy(deploy: Deploy | None, name: str) -> SyncResult:
-    """Convert a finished deploy's outcome into the result for its commit."""
-    if deploy is None:
-        return RetryableFailure(f"deploy {name} is no longer in the history")
-    reason = deploy.failure.reason if deploy.failure else ""
-    if deploy.reverted_by:
-        return CommitRolledBack(deploy.reverted_by, reason)
-    if deploy.outcome == "deployed":
-        return CommitDeployed(name)
-    if deploy.failure and deploy.failure.outside:
-        return RetryableFailure(reason)
-    return CommitRolledBack(name, reason or deploy.outcome.replace("_", " "))
-
-
-def sync_result_from_error(error: MillError) -> SyncResult:
-    """Convert an admission error into a sync result: a conflict may clear, an invalid manifest will
-    not.
-    """
-    if isinstance(error, CommitNeedsConfirmationError):
-        return error.result
-    if isinstance(error, InvalidManifestError):
-        lines = [
-            f"{p.location}: {p.message}" + (f"; {p.hint}" if p.hint else "") for p in error.problems
-        ]
-        more = [f"and {error.omitted} more"] if error.omitted else []
-        return CommitInvalid("\n".join(lines + more))
-    if isinstance(error, Conflict) or error.status == Conflict.status:
-        return CommitCannotDeployYet(format_error_with_hint(error))
-    if isinstance(error, Unprocessable | Malformed | NotFound) or error.status == 403:
-        return CommitInvalid(format_error_with_hint(error))
-    return RetryableFailure(format_error_with_hint(error))
 
 
 def format_error_with_hint(error: MillError) -> str:

@@ -21,7 +21,8 @@ from reconciler.executor.requests import DeployQueued, DeployRequest, PreDeployM
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import BuildStartedEvent
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
-from reconciler.git.sources.sync_decisions import RetryableFailure, sync_result_from_deploy
+from reconciler.git.sources.commit_deployer import sync_result_from_deploy
+from reconciler.git.sources.sync_decisions import RetryableFailure
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.deploy_plan import InsufficientCapacityError

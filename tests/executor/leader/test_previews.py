@@ -24,7 +24,8 @@ from reconciler.fsm.state_records import (
     PreviewSettings,
     Source,
 )
-from reconciler.git.sources.sync_decisions import RetryableFailure, sync_result_from_deploy
+from reconciler.git.sources.commit_deployer import sync_result_from_deploy
+from reconciler.git.sources.sync_decisions import RetryableFailure
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret

@@ -19,7 +19,8 @@ from reconciler.fsm.state_records import (
     Source,
     WorkloadMoveBetweenSources,
 )
-from reconciler.git.sources.sync_decisions import CommitInvalid, sync_result_from_error
+from reconciler.git.sources.commit_deployer import sync_result_from_error
+from reconciler.git.sources.sync_decisions import CommitInvalid
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.plan.tasks import NameConflictError
 from tests.executor.admission_harness import AdmissionHarness, service_manifest

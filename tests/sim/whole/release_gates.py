@@ -27,9 +27,10 @@ from reconciler.fsm.state_records import Deploy, DeployTrigger, ReleaseGates, So
 from reconciler.git.forges.check_matching import CheckOutcome
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors

@@ -17,8 +17,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source, TaskRun
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.spec import ServiceSpec, TaskSpec
 from tests.sim.invariants import InvariantViolationError
 from tests.sim.whole import mutants, stories

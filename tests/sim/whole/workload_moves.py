@@ -28,8 +28,9 @@ from reconciler.git.reader.reader_messages import (
     CommitManifests,
     PollResult,
 )
+from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimManifestReader, SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
