@@ -11,20 +11,14 @@ from reconciler.fsm.state import State
 
 
 def apply_cluster_file(state: State, command: c.ApplyClusterFile) -> State:
-    """Run the handlers of the file's commands. If one is rejected, none has any effect."""
-    from reconciler.fsm.apply import run_handler  # it imports this module
-
-    changed = state
-    for step in command.commands:
-        changed = run_handler(changed, step)
+    """Record a cluster file, after `run_handler` has applied its commands."""
     note = ClusterEventData(
         kind="cluster_file_applied",
         subject=command.file.sha256[:12],
         message=command.summary,
         by=command.file.by,
     )
-    # A log entry has at most one event.
-    return emit_event(replace(changed, events=state.events, cluster_file=command.file), "", note)
+    return emit_event(replace(state, cluster_file=command.file), "", note)
 
 
 def record_manual_settings(state: State, command: c.RecordManualSettings) -> State:
