@@ -66,6 +66,9 @@ from reconciler.versioned_structs import (
     added_in_format,
 )
 
+SECOND_ENCODING_FORMAT = 10
+"""Backups of earlier formats are written with `_FIRST_ENCODING`."""
+
 RESTORED_REASON = "restored from a backup"
 """The reason shown for a source that is suspended after a restore."""
 NO_HISTORY_REASON = (
@@ -629,7 +632,7 @@ They would ignore its new fields, and continue the lineages of the original clus
 
 def encode_backup_contents(backup: BackupContents) -> bytes:
     """Encode backup contents as a version byte followed by msgpack."""
-    encoding = _ENCODING if backup.format >= 10 else _FIRST_ENCODING
+    encoding = _ENCODING if backup.format >= SECOND_ENCODING_FORMAT else _FIRST_ENCODING
     return bytes([encoding]) + msgspec.msgpack.encode(backup)
 
 

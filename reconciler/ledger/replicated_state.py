@@ -31,7 +31,7 @@ from reconciler.fsm.node_versions import check_all_nodes_support_format, require
 from reconciler.fsm.state import State
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock
-from reconciler.versioned_structs import UndecodableDataError
+from reconciler.versioned_structs import BASE_REQUIREMENT, UndecodableDataError
 
 if TYPE_CHECKING:
     from reconciler.raft.async_replica import RaftReplica
@@ -192,7 +192,7 @@ class Ledger:
         NotLeaderError if nothing changed, and otherwise OutcomeUnknownError.
         """
         requirement = required_format_of_command(command, self.state)
-        if requirement.format > 1:
+        if requirement.format > BASE_REQUIREMENT.format:
             check_all_nodes_support_format(requirement, self.state)
             command = replace(command, needs=requirement.format)
         entry = encode_log_entry(LogEntry(self._clock.wall_ms(), command))

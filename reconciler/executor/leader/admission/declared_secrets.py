@@ -64,6 +64,9 @@ from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_histo
 from reconciler.plan.releases.rolled_back import find_rolled_back_secrets, uses_secret
 from reconciler.versioned_structs import DataFormatRequirement
 
+DECLARED_VARIABLES_FORMAT = 12
+"""The first format in which a deploy records the variables that its manifests declare."""
+
 _RESERVED_NAME_RE = re.compile(r"git\.[^.]+\.(?:webhook|key)")
 """The names of the webhook secrets and deploy keys of present and future sources."""
 _CERTIFICATE_SUFFIXES = (".crt", ".key")
@@ -105,7 +108,11 @@ def describe_release_inputs(
         return None
     source = state.sources.get(request.origin.source)
     entries = _DeclaredSecretsPlanner(reading, state, request, unseal, None).hash_entries()
-    declared = reading.variable_names if state.all_nodes_support_format(12) else None
+    declared = (
+        reading.variable_names
+        if state.all_nodes_support_format(DECLARED_VARIABLES_FORMAT)
+        else None
+    )
     return (
         ReleaseInputs(tuple(sorted(request.variables.items())), entries, declared)
         if source

@@ -32,6 +32,9 @@ from reconciler.plan.rollback import list_migration_warnings
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
 
+KEPT_WARNINGS_FORMAT = 8
+"""The first format in which a deploy's record keeps the warnings of its stages."""
+
 log = structlog.get_logger()
 
 EDGE_CONFIRM_TIMEOUT_S = 5.0
@@ -165,7 +168,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         for text in (*migrations, *list_warnings_about_rollback(state, deploy)):
             if text not in deploy.warnings:  # a previous leader may have recorded it
                 await self.ctx.try_propose_command(
-                    c.WarnDeploy(deploy.id, text, keep=state.all_nodes_support_format(8))
+                    c.WarnDeploy(
+                        deploy.id, text, keep=state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
+                    )
                 )
 
     async def _announce_and_schedule(self) -> None:
@@ -297,7 +302,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
         await self.ctx.try_propose_commands(
             *(
-                c.WarnDeploy(deploy.id, text, keep=state.all_nodes_support_format(8))
+                c.WarnDeploy(
+                    deploy.id, text, keep=state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
+                )
                 for text in await self.ctx.probe_forward_auth(state, deploy)
                 if text not in deploy.warnings  # a previous leader has recorded it
             )
