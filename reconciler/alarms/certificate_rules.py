@@ -106,7 +106,7 @@ def _needs_acme(state: State, now_ms: int) -> bool:
     return state.acme is not None and any(
         record is None
         or record.pair is None
-        or record.wanted
+        or record.is_renewal_requested
         or record.order
         or record.error
         or record.directory != state.acme.directory

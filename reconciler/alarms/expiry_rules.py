@@ -43,7 +43,7 @@ def evaluate_expiry_alarms(
             with contain("token", token_id):
                 yield _token_alarm(token, now_ms)
     for name, source in sorted(state.sources.items()):
-        if source.require_signed and name not in state.previewed:
+        if source.require_signed and name not in state.preview_sources:
             with contain("source", name):
                 yield from _signing_key_alarms(name, source.require_signed, now_ms)
     for node, health in sorted(observed.nodes.items()):

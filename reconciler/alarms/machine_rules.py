@@ -94,7 +94,11 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
         observed.separate_machines
         and len(state.nodes) > 1
         and all_nodes_support_encryption(state)
-        and not (state.keys or state.next_keys or state.clear)
+        and not (
+            state.tunnel_key_generation
+            or state.next_tunnel_key_generation
+            or state.is_encryption_disabled
+        )
     ):
         yield make_alarm(
             AlarmKind.ENCRYPTION,

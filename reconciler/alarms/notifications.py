@@ -68,7 +68,7 @@ class AlarmNotification(msgspec.Struct, frozen=True, kw_only=True):
     def id(self) -> str:
         """Identify the message: receivers drop a second one with the same id as a duplicate."""
         record_keys = [
-            (record.to, record.alarm, record.severity, record.times, bool(record.over_ms))
+            (record.to, record.alarm, record.severity, record.times, bool(record.resolved_ms))
             for record in self.told
         ]
         return hashlib.sha256(
@@ -176,19 +176,19 @@ def build_due_notification(
         # The stored severity is a plain string, but always one of the three severities.
         if (
             previous
-            and not previous.over_ms
+            and not previous.resolved_ms
             and not is_new_outage
             and SEVERITY_RANK[root.severity] >= SEVERITY_RANK[previous.severity]  # type: ignore[index]
         ):
             continue
         is_recurrence = is_new_outage or (
             previous is not None
-            and bool(previous.over_ms)
-            and now_ms - previous.over_ms < RECURRENCE_WINDOW_MS
+            and bool(previous.resolved_ms)
+            and now_ms - previous.resolved_ms < RECURRENCE_WINDOW_MS
         )
         firing.append(RootCauseAlarmGroup(root, tuple(group[1:])))
         onset_ms = root.since_ms or observations[root.id].first_ms
-        occurrence.append(previous.over_ms or previous.at_ms if previous else onset_ms)
+        occurrence.append(previous.resolved_ms or previous.at_ms if previous else onset_ms)
         records.append(
             SentNotification(
                 to=receiver,
@@ -203,13 +203,13 @@ def build_due_notification(
     resolved = [
         record
         for name, record in sorted(previous_records.items())
-        if not record.over_ms
+        if not record.resolved_ms
         and name not in active_ids
         and _is_resolved(record, observations, now_s, resolve_delay_s)
     ]
     if not firing and not resolved:
         return None
-    resolved_records = [replace(record, over_ms=now_ms) for record in resolved[:MAX_RESOLVED]]
+    resolved_records = [replace(record, resolved_ms=now_ms) for record in resolved[:MAX_RESOLVED]]
     occurrence += [record.at_ms for record in resolved_records]
     return AlarmNotification(
         cluster=cluster,
@@ -242,7 +242,7 @@ def _is_new_outage(
     return (
         outage is not None
         and _may_affect_users(alarm)
-        and not previous.over_ms
+        and not previous.resolved_ms
         and outage.start_ms > previous.at_ms
         and now_s - outage.start_s >= notify_delay_s
         and (
@@ -269,7 +269,10 @@ def _record_announcement(
         since_ms=alarm.since_ms,
     )
     is_active = any(active.id == alarm.id for active in active_alarms)
-    return [replace(record, alarm=rollback.id, over_ms=now_ms), *([record] if is_active else [])]
+    return [
+        replace(record, alarm=rollback.id, resolved_ms=now_ms),
+        *([record] if is_active else []),
+    ]
 
 
 def is_alarm_silenced(alarm: Alarm, silences: frozenset[str]) -> bool:

@@ -130,7 +130,9 @@ def _make_alarm(
 def _belongs_to_preview(state: State, file_system: FileSystemUsage) -> bool:
     kind, _, container = file_system.holds[0].partition(":")
     service = state.services.get(_workload_of(state, container))
-    return kind == names.HOLDS_TMPFS and service is not None and service.owner in state.previewed
+    return (
+        kind == names.HOLDS_TMPFS and service is not None and service.owner in state.preview_sources
+    )
 
 
 def _disk_alarm(state: State, node: str, file_system: FileSystemUsage) -> Alarm:

@@ -55,7 +55,7 @@ def list_rollback_announcements(
         if (change.alarm, change.action) == (receiver, "create")
     )
     first_ms = max([now_ms - ANNOUNCEMENT_LIFETIME_MS, *created_ms])
-    for name in sorted(state.sources.keys() - state.previewed.keys()):
+    for name in sorted(state.sources.keys() - state.preview_sources.keys()):
         for deploy in list_deploys_of_source(state, name):
             if (deploy.ended_ms or now_ms) < first_ms or is_from_before_restore(deploy):
                 continue
@@ -127,7 +127,7 @@ def _has_failed_before_switch(deploy: Deploy) -> bool:
         deploy.outcome in ("rolled_back", "rollback_failed")
         and deploy.pulls_begun
         and failure is not None
-        and not (failure.outside or failure.cancelled)
+        and not (failure.has_external_cause or failure.cancelled)
     )
 
 

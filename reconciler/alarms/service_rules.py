@@ -65,7 +65,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     for name in sorted(state.services):
         with contain("service", name):
             service, spec = state.services[name], state.live_spec(name)
-            if service.owner in state.previewed:
+            if service.owner in state.preview_sources:
                 continue  # Previews raise no alarms.
             if step := find_next_step_for_service(state, service):
                 yield make_alarm(
@@ -245,7 +245,10 @@ def _count_planned_gaps(
     if deploy is not None and not deploy.committed:
         if deploy.outcome == "running":
             return sum(service == spec.name for service, _ in deploy.vacated)
-        return sum(alloc.ahead and not alloc.live and alloc.status == "healthy" for alloc in allocs)
+        return sum(
+            alloc.is_routed_early and not alloc.live and alloc.status == "healthy"
+            for alloc in allocs
+        )
     if not spec.per_node or not any(alloc.live and alloc.status == "healthy" for alloc in allocs):
         return 0
     started = {

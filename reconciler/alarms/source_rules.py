@@ -84,7 +84,11 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
             line=step.command,
             hint=step.advice,
         )
-    if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
+    if (
+        name in state.preview_sources
+        or source.status not in _HINTS_BY_STATUS
+        or _has_no_push(source)
+    ):
         return None
     step = step if source.hold is None else None
     if (revert := _find_revert_of_head(state, source)) and (
@@ -201,9 +205,9 @@ def _problem_since_ms(state: State, source: Source, now_ms: int) -> int | None:
     since_ms = episode.since_ms or source.since_ms
     if any(
         record.alarm == f"source:{source.name}"
-        and not record.over_ms
+        and not record.resolved_ms
         and record.at_ms > episode.settled_ms
-        for record in state.told.values()
+        for record in state.sent_notifications.values()
     ):
         return since_ms  # a problem that was notified ends only when the source is synced
     if source.status == "deploying":

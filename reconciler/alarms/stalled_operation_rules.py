@@ -71,7 +71,7 @@ def _stalled_run_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             run.has_ended
             or run.cause == "manual"
             or spec is None
-            or (task is not None and task.owner in state.previewed)
+            or (task is not None and task.owner in state.preview_sources)
         ):
             continue
         due_ms = run.started_ms + spec.timeout_ms if run.started_ms else run.scheduled_ms

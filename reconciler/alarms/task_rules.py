@@ -27,7 +27,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
             yield from _unknown_run_alarms(state, runs[name])
     for name, task in sorted(state.tasks.items()):
         with contain("task", name):
-            if task.owner in state.previewed:
+            if task.owner in state.preview_sources:
                 continue
             if failed := _find_failure(state, task, runs.get(name, [])):
                 yield Alarm(
@@ -77,7 +77,7 @@ def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
         owner = task.owner if task else deploy.origin.source if deploy else ""
         if not (run.is_unknown and blocks_deploys(state, run) and (task or run.deploy)):
             continue
-        if owner not in state.previewed:
+        if owner not in state.preview_sources:
             summary = f"run {run.id} of task {run.name} {run.reason}"
             yield Alarm(
                 kind=AlarmKind.TASK,

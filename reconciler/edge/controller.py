@@ -597,9 +597,9 @@ def _has_same_inputs_except_allocations(a: State, b: State) -> bool:
         and a.specs is b.specs
         and a.secrets is b.secrets
         and a.active_deploy == b.active_deploy
-        and a.beside == b.beside
+        and a.other_running_deploy_ids == b.other_running_deploy_ids
         and a.certificates is b.certificates
-        and a.pages == b.pages
+        and a.ui_settings == b.ui_settings
         and a.previews is b.previews
         and (a.drill, not a.index) == (b.drill, not b.index)
         and has_same_node_support(a, b)

@@ -51,7 +51,10 @@ class IncrementalEdgeConfig:
     def _reset(self, state: State) -> None:
         """Start again from an empty state that has the cluster-wide settings of `state`."""
         self._state = State(
-            nodes=state.nodes, pages=state.pages, previews=state.previews, previewed=state.previewed
+            nodes=state.nodes,
+            ui_settings=state.ui_settings,
+            previews=state.previews,
+            preview_sources=state.preview_sources,
         )
         self.table = EdgeRoutingTable(hosts=merge_routes(state, ()))
         self._names = IncrementalDnsZone()
@@ -192,15 +195,15 @@ def _deploy_inputs(state: State) -> tuple[object, ...]:
 def _has_same_cluster_settings(a: State, b: State) -> bool:
     """Return True if no cluster-wide input of the routing table differs between the states."""
     return (
-        a.pages == b.pages
+        a.ui_settings == b.ui_settings
         and a.previews == b.previews
-        and (a.previewed is b.previewed or _preview_sources(a) == _preview_sources(b))
+        and (a.preview_sources is b.preview_sources or _preview_sources(a) == _preview_sources(b))
         and has_same_node_support(a, b)
     )
 
 
 def _preview_sources(state: State) -> dict[str, str]:
-    return {name: preview.of for name, preview in state.previewed.items()}
+    return {name: preview.parent_source for name, preview in state.preview_sources.items()}
 
 
 def has_same_node_support(a: State, b: State) -> bool:

@@ -261,10 +261,10 @@ def build_service_routing(
 def merge_routes(state: State, routings: Iterable[ServiceRouting]) -> tuple[HostRoutes, ...]:
     """Return the routes of these services and of the web UI, by host."""
     routes = [entry for routing in routings for entry in routing.routes]
-    if state.pages.host:  # reserved for the web UI: a service there could steal sessions
-        routes = [entry for entry in routes if entry[0] != state.pages.host]
+    if state.ui_settings.host:  # reserved for the web UI: a service there could steal sessions
+        routes = [entry for entry in routes if entry[0] != state.ui_settings.host]
         routes.append(
-            (state.pages.host, PathRoute("/", WEB_UI_SERVICE, websocket=True, to_https=True))
+            (state.ui_settings.host, PathRoute("/", WEB_UI_SERVICE, websocket=True, to_https=True))
         )
     return _group_by_host(routes)
 
@@ -303,10 +303,10 @@ def _preview_auth(state: State, service: Service) -> str | None:
     Return None if previews were turned off: their password is gone before their services are, so
     their routes must not be served.
     """
-    preview = state.previewed.get(service.owner)
+    preview = state.preview_sources.get(service.owner)
     if preview is None:
         return ""
-    settings = state.previews.get(preview.of)
+    settings = state.previews.get(preview.parent_source)
     return settings.auth if settings else None
 
 
@@ -462,7 +462,7 @@ def allocation_endpoint_on_port(
     if alloc.status == "stopping":
         return make_endpoint(draining=True) if alloc.routed else None
     if alloc.status == "healthy" and (
-        alloc.live or alloc.ahead or is_service_in_first_deploy(state, alloc)
+        alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
     ):
         return make_endpoint()
     if alloc.standby and alloc.routed:

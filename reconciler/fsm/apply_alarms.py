@@ -36,20 +36,22 @@ def record_sent_notifications(state: State, command: c.RecordSentNotifications) 
 
     The records of removed alarm receivers are dropped.
     """
-    sent = state.told | {notification.key: notification for notification in command.told}
+    sent = state.sent_notifications | {
+        notification.key: notification for notification in command.told
+    }
     sent = {
         key: notification
         for key, notification in sent.items()
         if notification.to.partition(" ")[0] in state.alarms
     }
     if len(sent) > MAX_SENT_NOTIFICATIONS:
-        oldest = sorted(sent, key=lambda key: (not sent[key].over_ms, sent[key].at_ms, key))
+        oldest = sorted(sent, key=lambda key: (not sent[key].resolved_ms, sent[key].at_ms, key))
         sent = {
             key: notification
             for key, notification in sent.items()
             if key not in oldest[: len(sent) - MAX_SENT_NOTIFICATIONS]
         }
-    return replace(state, told=sent)
+    return replace(state, sent_notifications=sent)
 
 
 def silence_alarm(state: State, command: c.SilenceAlarm) -> State:

@@ -160,7 +160,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
         due_ms=command.due_ms,
         snapshot=command.snapshot,
         folder=directory,
-        like=command.like,
+        seed_volume=command.like,
         preview=command.preview,
         by=command.by,
         is_first_in_store=command.is_first_in_store,
@@ -206,7 +206,11 @@ def find_volume_copy(state: State, volume: str, directory: str) -> InactiveVolum
     record = state.volumes.get(volume)
     return (
         next(
-            (copy for copy in record.copies if copy.folder == directory and copy.why != "deleted"),
+            (
+                copy
+                for copy in record.copies
+                if copy.folder == directory and copy.reason != "deleted"
+            ),
             None,
         )
         if record
@@ -265,7 +269,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         ),
         node=job.node,
         folder=job.folder,
-        filled=True,
+        has_data=True,
         made_ms=command.made_ms or record.made_ms or state.time_ms,
     )
     if record.recovery is not None:
@@ -281,7 +285,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         record = replace(record, recovery=recovery)
     allocations = _stop_allocs_using_volume(state, record.name)
     updated = replace(
-        backups, job=replace(job, swapped=True), line=command.line, made_ms=record.made_ms
+        backups, job=replace(job, swapped=True), lineage=command.line, made_ms=record.made_ms
     )
     return _put_backups(
         replace(
@@ -318,7 +322,7 @@ def volume_data_lineage_id(state: State, volume: str) -> str:
 def restored_lineage_id(state: State, volume: str) -> str:
     """Return the lineage that a volume's current data was restored from, or ""."""
     record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
-    return backups.line if record and record.made_ms == backups.made_ms else ""
+    return backups.lineage if record and record.made_ms == backups.made_ms else ""
 
 
 def restore_lineages(state: State, volume: str) -> tuple[str, ...]:
@@ -332,8 +336,8 @@ def restore_lineages(state: State, volume: str) -> tuple[str, ...]:
         volume_data_lineage_id(state, volume) if record and record.made_ms else "",
         restored_lineage_id(state, volume),
         cluster_backup_lineage_id(state),
-        backups.line,
-        *backups.previous_lines,
+        backups.lineage,
+        *backups.previous_lineages,
         f"{state.restore.cluster}-" if state.restore and state.restore.cluster else "",
         f"{state.cluster}-",
     )
@@ -467,7 +471,7 @@ def _discard_partial_restore(state: State, volume: str, job: BackupJob) -> State
     if record is None or find_volume_copy(state, volume, job.folder) is not None:
         return state
     partial_copy = InactiveVolumeCopy(
-        node=job.node, folder=job.folder, why="partial", since_ms=state.time_ms
+        node=job.node, folder=job.folder, reason="partial", since_ms=state.time_ms
     )
     return replace(
         state,

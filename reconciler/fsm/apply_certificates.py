@@ -135,7 +135,7 @@ def renew_certificate(state: State, command: c.RenewCertificate) -> State:
     return _put_certificate(
         _clear_acme_server_error(state),
         command.host,
-        replace(record, wanted=True, failures=0, error="", failed_ms=0, retry_ms=0),
+        replace(record, is_renewal_requested=True, failures=0, error="", failed_ms=0, retry_ms=0),
     )
 
 

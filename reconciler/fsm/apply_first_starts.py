@@ -32,8 +32,8 @@ def list_unproven_volumes(state: State, spec: Workload | None) -> list[VolumeRec
 
 def may_be_incomplete(state: State, record: VolumeRecord) -> bool:
     """Return True if a container has ended, or is stopping, during the volume's first start."""
-    if not record.filled or record.first_start != "started":
-        return record.filled and record.first_start == "interrupted"
+    if not record.has_data or record.first_start != "started":
+        return record.has_data and record.first_start == "interrupted"
     return all(user.status == "stopping" for user in containers_using_volumes(state, [record.name]))
 
 
@@ -83,7 +83,7 @@ def list_new_volumes_with_data(state: State, deploy: Deploy) -> tuple[str, ...]:
                 record.name
                 for record in records
                 if record
-                and record.filled
+                and record.has_data
                 and (record.first_start or record.made_ms >= deploy.started_ms)
             }
         )

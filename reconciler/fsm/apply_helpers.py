@@ -58,7 +58,9 @@ def add_running_deploy(state: State, deploy: Deploy) -> State:
     )
     if not state.active_deploy:
         return msgspec.structs.replace(state, active_deploy=deploy.id)
-    return msgspec.structs.replace(state, beside=(*state.beside, deploy.id))
+    return msgspec.structs.replace(
+        state, other_running_deploy_ids=(*state.other_running_deploy_ids, deploy.id)
+    )
 
 
 def remove_running_deploy(state: State, deploy: Deploy) -> State:
@@ -68,7 +70,7 @@ def remove_running_deploy(state: State, deploy: Deploy) -> State:
         state,
         deploys=copy_mapping_with_key(state.deploys, deploy.id, deploy),
         active_deploy=remaining[0] if remaining else "",
-        beside=tuple(remaining[1:]),
+        other_running_deploy_ids=tuple(remaining[1:]),
     )
 
 

@@ -71,7 +71,7 @@ def delete_secret(state: State, command: c.DeleteSecret) -> State:
             f"secret {command.name} is used by {', '.join(users)}",
             "remove those references to the secret and deploy first",
         )
-    if state.pages.sign_in and state.pages.sign_in.secret == command.name:
+    if state.ui_settings.sign_in and state.ui_settings.sign_in.secret == command.name:
         raise CommandRejectedError(
             f"secret {command.name} is used for single sign-on to the web UI",
             "configure another secret with: mill ui set --secret NAME",

@@ -34,8 +34,8 @@ def update_source(state: State, command: c.UpdateSource) -> State:
     sources = copy_mapping_with_key(state.sources, source.name, updated)
     inherited = {name: value for name, value in values.items() if name in INHERITED_SETTINGS}
     inherited["secret_ref"] = command.preview_secret_ref
-    for name, preview in state.previewed.items():
-        if preview.of == source.name and name in sources:
+    for name, preview in state.preview_sources.items():
+        if preview.parent_source == source.name and name in sources:
             sources[name] = _with_settings(state, sources[name], inherited)
     state = update_repository_tracking(replace(state, sources=sources), source.url)
     if updated.url != source.url:

@@ -258,7 +258,10 @@ def secrets_generated_for_source(state: State, source: str) -> list[str]:
     others = [
         other
         for name, other in state.sources.items()
-        if name != source and (name not in state.previewed or state.previewed[name].of != source)
+        if name != source
+        and (
+            name not in state.preview_sources or state.preview_sources[name].parent_source != source
+        )
     ]
     shared = {name for other in others for name in (other.secret_ref, other.forge_secret)}
     return sorted(
@@ -354,7 +357,7 @@ def create_hosted_repository(state: State, command: c.CreateHostedRepository) ->
         )
     repository = HostedRepository(
         name=command.name,
-        made=state.index,
+        created_index=state.index,
         head=command.head,
         unfollowed_ms=state.time_ms,
         object_format=command.object_format,
@@ -367,7 +370,7 @@ def create_hosted_repository(state: State, command: c.CreateHostedRepository) ->
 def record_git_ref_updates(state: State, command: c.RecordGitRefUpdates) -> State:
     """Apply all ref updates of a git push to a cluster-hosted repository atomically."""
     repository = state.repositories.get(command.repository)
-    if repository is None or repository.made != command.made:
+    if repository is None or repository.created_index != command.made:
         raise CommandRejectedError(
             f"cannot accept the push: repository {command.repository} no longer exists"
         )
@@ -521,7 +524,7 @@ def git_ref_display_name(ref: str) -> str:
 
 def is_preview(state: State, source: str) -> bool:
     """Return True if the source is a preview of another source."""
-    return source in state.previewed
+    return source in state.preview_sources
 
 
 def workloads_owned_by_source(state: State, source: str) -> Iterator[Service | Task]:
@@ -543,8 +546,9 @@ def preview_url(state: State, source: str) -> str:
         for route in spec.routes
     )
     secure = (
-        state.acme is not None or state.previews[state.previewed[source].of].tls_secret
-        if state.previewed[source].of in state.previews
+        state.acme is not None
+        or state.previews[state.preview_sources[source].parent_source].tls_secret
+        if state.preview_sources[source].parent_source in state.previews
         else False
     )
     return f"{'https' if secure else 'http'}://{routes[0][1]}{routes[0][0]}" if routes else ""
@@ -577,7 +581,7 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
             ClusterEventData(kind="previews_off", subject=name),
         )
     before = state.previews.get(name)
-    previews = replace(command.previews, words=before.words if before else ())
+    previews = replace(command.previews, decisions=before.decisions if before else ())
     has_new_address = before and (before.host, before.tls_secret) != (
         previews.host,
         previews.tls_secret,
@@ -586,8 +590,8 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
         # Without a head, the next poll reads the commit again.
         outdated = {
             preview: replace(state.sources[preview], redeploy_index=state.index, head="")
-            for preview, record in state.previewed.items()
-            if record.of == name and preview in state.sources
+            for preview, record in state.preview_sources.items()
+            if record.parent_source == name and preview in state.sources
         }
         state = replace(state, sources={**state.sources, **outdated})
     return emit_event(
@@ -609,13 +613,13 @@ def record_preview_decision(state: State, command: c.RecordPreviewDecision) -> S
             f"enable them with: mill git previews {command.source} --host HOST",
         )
     decision = PreviewApprovalDecision(command.ref, command.commit, command.allows, state.time_ms)
-    decisions = (*(other for other in previews.words if other.ref != command.ref), decision)[
+    decisions = (*(other for other in previews.decisions if other.ref != command.ref), decision)[
         -MAX_PREVIEW_DECISIONS:
     ]
     state = replace(
         state,
         previews=copy_mapping_with_key(
-            state.previews, command.source, replace(previews, words=decisions)
+            state.previews, command.source, replace(previews, decisions=decisions)
         ),
     )
     message = f"{git_ref_display_name(command.ref)} at {command.commit[:SHORT_COMMIT_CHARS]}"
@@ -633,21 +637,25 @@ def begin_preview(state: State, command: c.BeginPreview) -> State:
     only one preview.
     """
     preview, name = command.preview, command.source.name
-    if preview.of not in state.previews:
+    if preview.parent_source not in state.previews:
         raise CommandRejectedError(
-            f"previews are not enabled for source {preview.of}",
-            f"enable them with: mill git previews {preview.of} --host HOST",
+            f"previews are not enabled for source {preview.parent_source}",
+            f"enable them with: mill git previews {preview.parent_source} --host HOST",
         )
     if any(
-        (other.of, other.ref) == (preview.of, preview.ref) for other in state.previewed.values()
+        (other.parent_source, other.ref) == (preview.parent_source, preview.ref)
+        for other in state.preview_sources.values()
     ):
         raise CommandRejectedError(
-            f"cannot create the preview: {git_ref_display_name(preview.ref)} of {preview.of} "
+            f"cannot create the preview: {git_ref_display_name(preview.ref)} "
+            f"of {preview.parent_source} "
             "already has a "
             "preview"
         )
     after = put_source(state, c.PutSource(command.source))
-    return replace(after, previewed=copy_mapping_with_key(after.previewed, name, preview))
+    return replace(
+        after, preview_sources=copy_mapping_with_key(after.preview_sources, name, preview)
+    )
 
 
 def end_preview(state: State, command: c.EndPreview) -> State:
@@ -688,11 +696,13 @@ def end_preview(state: State, command: c.EndPreview) -> State:
     volumes = dict(state.volumes)
     for record in preview_volumes:
         copies = tuple(
-            replace(record, why="deleted")
+            replace(record, reason="deleted")
             for record in keep_volume_directory_as_old_copy(record, "deleted", state.time_ms).copies
         )
         if copies:
-            volumes[record.name] = replace(record, node="", folder="", filled=False, copies=copies)
+            volumes[record.name] = replace(
+                record, node="", folder="", has_data=False, copies=copies
+            )
         else:
             del volumes[record.name]
     own_secrets = [
@@ -712,7 +722,7 @@ def end_preview(state: State, command: c.EndPreview) -> State:
         volumes=volumes,
         backups=copy_mapping_without_keys(state.backups, *without_snapshots),
         sources=copy_mapping_without_keys(state.sources, name),
-        previewed=copy_mapping_without_keys(state.previewed, name),
+        preview_sources=copy_mapping_without_keys(state.preview_sources, name),
         secrets=copy_mapping_without_keys(state.secrets, *own_secrets),
     )
     return emit_event(state, "", ClusterEventData(kind="preview_ended", subject=name))

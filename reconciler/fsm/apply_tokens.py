@@ -86,7 +86,7 @@ def configure_web_ui(state: State, command: c.ConfigureWebUi) -> State:
         )
     sign_in_method = settings.sign_in.issuer if settings.sign_in else "tokens alone"
     return emit_event(
-        replace(state, pages=settings),
+        replace(state, ui_settings=settings),
         "",
         ClusterEventData(
             kind="pages_set", subject=settings.host or "addresses of nodes", message=sign_in_method

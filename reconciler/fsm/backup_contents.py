@@ -89,7 +89,7 @@ _Owned = TypeVar("_Owned", Service, Task, AlarmReceiver, LogExport)
 _Record = TypeVar("_Record", VolumeRecord, CertificateRecord)
 
 
-class BackupContents(VersionedStruct, frozen=True, kw_only=True):
+class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_settings": "pages"}):
     """The fields of the state at `index` that `STATE_FIELDS` marks as carried.
 
     Secrets are encrypted with the key of whichever party currently holds this value. `format` is
@@ -124,7 +124,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True):
     alarms: dict[str, AlarmReceiver] = added_in_format(10, {})
     silences: dict[str, int] = added_in_format(10, {})
     log_exports: dict[str, LogExport] = added_in_format(10, {})
-    pages: UiSettings = added_in_format(10, UiSettings())
+    ui_settings: UiSettings = added_in_format(10, UiSettings())
     folders: dict[str, HostFolder] = added_in_format(10, {})
     cluster_file: AppliedClusterFile | None = added_in_format(10, None)
     stacks: tuple[StackRecord, ...] = added_in_format(10, ())
@@ -158,7 +158,7 @@ class Dropped(NamedTuple):
 
 def _without_previews(state: State, records: Mapping[str, _Owned]) -> dict[str, _Owned]:
     """Omit the records of previews, which are recreated from their branches."""
-    return {name: r for name, r in sorted(records.items()) if r.owner not in state.previewed}
+    return {name: r for name, r in sorted(records.items()) if r.owner not in state.preview_sources}
 
 
 def _keep_carried_fields(record: _Record) -> _Record:
@@ -222,7 +222,7 @@ def _extract_sources(state: State) -> dict[str, Source]:
             redeploy_index=make_restored_index(source.redeploy_index),
         )
         for name, source in sorted(state.sources.items())
-        if name not in state.previewed
+        if name not in state.preview_sources
     }
 
 
@@ -239,7 +239,7 @@ def _list_running_sources(state: State) -> tuple[str, ...]:
     return tuple(
         name
         for name, source in sorted(state.sources.items())
-        if name not in state.previewed
+        if name not in state.preview_sources
         and (not source.is_suspended or is_suspended_only_by_restore(state, source))
     )
 
@@ -276,13 +276,13 @@ def images_to_back_up(state: State) -> tuple[str, ...]:
     services = [
         record
         for _, record in sorted(state.services.items())
-        if record.live and record.owner not in state.previewed
+        if record.live and record.owner not in state.preview_sources
     ]
     live = [r.digest for record in services for r in record.revisions if r.number == record.live]
     tasks = [
         record.digest
         for _, record in sorted(state.tasks.items())
-        if record.owner not in state.previewed
+        if record.owner not in state.preview_sources
     ]
     before = [r.digest for record in services for r in reversed(record.revisions)]
     before += [kept.digest for source in state.sources.values() for kept in source.kept_tasks]
@@ -388,22 +388,22 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "cluster": _NEW_CLUSTER,
     "prefix": _NEW_CLUSTER,
     "authority": _NEW_CLUSTER,
-    "keys": _NEW_CLUSTER,
-    "next_keys": _NEW_CLUSTER,
-    "clear": _NEW_CLUSTER,
+    "tunnel_key_generation": _NEW_CLUSTER,
+    "next_tunnel_key_generation": _NEW_CLUSTER,
+    "is_encryption_disabled": _NEW_CLUSTER,
     "allocations": _CONTAINERS,
     "runs": _CONTAINERS,
     "http_errors": _CONTAINERS,
     "active_deploy": _HISTORY,
-    "beside": _HISTORY,
-    "watched": _HISTORY,
-    "watched_beside": _HISTORY,
+    "other_running_deploy_ids": _HISTORY,
+    "oldest_watched_deploy_id": _HISTORY,
+    "other_watched_deploy_ids": _HISTORY,
     "deploy_events": _HISTORY,
     "events": _HISTORY,
-    "by_hand": _HISTORY,
+    "manual_actions": _HISTORY,
     "alarm_history": Dropped("the new cluster records its own alarms"),
-    "told": Dropped("the new cluster reports its own alarms"),
-    "previewed": Dropped("previews are recreated from their branches"),
+    "sent_notifications": Dropped("the new cluster reports its own alarms"),
+    "preview_sources": Dropped("previews are recreated from their branches"),
     "commit_images": Dropped("a restore records the images of each applied commit again"),
     "restore": Dropped("it describes one restore; the next records its own"),
     "drill": Dropped("a drill writes no backup to the store"),
@@ -461,9 +461,11 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         since=10,
         description="log exports",
     ),
-    "pages": Carried(
-        lambda state: state.pages,
-        lambda state, backup: backup.pages if state.pages == UiSettings() else state.pages,
+    "ui_settings": Carried(
+        lambda state: state.ui_settings,
+        lambda state, backup: (
+            backup.ui_settings if state.ui_settings == UiSettings() else state.ui_settings
+        ),
         since=10,
         description="the web UI's host and sign-on",
     ),
@@ -540,7 +542,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "size_bytes": None,
         "environment": None,
         "project": None,
-        "filled": None,
+        "has_data": None,
         "folder": _VOLUME_DATA,
         "made_ms": _VOLUME_DATA,
         "first_start": _VOLUME_DATA,
@@ -556,7 +558,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "begins_ms": None,
         "ends_ms": None,
         "order": _ORDER,
-        "wanted": _ORDER,
+        "is_renewal_requested": _ORDER,
         "failures": _ORDER,
         "error": _ORDER,
         "failed_ms": _ORDER,
@@ -619,7 +621,9 @@ def fingerprint_settings(state: State) -> str:
         name: replace(s, stage_traffic=(), gate_progress=replace(s.gate_progress, verdict=None))
         for name, s in backup.sources.items()
     }
-    lineages = {name: VolumeBackups(line=record.line) for name, record in backup.backups.items()}
+    lineages = {
+        name: VolumeBackups(lineage=record.lineage) for name, record in backup.backups.items()
+    }
     settings = replace(backup, index=0, time_ms=0, sources=sources, backups=lineages)
     return backup_digest(encode_backup_contents(settings))
 

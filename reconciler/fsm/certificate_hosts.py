@@ -54,7 +54,7 @@ def hosts_needing_acme_certificate(state: State) -> Iterator[str]:
     """
     routes = [route for spec in live_service_specs(state) for route in spec.routes]
     covered = {route.host.lower() for route in routes if route.tls_secret}
-    for host in sorted({route.host.lower() for route in routes} | {state.pages.host} - {""}):
+    for host in sorted({route.host.lower() for route in routes} | {state.ui_settings.host} - {""}):
         if can_acme_validate_host(host, state) and not (
             covered and covered & {host, wildcard_name_covering_host(host)}
         ):

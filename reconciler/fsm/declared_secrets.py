@@ -36,7 +36,7 @@ def is_generated_for_preview(state: State, secret: Secret) -> bool:
 
     The suffix excludes the secrets of a removed source that had the preview's name.
     """
-    return secret.source in state.previewed and secret.name.endswith(f"-{secret.source}")
+    return secret.source in state.preview_sources and secret.name.endswith(f"-{secret.source}")
 
 
 def reject_manual_change_of_declared_secret(state: State, name: str, action: str) -> None:

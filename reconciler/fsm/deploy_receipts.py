@@ -127,7 +127,7 @@ def append_deploy_receipt(state: State, deploy: Deploy) -> State:
     )
     return replace(
         state,
-        by_hand={},
+        manual_actions={},
         receipts=_append_to_chain(
             state.receipts,
             DeployReceipt(
@@ -139,7 +139,7 @@ def append_deploy_receipt(state: State, deploy: Deploy) -> State:
                 reason=deploy.failure.reason[:MAX_TEXT_CHARS] if deploy.failure else "",
                 origin=deploy.origin,
                 changed=tuple(entry for entry in changed if entry.action != "unchanged"),
-                by_hand=tuple(state.by_hand.values()),
+                by_hand=tuple(state.manual_actions.values()),
                 secrets=tuple(
                     PinnedSecretVersion(s.name, s.version)
                     for s in deploy.secrets
@@ -162,11 +162,14 @@ def record_manual_action(state: State, container: str, description: str, by: str
         at, alloc_or_run.service if alloc_or_run else container, description[:MAX_TEXT_CHARS], by
     )
     key = f"{at[:10]} {action.name} {by} {action.what}"
-    if key not in state.by_hand and len(state.by_hand) >= MAX_MANUAL_ACTIONS:
+    if key not in state.manual_actions and len(state.manual_actions) >= MAX_MANUAL_ACTIONS:
         key, action = "", ManualAction(at, "", "more, which mill audit may have")
-    times = state.by_hand[key].times + 1 if key in state.by_hand else 1
+    times = state.manual_actions[key].times + 1 if key in state.manual_actions else 1
     return replace(
-        state, by_hand=copy_mapping_with_key(state.by_hand, key, replace(action, times=times))
+        state,
+        manual_actions=copy_mapping_with_key(
+            state.manual_actions, key, replace(action, times=times)
+        ),
     )
 
 
@@ -197,7 +200,7 @@ def query_receipts(
     receipts, matches = _decode_receipts(state.receipts), list[DeployReceipt]()
     actions = [
         *(action for receipt in receipts for action in receipt.by_hand),
-        *state.by_hand.values(),
+        *state.manual_actions.values(),
     ]
     if _TIME_QUERY_PATTERN.fullmatch(query):
         newer: set[str] = set()

@@ -28,7 +28,7 @@ def list_sources_of_deploy(deploy: Deploy) -> set[str]:
 
 def select_deploys_to_carry(state: State) -> dict[str, Deploy]:
     """Return the deploys of sources that have switched, failed or ended, by their present ids."""
-    sources = state.sources.keys() - state.previewed.keys()
+    sources = state.sources.keys() - state.preview_sources.keys()
     return {
         key: deploy
         for key, deploy in state.deploys.items()

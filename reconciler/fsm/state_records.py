@@ -222,11 +222,11 @@ class StackRecord(ImmutableRecord, frozen=True, kw_only=True, since=8):
     volumes: tuple[str, ...] = ()
 
 
-class Service(ImmutableRecord, frozen=True, kw_only=True):
+class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
     """A service and its retained revisions, oldest first.
 
-    `live`: the committed revision, or 0 if there is none yet. `sourced`: the hash of the spec that
-    its source last requested, even if a user has since deployed a hotfix.
+    `live`: the committed revision, or 0 if there is none yet. `source_spec_hash`: the hash of the
+    spec that its source last requested, even if a user has since deployed a hotfix.
     """
 
     name: str
@@ -236,7 +236,7 @@ class Service(ImmutableRecord, frozen=True, kw_only=True):
     last_revision: int = 0
     owner: str = "manual"
     diverged: bool = False
-    sourced: str = added_in_format(3, "")
+    source_spec_hash: str = added_in_format(3, "")
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
@@ -251,16 +251,22 @@ PLANNED_EXIT_REASON = "exited normally with code 0"
 """The reason of a restart that is no failure. It is stored and compared: do not reword it."""
 
 
-class Allocation(ImmutableRecord, frozen=True, kw_only=True):
+class Allocation(
+    ImmutableRecord,
+    frozen=True,
+    kw_only=True,
+    rename={"is_routed_early": "ahead", "volume_folders_while_unknown": "unknown_with"},
+):
     """One replica of a service, placed on a node.
 
     - `live`: part of the committed set, so routes may point at it.
     - `restarts`: the number of starts after the first. `reason`: why it failed or last restarted.
-    - `ahead`: routed before its deploy commits, because the allocation it replaces has stopped.
+    - `is_routed_early`: routed before its deploy commits, because the allocation it replaces has
+      stopped.
     - `standby`: replaced, but still running without traffic during the watch period.
     - `oom_kills`, `refused_forks`: the limit hits of the current start that events have recorded.
     - `local_restarts`: further starts, which its node made without a leader.
-    - `unknown_with`: its volume directories, while it is lost but may still serve.
+    - `volume_folders_while_unknown`: its volume directories, while it is lost but may still serve.
     - `failed_starts`: how many starts in a row had failed before the current one.
     """
 
@@ -288,18 +294,18 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     restarts: int = 0
     exit_code: int | None = None
     reason: str = ""
-    ahead: bool = added_in_format(3, False)
+    is_routed_early: bool = added_in_format(3, False)
     standby: bool = added_in_format(3, False)
     oom_kills: int = added_in_format(6, 0)
     refused_forks: int = added_in_format(6, 0)
     local_restarts: int = added_in_format(9, 0)
     failed_starts: int = added_in_format(12, 0)
-    unknown_with: tuple[str, ...] = added_in_format(12, ())
+    volume_folders_while_unknown: tuple[str, ...] = added_in_format(12, ())
 
     @property
     def is_unknown(self) -> bool:
         """Whether the allocation is `lost` only because its node is down, and is still routed."""
-        return bool(self.unknown_with)
+        return bool(self.volume_folders_while_unknown)
 
     @property
     def is_restarting_after_planned_exit(self) -> bool:
@@ -326,11 +332,16 @@ class FieldChange(ImmutableRecord, frozen=True):
     new: str
 
 
-class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
+class ServiceChange(
+    ImmutableRecord,
+    frozen=True,
+    kw_only=True,
+    rename={"rollback_revision": "way_back", "source_spec_hash": "sourced"},
+):
     """A deploy's change to one service. A revision number of 0 means none.
 
-    - `way_back`: a revision to retain as the rollback target although newer ones would displace it,
-      because those all ran the same version.
+    - `rollback_revision`: a revision to retain as the rollback target although newer ones would
+      displace it, because those all ran the same version.
     - `batch`: how many old allocations each StopOldReplicas stops before the commit; 0 for none, as
     in a surge. - `watch_ms`: how long the old allocations stay on standby, without traffic, after
     the commit.
@@ -348,8 +359,8 @@ class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
     slots: tuple[ReplicaSlot, ...] = ()
     owner: str = "manual"
     diverged: bool = False
-    way_back: int = added_in_format(2, 0)
-    sourced: str = added_in_format(3, "")
+    rollback_revision: int = added_in_format(2, 0)
+    source_spec_hash: str = added_in_format(3, "")
     batch: int = added_in_format(3, 0)
     watch_ms: int = added_in_format(3, 0)
     kept_revisions: tuple[int, ...] = added_in_format(8, ())
@@ -401,10 +412,10 @@ class SchedulePause(ImmutableRecord, frozen=True, since=10):
     reason: str = ""
 
 
-class Task(ImmutableRecord, frozen=True, kw_only=True):
+class Task(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
     """A deployed task and the progress of its schedule.
 
-    - `sourced`: the hash of the spec that its source last requested.
+    - `source_spec_hash`: the hash of the spec that its source last requested.
     - `last_due_ms`: the latest due time that was started or missed.
     - `next_due_ms`: 0 if it has not been computed yet, or there is none.
     - `missed`: how many due times were not started. `missed_ms` and `missed_reason` describe the
@@ -418,7 +429,7 @@ class Task(ImmutableRecord, frozen=True, kw_only=True):
     secrets: tuple[PinnedSecretVersion, ...] = ()
     owner: str = "manual"
     diverged: bool = False
-    sourced: str = ""
+    source_spec_hash: str = ""
     deploy: str = ""
     at_ms: int = 0
     last_due_ms: int = 0
@@ -523,11 +534,13 @@ class DeployTrigger(ImmutableRecord, frozen=True, kw_only=True):
     """The admin who deployed the commit regardless of its source's release gates."""
 
 
-class DeployFailure(ImmutableRecord, frozen=True, kw_only=True):
+class DeployFailure(
+    ImmutableRecord, frozen=True, kw_only=True, rename={"has_external_cause": "outside"}
+):
     """The cause of a failed deploy. `logs` are the allocation's last 20 lines.
 
-    `outside`: a node or registry was at fault, not the deployed version, so the deploy may be
-    retried.
+    `has_external_cause`: a node or registry was at fault, not the deployed version, so the deploy
+    may be retried.
     """
 
     reason: str
@@ -536,7 +549,7 @@ class DeployFailure(ImmutableRecord, frozen=True, kw_only=True):
     node: str = ""
     logs: tuple[str, ...] = ()
     cancelled: bool = False
-    outside: bool = False
+    has_external_cause: bool = False
     has_cluster_fault: bool = added_in_format(12, False)
     """A container failed while a link, node or daemon that it needed was failing."""
 
@@ -585,11 +598,13 @@ class LogExportChange(ImmutableRecord, frozen=True, kw_only=True, since=9):
     owner: str = "manual"
 
 
-class SentNotification(ImmutableRecord, frozen=True, kw_only=True, since=5):
+class SentNotification(
+    ImmutableRecord, frozen=True, kw_only=True, since=5, rename={"resolved_ms": "over_ms"}
+):
     """A notification that was sent for an alarm.
 
     `to`: the receiver and channel, such as `team slack`. `alarm`: the id of the cause. `times`: how
-    often the alarm has fired. `over_ms`: when its resolution was sent.
+    often the alarm has fired. `resolved_ms`: when its resolution was sent.
     """
 
     to: str
@@ -599,12 +614,12 @@ class SentNotification(ImmutableRecord, frozen=True, kw_only=True, since=5):
     since_ms: int = 0
     at_ms: int = 0
     times: int = 1
-    over_ms: int = 0
+    resolved_ms: int = 0
 
     @property
     def key(self) -> str:
         """The key that identifies this notification among the sent notifications in the cluster
-        state (`State.told`).
+        state (`State.sent_notifications`).
         """
         return f"{self.to} {self.alarm}"
 
@@ -1042,39 +1057,43 @@ class PreviewApprovalDecision(ImmutableRecord, frozen=True, since=4):
     at_ms: int = 0
 
 
-class PreviewSettings(ImmutableRecord, frozen=True, kw_only=True, since=4):
+class PreviewSettings(
+    ImmutableRecord,
+    frozen=True,
+    kw_only=True,
+    since=4,
+    rename={"decisions": "words", "max_previews": "most", "seeds_volumes": "filled"},
+):
     """A source's settings for previews of the branches that match `branches`.
 
     Each preview gets its own services below `host`, and lasts for `lifetime_ms` after its last
     commit.
 
-    - `most`: the maximum number of previews at a time.
+    - `max_previews`: the maximum number of previews at a time.
     - `secrets`: patterns of the secrets that previews may use.
     - `room_percent`: the share of the cluster's CPU and memory for all previews together.
-    - `filled`: preview volumes start from the latest backup.
+    - `seeds_volumes`: preview volumes start from the latest backup.
     - `tls_secret`: a certificate for all names below `host`.
-    - `words`: users' decisions to approve or close previews.
+    - `decisions`: users' decisions to approve or close previews.
     - `auth`: the secret with the users who may open the routes of previews.
     """
 
     host: str
     branches: tuple[str, ...] = ("*",)
-    most: int = 5
+    max_previews: int = 5
     lifetime_ms: int = 7 * 86_400_000
     secrets: tuple[str, ...] = ()
     room_percent: int = 25
-    filled: bool = True
+    seeds_volumes: bool = True
     tls_secret: str = ""
-    words: tuple[PreviewApprovalDecision, ...] = ()
+    decisions: tuple[PreviewApprovalDecision, ...] = ()
     auth: str = added_in_format(6, "")
 
 
-class Preview(ImmutableRecord, frozen=True, kw_only=True, since=4):
-    """The identity of a preview: its parent source (`of`), its git ref, and the suffix of its names
-    (`slug`).
-    """
+class Preview(ImmutableRecord, frozen=True, kw_only=True, since=4, rename={"parent_source": "of"}):
+    """The identity of a preview. `slug` is the suffix of its names."""
 
-    of: str
+    parent_source: str
     ref: str
     slug: str
 
@@ -1116,10 +1135,12 @@ class RefUpdate(ImmutableRecord, frozen=True):
     new: str
 
 
-class HostedRepository(ImmutableRecord, frozen=True, kw_only=True):
+class HostedRepository(
+    ImmutableRecord, frozen=True, kw_only=True, rename={"created_index": "made"}
+):
     """A git repository that the cluster hosts.
 
-    - `made`: the index of the log entry that created it, which is unique.
+    - `created_index`: the index of the log entry that created it, which is unique.
     - `head`: its default branch.
     - `nodes`: the nodes that store all objects reachable from `refs`; may be empty if there are no
       refs.
@@ -1127,7 +1148,7 @@ class HostedRepository(ImmutableRecord, frozen=True, kw_only=True):
     """
 
     name: str
-    made: int
+    created_index: int
     head: str
     refs: tuple[GitRef, ...] = ()
     nodes: tuple[str, ...] = ()
@@ -1175,10 +1196,10 @@ def is_repository_tracked(sources: Iterable[Source], name: str) -> bool:
 VolumeCopyReason = Literal["moved", "replaced", "lost", "partial", "deleted"]
 
 
-class InactiveVolumeCopy(ImmutableRecord, frozen=True, kw_only=True):
+class InactiveVolumeCopy(ImmutableRecord, frozen=True, kw_only=True, rename={"reason": "why"}):
     """A directory that is no longer the volume's current data, or never became it.
 
-    `why` is one of:
+    `reason` is one of:
 
     - `moved`: the volume moved; removed after it has been healthy elsewhere for an hour.
     - `replaced`: superseded by a restore or by a first start on another node; kept until a user
@@ -1190,7 +1211,7 @@ class InactiveVolumeCopy(ImmutableRecord, frozen=True, kw_only=True):
 
     node: str
     folder: str
-    why: VolumeCopyReason
+    reason: VolumeCopyReason
     since_ms: int = 0
 
 
@@ -1241,11 +1262,11 @@ FirstStart = Literal["", "pending", "started", "interrupted"]
 """How far a service's first start on a new volume is; "" once it has succeeded, or if unknown."""
 
 
-class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
+class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True, rename={"has_data": "filled"}):
     """A persistent volume. `node` and `folder` (its directory) are "" if it has no data: it was
     deleted or lost, and has not been placed or restored since.
 
-    - `filled`: a container has run with it, so it must never start empty again.
+    - `has_data`: a container has run with it, so it must never start empty again.
     - `size_bytes`: the size requested by the last service placed on it; see `plan/volumes.py`.
     - `fault`: why its last move failed.
     - `preview`: the preview that it was created for, and is deleted with.
@@ -1257,7 +1278,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     node: str = ""
     folder: str = ""
     size_bytes: int = 0
-    filled: bool = False
+    has_data: bool = False
     made_ms: int = 0
     move: VolumeMove | None = None
     copies: tuple[InactiveVolumeCopy, ...] = ()
@@ -1347,7 +1368,7 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     is_other_lineage: bool = added_in_format(10, False)
 
 
-class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
+class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume": "like"}):
     """A backup, restore or verification. A volume has one job at a time, and a new leader resumes
     it.
 
@@ -1356,7 +1377,7 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
     - `folder`: the directory that a restore creates, or the older copy that it reinstates.
     - `swapped`: that directory has become the volume.
     - `error`: why a finished job failed.
-    - `like`: the volume whose backup seeds this volume of `preview`.
+    - `seed_volume`: the volume whose backup seeds this volume of `preview`.
     """
 
     id: str
@@ -1369,7 +1390,7 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
     swapped: bool = False
     ended_ms: int = 0
     error: str = ""
-    like: str = added_in_format(4, "")
+    seed_volume: str = added_in_format(4, "")
     preview: str = added_in_format(4, "")
     by: str = added_in_format(6, "")
     """The user who requested a restore."""
@@ -1409,16 +1430,21 @@ class BackupVerification(ImmutableRecord, frozen=True, kw_only=True, since=12):
     error: str = ""
 
 
-class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
+class VolumeBackups(
+    ImmutableRecord,
+    frozen=True,
+    kw_only=True,
+    rename={"lineage": "line", "previous_lineages": "previous_lines"},
+):
     """The backups of one volume. They are keyed by the volume's name and outlive the volume.
 
     - `location`, `secret`: the destination of the last backup; "" for the cluster's store.
     - `due_ms`: the last scheduled time for which a backup started.
     - `failure`, `failed_ms`: why and when the last backup failed.
-    - `line`: the lineage of the data that was restored into the volume created at `made_ms`; see
+    - `lineage`: the lineage of the data that was restored into the volume created at `made_ms`; see
       `volume_data_lineage_id`.
-    - `previous_lines`: the lineages of this volume in the clusters that this one was restored from;
-      see `restore_lineages`.
+    - `previous_lineages`: the lineages of this volume in the clusters that this one was restored
+      from; see `restore_lineages`.
     - `is_remote`: whether the last backup left its node; None if that is unknown.
     - `previous_stores`: the backups that are not in the current store, newest store last.
     - `rivals`: what the store's cluster backups show; only in the record of the cluster itself.
@@ -1426,7 +1452,7 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
 
     location: str = ""
     secret: str = ""
-    line: str = ""
+    lineage: str = ""
     made_ms: int = 0
     due_ms: int = 0
     job: BackupJob | None = None
@@ -1434,7 +1460,7 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     snapshots: tuple[BackupSnapshot, ...] = ()
     failed_ms: int = 0
     failure: str = ""
-    previous_lines: tuple[str, ...] = added_in_format(10, ())
+    previous_lineages: tuple[str, ...] = added_in_format(10, ())
     is_remote: bool | None = added_in_format(10, None)
     previous_stores: tuple[PreviousStoreBackups, ...] = added_in_format(12, ())
     rivals: tuple[RivalCluster, ...] = added_in_format(12, ())
@@ -1511,11 +1537,13 @@ class AcmeOrder(ImmutableRecord, frozen=True, kw_only=True):
     created_ms: int = added_in_format(8, 0)
 
 
-class CertificateRecord(ImmutableRecord, frozen=True, kw_only=True):
+class CertificateRecord(
+    ImmutableRecord, frozen=True, kw_only=True, rename={"is_renewal_requested": "wanted"}
+):
     """A host's ACME certificate and the status of its renewal.
 
     - `pair`: the PEM chain and key, issued by the ACME server at `directory`.
-    - `wanted`: a user requested a renewal.
+    - `is_renewal_requested`: a user requested a renewal.
     - `failures`: consecutive failed attempts that count toward the server's rate limit.
     - `error`, `retry_ms`: why the last attempt failed, and when to retry.
 
@@ -1527,7 +1555,7 @@ class CertificateRecord(ImmutableRecord, frozen=True, kw_only=True):
     begins_ms: int = 0
     ends_ms: int = 0
     order: AcmeOrder | None = None
-    wanted: bool = False
+    is_renewal_requested: bool = False
     failures: int = 0
     error: str = ""
     failed_ms: int = 0

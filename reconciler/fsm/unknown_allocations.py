@@ -40,7 +40,7 @@ def _list_usable_directories(state: State, alloc: Allocation) -> tuple[str, ...]
 def give_up_unknown_allocs(state: State, allocs: Iterable[Allocation]) -> State:
     """Make the unknown ones among these allocations finally lost."""
     lost = [
-        replace(alloc, unknown_with=(), reason=f"{alloc.node} was down")
+        replace(alloc, volume_folders_while_unknown=(), reason=f"{alloc.node} was down")
         for alloc in allocs
         if alloc.is_unknown
     ]
@@ -62,7 +62,7 @@ def resolve_unknown_allocs(state: State, node: str, running: Collection[str]) ->
             routed=alloc.port is not None,
             ended_ms=0,
             reason="",
-            unknown_with=(),
+            volume_folders_while_unknown=(),
         )
         for alloc in unknown
         if alloc.id in running and _is_still_current(state, alloc)
@@ -80,6 +80,6 @@ def _is_still_current(state: State, alloc: Allocation) -> bool:
     return (
         service is not None
         and service.live == alloc.revision
-        and alloc.unknown_with == _list_usable_directories(state, alloc)
+        and alloc.volume_folders_while_unknown == _list_usable_directories(state, alloc)
         and not (deploy and (alloc.service, alloc.slot) in deploy.vacated)
     )

@@ -30,7 +30,7 @@ def volumes_to_carry(state: State) -> dict[str, VolumeRecord]:
         name: VolumeRecord(
             name=name,
             node=held.node if held else record.node,
-            filled=held.had_data if held else record.filled,
+            has_data=held.had_data if held else record.has_data,
             size_bytes=record.size_bytes,
             environment=record.environment,
             project=record.project,
@@ -57,8 +57,8 @@ def backups_to_carry(state: State) -> dict[str, VolumeBackups]:
                 job=None,
                 last=None,
                 is_remote=None,
-                line=line,
-                previous_lines=tuple(previous[:MAX_PREVIOUS_LINEAGES]),
+                lineage=line,
+                previous_lineages=tuple(previous[:MAX_PREVIOUS_LINEAGES]),
             )
     return carried
 
@@ -85,11 +85,12 @@ def hold_restored_volumes(
     volumes, all_backups = dict(state.volumes), dict(state.backups)
     for name in sorted({*mounts, *(recorded if saved is None else saved)}):
         record = volumes.get(name) or VolumeRecord(name=name)
-        if record.filled and cluster == state.cluster:
+        if record.has_data and cluster == state.cluster:
             continue  # this cluster's own data, which is newer than its backups
         backups = all_backups.get(name, VolumeBackups())
         all_backups[name] = replace(
-            backups, previous_lines=tuple(dict.fromkeys((*backups.previous_lines, f"{cluster}-")))
+            backups,
+            previous_lineages=tuple(dict.fromkeys((*backups.previous_lineages, f"{cluster}-"))),
         )
         uses = mounts.get(name, [])
         is_disposable = (
@@ -114,7 +115,7 @@ def hold_restored_volumes(
                 status="requested" if is_automatic or is_disposable else "held",
                 since_ms=state.time_ms,
                 node=before.node,
-                had_data=before.filled and not is_disposable,
+                had_data=before.has_data and not is_disposable,
                 is_rebuild=is_automatic and state.all_nodes_support_format(TASK_SUCCESS_FORMAT),
             ),
         )
@@ -136,11 +137,11 @@ def _describe_from_manifest(
 ) -> VolumeRecord:
     """Return a record for a volume that the cluster backup does not describe."""
     if not uses:
-        return VolumeRecord(name=name, filled=had_data)
+        return VolumeRecord(name=name, has_data=had_data)
     spec, mount = uses[0]
     return VolumeRecord(
         name=name,
-        filled=had_data,
+        has_data=had_data,
         size_bytes=mount.size_bytes,
         environment=spec.environment.name if spec.environment else "",
         project=spec.project_name,

@@ -2,7 +2,7 @@
 
 Every workload gets a different name, network, host and volume, so that it cannot collide with
 anything that is running. Inside the preview the original names still work: DNS uses the spec's
-`guise` field to resolve `http://api`.
+`preview_alias` field to resolve `http://api`.
 """
 
 from __future__ import annotations
@@ -260,7 +260,7 @@ class _PreviewSpecRewriter(SpecRewriter):
         preview = self._namespace.name
         return replace(
             spec,
-            guise=PreviewOriginalName(preview, original_name),
+            preview_alias=PreviewOriginalName(preview, original_name),
             follow="",
             folders=(),  # they hold production's files
             network=suffixed_name(spec.network, preview) if spec.network else preview,

@@ -39,7 +39,16 @@ The leader scans for every plan, and whenever a source is shown.
 _LOOSE_MATCH_COST = 30
 
 _IGNORED_FIELDS = frozenset(
-    {"image", "name", "network", "guise", "environment", "depends_on", "nodes", "registry_auth"}
+    {
+        "image",
+        "name",
+        "network",
+        "preview_alias",
+        "environment",
+        "depends_on",
+        "nodes",
+        "registry_auth",
+    }
 )
 """Fields of a workload that name something in the cluster. Images are shared on purpose."""
 _IGNORED_NESTED_FIELDS = frozenset({"to", "secret", "secrets", "tls_secret", "auth", "service"})

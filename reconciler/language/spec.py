@@ -347,14 +347,20 @@ Seccomp = Literal["", "default", "unconfined"]
 CpuOrigin = Literal["", "default", "stated"]
 
 
-class PreviewOriginalName(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=4):
+class PreviewOriginalName(
+    VersionedStruct,
+    frozen=True,
+    forbid_unknown_fields=True,
+    since=4,
+    rename={"original_name": "called"},
+):
     """The original name of a workload that was renamed to run in a branch preview.
 
-    `called` is that name, which still resolves inside the preview named by `preview`.
+    `original_name` is that name, which still resolves inside the preview named by `preview`.
     """
 
     preview: str
-    called: str
+    original_name: str
 
 
 class EnvironmentAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=7):
@@ -400,15 +406,21 @@ class ContainerSettings(VersionedStruct, frozen=True, kw_only=True):
     groups: tuple[str, ...] = added_in_format(8, ())
 
 
-class Workload(ContainerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Workload(
+    ContainerSettings,
+    frozen=True,
+    forbid_unknown_fields=True,
+    kw_only=True,
+    rename={"preview_alias": "guise"},
+):
     """The settings shared by services and tasks.
 
     `cpu_milli` is the container's weight, and is guaranteed if the manifest states it. Idle CPU may
     be used up to `cpu_max_milli` (0: unlimited).
     `memory_bytes` is reserved, and is also the limit unless `memory_max_bytes` is higher.
-    `guise` is set for preview workloads, never by a manifest. An empty `seccomp` means that the
-    manifest did not set it; a workload that runs with it empty was deployed before seccomp profiles
-    existed (`plan/diff.py`).
+    `preview_alias` is set for preview workloads, never by a manifest. An empty `seccomp` means that
+    the manifest did not set it; a workload that runs with it empty was deployed before seccomp
+    profiles existed (`plan/diff.py`).
     """
 
     name: str
@@ -431,7 +443,7 @@ class Workload(ContainerSettings, frozen=True, forbid_unknown_fields=True, kw_on
     hosts: tuple[ExtraHostsEntry, ...] = added_in_format(3, ())
     init: bool = added_in_format(3, False)
     cpu_max_milli: int = added_in_format(5, 0)
-    guise: PreviewOriginalName | None = added_in_format(4, None)
+    preview_alias: PreviewOriginalName | None = added_in_format(4, None)
     build: ImageBuildSpec | None = added_in_format(4, None)
     hostname: str = added_in_format(5, "")
     seccomp: Seccomp = added_in_format(5, "")
@@ -459,13 +471,18 @@ class Workload(ContainerSettings, frozen=True, forbid_unknown_fields=True, kw_on
         """The workload's name before it was renamed for a preview or an environment."""
         if self.environment:
             return self.environment.original_name
-        return self.guise.called if self.guise else self.name
+        return self.preview_alias.original_name if self.preview_alias else self.name
+
+    @property
+    def guise(self) -> PreviewOriginalName | None:
+        """The released name of `preview_alias`, for callers of the public `read_manifest`."""
+        return self.preview_alias
 
     @property
     def dns_namespace(self) -> str:
         """The key of the names that the workload resolves in addition to the cluster's, or ""."""
-        if self.guise:
-            return self.guise.preview  # unlike the other keys, it has no dot
+        if self.preview_alias:
+            return self.preview_alias.preview  # unlike the other keys, it has no dot
         parts = [f"environment.{self.environment.name}"] if self.environment else []
         return ".".join([*parts, f"project.{self.project.name}"] if self.project else parts)
 
@@ -731,6 +748,7 @@ _ADDED_FIELD_ORDER = (
     *("build", "hostname", "seccomp", "nodes", "folders", "memory_max_bytes", "sysctls"),
     *("environment", "groups"),
 )
+"""Serialized names, which may differ from the Python names."""
 
 
 def encode_canonical_spec(spec: Workload) -> bytes:

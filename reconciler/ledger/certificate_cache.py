@@ -79,7 +79,7 @@ class HostCertificateCache:
         if (
             last_state is None
             or last_state.secrets is not state.secrets
-            or last_state.pages is not state.pages
+            or last_state.ui_settings is not state.ui_settings
             or last_state.certificates is not state.certificates
             or last_state.acme is not state.acme
             or _have_live_routes_changed(last_state, state)

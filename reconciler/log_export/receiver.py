@@ -171,7 +171,7 @@ class ReceiverClient:
         replicas = [
             alloc
             for alloc in state.active_allocs_of_service(service)
-            if (alloc.live or alloc.ahead) and alloc.status == "healthy"
+            if (alloc.live or alloc.is_routed_early) and alloc.status == "healthy"
         ]
         if not replicas:
             problem = "has no healthy replica" if service in state.services else "does not exist"

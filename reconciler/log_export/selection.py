@@ -49,7 +49,7 @@ def describe_log(state: State, node: str, log_name: str) -> dict[str, str] | Non
     if spec is not None:
         environment = spec.environment.name if spec.environment else PRODUCTION
         attributes["deployment.environment.name"] = (
-            spec.guise.preview if spec.guise else environment
+            spec.preview_alias.preview if spec.preview_alias else environment
         )
     return attributes
 

@@ -53,7 +53,11 @@ class LinkMonitor:
         if self.pings is None:
             return LinkReport(closed_ports=closed)
         reached, limits = self.pings.responsive, self.pings.size_limits
-        overhead = WIREGUARD_OVERHEAD_BYTES if self._ledger.state.keys else VXLAN_OVERHEAD_BYTES
+        overhead = (
+            WIREGUARD_OVERHEAD_BYTES
+            if self._ledger.state.tunnel_key_generation
+            else VXLAN_OVERHEAD_BYTES
+        )
         peers = [(node.name, self._overlay_address(node)) for node in self._list_peers()]
         return LinkReport(
             reached=tuple(name for name, address in peers if address in reached),

@@ -273,7 +273,7 @@ class TunnelController:
 
         Without a quorum, wait and change nothing.
         """
-        while self._ledger.state.keys < self._keys.active_generation:
+        while self._ledger.state.tunnel_key_generation < self._keys.active_generation:
             try:
                 # Authoritative, even if the log was truncated.
                 return await self._ledger.read_linearizable()
@@ -294,7 +294,9 @@ class TunnelController:
         public: list[tuple[int, str]] = []
         handshakes: dict[int, dict[int, int]] = {}
         errors: dict[str, None] = {}
-        for generation in sorted({state.keys, state.next_keys} - {0}):
+        for generation in sorted(
+            {state.tunnel_key_generation, state.next_tunnel_key_generation} - {0}
+        ):
             try:
                 keys = self._keys_for_generation(state, generation)
                 public.append((generation, keys.public))
@@ -306,11 +308,13 @@ class TunnelController:
                     f"cannot encrypt container traffic to other nodes: {_format_error(error)}"
                 ] = None
         try:
-            if not state.keys or state.keys in handshakes:  # never fall back to plaintext
+            if (
+                not state.tunnel_key_generation or state.tunnel_key_generation in handshakes
+            ):  # never fall back to plaintext
                 await network_namespace_setup.ensure_routes_to_peer_nodes(
-                    self._layout, hosts, state.keys
+                    self._layout, hosts, state.tunnel_key_generation
                 )
-                self._keys.set_active_generation(state.keys)
+                self._keys.set_active_generation(state.tunnel_key_generation)
         except (MillError, ValueError, OSError) as error:
             log.warning("peers_not_reached", reason=str(error))
             errors[f"cannot route traffic to containers on other nodes: {_format_error(error)}"] = (
@@ -319,11 +323,12 @@ class TunnelController:
         expired = _find_expired_sessions(state, handshakes)
         all_connected = (
             not expired
-            and state.next_keys in handshakes
-            and len(handshakes[state.next_keys]) == len(state.nodes) - 1
+            and state.next_tunnel_key_generation in handshakes
+            and len(handshakes[state.next_tunnel_key_generation]) == len(state.nodes) - 1
         )
         report = TunnelStatusReport(
-            tuple(public), hash_node_public_keys(state, state.next_keys) if all_connected else ""
+            tuple(public),
+            hash_node_public_keys(state, state.next_tunnel_key_generation) if all_connected else "",
         )
         unreachable = (
             await self._find_unreachable_peers(state, hosts, expired)
@@ -369,11 +374,13 @@ class TunnelController:
             for number in up
         }
         suspects = {
-            (state.keys, number) for number in up if unanswered_s[number] >= ACTIVE_TUNNEL_TIMEOUT_S
+            (state.tunnel_key_generation, number)
+            for number in up
+            if unanswered_s[number] >= ACTIVE_TUNNEL_TIMEOUT_S
         } | {
             (generation, number)
             for generation, number in expired
-            if number in up and generation != state.keys
+            if number in up and generation != state.tunnel_key_generation
         }
         received = {}
         for generation in {generation for generation, _ in suspects} - {0}:
@@ -392,7 +399,11 @@ class TunnelController:
             for key, (_, since) in stalled.items()
             if not key[0]
             or now - since
-            >= (ACTIVE_TUNNEL_TIMEOUT_S if key[0] == state.keys else IDLE_TUNNEL_TIMEOUT_S)
+            >= (
+                ACTIVE_TUNNEL_TIMEOUT_S
+                if key[0] == state.tunnel_key_generation
+                else IDLE_TUNNEL_TIMEOUT_S
+            )
         )
 
     async def _diagnose_blocked_tunnels(
@@ -413,7 +424,7 @@ class TunnelController:
             )
             peer_names = ", ".join(names[number] for number in peer_numbers)
             message = f"no packets received from {peer_names} on UDP {port}"
-            if generation == state.keys:
+            if generation == state.tunnel_key_generation:
                 message += ", so containers on these nodes cannot reach each other"
             faults.append(
                 MachineFault(
@@ -441,19 +452,21 @@ class TunnelController:
     async def _remove_old_tunnels(self, state: State) -> None:
         """Remove the unused tunnels and keys, once, after the grace period."""
         now = time.monotonic()
-        if not state.cluster or state.keys != state.next_keys:
+        if not state.cluster or state.tunnel_key_generation != state.next_tunnel_key_generation:
             self._cleanup_due = None
-        elif self._cleanup_due is None or self._cleanup_due[0] != state.keys:
-            self._cleanup_due = state.keys, now + OLD_TUNNEL_GRACE_PERIOD_S
+        elif self._cleanup_due is None or self._cleanup_due[0] != state.tunnel_key_generation:
+            self._cleanup_due = state.tunnel_key_generation, now + OLD_TUNNEL_GRACE_PERIOD_S
         elif now >= self._cleanup_due[1]:
             with suppress(MillError, OSError):
-                if state.keys:
+                if state.tunnel_key_generation:
                     await remove_vxlan(self._layout)
                 else:
                     await wireguard.remove_encrypted_tunnels(self._layout, 1)
-                await wireguard.remove_encrypted_tunnels(self._layout, state.keys + 1)
-                self._keys.delete_all_except(state.keys)
-                self._cleanup_due = state.keys, math.inf
+                await wireguard.remove_encrypted_tunnels(
+                    self._layout, state.tunnel_key_generation + 1
+                )
+                self._keys.delete_all_except(state.tunnel_key_generation)
+                self._cleanup_due = state.tunnel_key_generation, math.inf
 
     async def _wait_for_change(self, desired: object, timeout_s: float) -> None:
         """Wait until the state requires other tunnels, a tunnel's process exits, or the timeout
@@ -495,7 +508,7 @@ def _find_expired_sessions(
         (generation, number)
         for generation, peers in handshakes.items()
         for number, at_s in peers.items()
-        if at_s < oldest and (number in up or generation > state.keys)
+        if at_s < oldest and (number in up or generation > state.tunnel_key_generation)
     ]
 
 
@@ -520,8 +533,8 @@ def _tunnel_inputs(state: State) -> object:
     These change less often than the node records do.
     """
     return (
-        state.keys,
-        state.next_keys,
+        state.tunnel_key_generation,
+        state.next_tunnel_key_generation,
         sorted(
             (node.number, node.name, node.agent, node.status == "down", node.keys)
             for node in state.nodes.values()

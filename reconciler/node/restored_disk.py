@@ -77,7 +77,7 @@ def check_for_old_volumes(log_dir: Path, state: State, node: str) -> MachineFaul
     if not marker.exists():
         return None
     names = sorted(
-        name for name, item in state.volumes.items() if item.node == node and item.filled
+        name for name, item in state.volumes.items() if item.node == node and item.has_data
     )
     if not names:
         # An empty list is reliable only once the node has caught up with the log.

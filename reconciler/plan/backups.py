@@ -272,7 +272,7 @@ def _missed_due_ms(
     or 0 if none was missed.
     """
     record = state.volumes.get(name)
-    if record is None or not record.filled:
+    if record is None or not record.has_data:
         return 0
     done_ms = max(
         record.made_ms,

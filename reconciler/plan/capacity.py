@@ -219,7 +219,11 @@ def _check_preview_quota(
 def _other_previews_usage(state: State, name: str) -> Iterator[tuple[int, int]]:
     for container in state.active_allocs_and_runs():
         spec = spec_of_container(state, container)
-        if spec is not None and spec.guise is not None and spec.guise.preview != name:
+        if (
+            spec is not None
+            and spec.preview_alias is not None
+            and spec.preview_alias.preview != name
+        ):
             yield guaranteed_cpu_milli_of(state, container), container.memory_bytes
 
 
@@ -271,7 +275,7 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
     Nodes with changes in progress are skipped, because stopping containers may free enough
     capacity.
     """
-    if not state.previewed:
+    if not state.preview_sources:
         return ()
     evicted: list[str] = []
     for name, reservation in sorted(reservations_by_node(state).items()):
@@ -287,8 +291,8 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
         by_preview: dict[str, list[AllocOrRun]] = {}
         for container in state.active_allocs_and_runs(name):
             spec = spec_of_container(state, container)
-            if spec is not None and spec.guise is not None:
-                by_preview.setdefault(spec.guise.preview, []).append(container)
+            if spec is not None and spec.preview_alias is not None:
+                by_preview.setdefault(spec.preview_alias.preview, []).append(container)
         started_ms = {
             preview: max(container.scheduled_ms for container in containers)
             for preview, containers in by_preview.items()

@@ -78,7 +78,8 @@ def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
     specs = {
         name: spec
         for name in sorted(state.services)
-        if state.services[name].owner not in state.previewed and (spec := state.live_spec(name))
+        if state.services[name].owner not in state.preview_sources
+        and (spec := state.live_spec(name))
     }
 
     def assess_service(name: str, since_ms: int) -> RebuildItem:
@@ -117,7 +118,7 @@ def list_migrations_to_repeat(state: State) -> list[TaskSpec]:
         for name, task in state.tasks.items()
         if task.succeeded_ms
         and (spec := state.task_specs[task.spec_hash]).run == "before"
-        and task.owner not in state.previewed
+        and task.owner not in state.preview_sources
         and any(
             (record := state.volumes.get(volume.name))
             and record.recovery

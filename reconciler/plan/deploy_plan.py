@@ -417,7 +417,7 @@ def _place_services(
             nodes_by_digest,
         )
         placement = placement if fallback.shortages else fallback
-    elif state.watched:  # spare the standbys if an equally good placement exists
+    elif state.oldest_watched_deploy_id:  # spare the standbys if an equally good placement exists
         with_standbys = reservations_by_node(
             state, count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs))
         )

@@ -216,7 +216,7 @@ def check_route_conflicts(
     _check_certificates(specs, state, excluded)
     for spec in specs:
         for route in spec.routes:
-            if route.host.lower() == state.pages.host:
+            if route.host.lower() == state.ui_settings.host:
                 raise RouteConflictError(
                     f"host {route.host} of {spec.name} is already used by the web UI",
                     hint=f"give {spec.name} a different host, or check the web UI's "
@@ -484,7 +484,7 @@ def find_digest_keeping_hotfix(
             without_build_inputs(spec), without_build_inputs(other)
         )
 
-    key = workload.sourced
+    key = workload.source_spec_hash
     if not has_settings_of(state.specs.get(key) or state.task_specs.get(key)):
         return ""
     records: list[Revision | ServiceChange | TaskChange] = []
@@ -511,8 +511,8 @@ def _should_keep_hotfix(
     live = state.live_revision(service.name)
     if live is not None and is_same_declared_spec(desired.spec, state.specs[live.spec_hash]):
         return False
-    if service.sourced in state.specs:
-        return is_same_declared_spec(desired.spec, state.specs[service.sourced])
+    if service.source_spec_hash in state.specs:
+        return is_same_declared_spec(desired.spec, state.specs[service.source_spec_hash])
     for revision in reversed(service.revisions):
         deploy = state.deploys.get(revision.deploy)
         if deploy is not None and deploy.origin.kind == "git" and deploy.origin.source == owner:
@@ -601,7 +601,7 @@ def outdated_secret_warnings(state: State) -> Iterator[tuple[str, str]]:
             spec is not None
             and live is not None
             and spec.replicas
-            and service.owner not in state.previewed
+            and service.owner not in state.preview_sources
         ):
             yield from ((name, text) for text in _stale_secret_warnings(spec, live.secrets, state))
 

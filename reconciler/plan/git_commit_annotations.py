@@ -49,7 +49,7 @@ def describe_hotfix_commit_difference(state: State, service: Service) -> tuple[F
         (
             revision
             for revision in reversed(service.revisions)
-            if revision.spec_hash == service.sourced
+            if revision.spec_hash == service.source_spec_hash
         ),
         None,
     )

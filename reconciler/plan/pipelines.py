@@ -31,7 +31,9 @@ def group_into_pipelines(state: State) -> list[list[Source]]:
     A pipeline ends in a source that no other waits for, and follows its gates `after` backwards. An
     environment that nothing waits for goes first in the pipeline of its repository's production.
     """
-    sources = {n: source for n, source in sorted(state.sources.items()) if n not in state.previewed}
+    sources = {
+        n: source for n, source in sorted(state.sources.items()) if n not in state.preview_sources
+    }
     awaited = {source.gates.after for source in sources.values() if source.gates}
     pipelines: list[list[Source]] = []
     for last in sorted(sources.values(), key=lambda s: s.environment not in PRODUCTION_NAMES):

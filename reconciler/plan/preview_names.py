@@ -43,14 +43,14 @@ def list_name_owners(state: State) -> NameOwners:
     """Return who has which name. A volume or secret counts for a workload that refers to it."""
     owners = NameOwners({}, {})
     for spec, owner in _iter_owned_specs(state):
-        if owner in state.previewed:
+        if owner in state.preview_sources:
             owners.previews.update(dict.fromkeys(_iter_claims(spec), owner))
         else:
             owners.others.update(dict.fromkeys((*_iter_claims(spec), *_iter_secrets(spec)), owner))
     marks = {name: backups.job.preview for name, backups in state.backups.items() if backups.job}
     marks |= {name: record.preview for name, record in state.volumes.items() if record.preview}
     for volume, preview in marks.items():
-        if preview in state.previewed:
+        if preview in state.preview_sources:
             owners.previews[NameClaim("volume", volume)] = preview
     for secret in state.secrets.values():
         if is_generated_for_preview(state, secret):
@@ -69,7 +69,7 @@ def _iter_owned_specs(state: State) -> Iterator[tuple[Workload, str]]:
         specs += [(state.task_specs.get(change.spec_hash), owner) for change in deploy.tasks]
     for spec, owner in specs:
         if spec is not None:
-            yield spec, spec.guise.preview if spec.guise else owner
+            yield spec, spec.preview_alias.preview if spec.preview_alias else owner
 
 
 def _iter_claims(spec: Workload) -> Iterator[NameClaim]:
@@ -85,8 +85,8 @@ def _iter_secrets(spec: Workload) -> Iterator[NameClaim]:
 
 
 def describe_preview(state: State, name: str) -> str:
-    preview = state.previewed[name]
-    return f"preview {name} ({git_ref_display_name(preview.ref)} of {preview.of})"
+    preview = state.preview_sources[name]
+    return f"preview {name} ({git_ref_display_name(preview.ref)} of {preview.parent_source})"
 
 
 def describe_evictions(state: State, previews: Mapping[str, NameClaim]) -> list[str]:
@@ -108,8 +108,8 @@ def find_previews_in_the_way(
     wanted = [NameClaim("secret", name) for name in declared_secrets]
     declared = set(wanted)
     for spec in specs:
-        if spec.guise is not None:
-            _check_names_are_free(spec, spec.guise.preview, owners, state)
+        if spec.preview_alias is not None:
+            _check_names_are_free(spec, spec.preview_alias.preview, owners, state)
             continue
         wanted += _iter_claims(spec)
         for claim in _iter_secrets(spec):
@@ -119,7 +119,7 @@ def find_previews_in_the_way(
                     f"{describe_preview(state, owners.previews[claim])}",
                     hint="use another secret",
                 )
-    if any(spec.guise for spec in specs):
+    if any(spec.preview_alias for spec in specs):
         return {}
     # A volume that the preview already shares with another owner is not deleted: see
     # `plan_volume_release`.
@@ -140,7 +140,7 @@ def _check_names_are_free(spec: Workload, preview: str, owners: NameOwners, stat
         holder = "a manual deploy" if owner == MANUAL_OWNER else f"source {owner}"
         raise Conflict(
             f"preview {preview} needs {claim}, which belongs to "
-            + (describe_preview(state, owner) if owner in state.previewed else holder),
+            + (describe_preview(state, owner) if owner in state.preview_sources else holder),
             hint="rename the branch",
         )
 
@@ -182,12 +182,16 @@ def state_without_previews(state: State, previews: Collection[str]) -> State:
     }
     deploys = {deploy.id for deploy in state.running_deploys() if deploy.origin.source in previews}
     running = [
-        name for name in (state.active_deploy, *state.beside) if name and name not in deploys
+        name
+        for name in (state.active_deploy, *state.other_running_deploy_ids)
+        if name and name not in deploys
     ]
     return replace(
         state,
         sources={name: item for name, item in state.sources.items() if name not in previews},
-        previewed={name: item for name, item in state.previewed.items() if name not in previews},
+        preview_sources={
+            name: item for name, item in state.preview_sources.items() if name not in previews
+        },
         services={n: item for n, item in state.services.items() if ("name", n) not in freed},
         tasks={n: item for n, item in state.tasks.items() if ("name", n) not in freed},
         allocations={
@@ -199,5 +203,5 @@ def state_without_previews(state: State, previews: Collection[str]) -> State:
         secrets={n: item for n, item in state.secrets.items() if ("secret", n) not in freed},
         deploys={name: item for name, item in state.deploys.items() if name not in deploys},
         active_deploy=running[0] if running else "",
-        beside=tuple(running[1:]),
+        other_running_deploy_ids=tuple(running[1:]),
     )

@@ -130,7 +130,7 @@ def reservations_by_node(
                 continue
         if (
             not count_previews
-            and state.previewed
+            and state.preview_sources
             and is_preview_workload(spec_of_container(state, container))
         ):
             count[container.node] += 1
@@ -169,7 +169,7 @@ def is_preview_workload(*specs: Workload | None) -> bool:
 
     Callers need this because only previews must respect other previews' capacity.
     """
-    return any(spec is not None and spec.guise is not None for spec in specs)
+    return any(spec is not None and spec.preview_alias is not None for spec in specs)
 
 
 def state_without_deploying_services(state: State) -> State:
@@ -187,7 +187,7 @@ def state_without_deploying_services(state: State) -> State:
     return msgspec.structs.replace(
         state,
         active_deploy="",
-        beside=(),
+        other_running_deploy_ids=(),
         allocations={
             key: alloc for key, alloc in state.allocations.items() if alloc.service not in changed
         },

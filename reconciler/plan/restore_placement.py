@@ -82,7 +82,7 @@ class _VolumeGroup(NamedTuple):
 
 def is_production(spec: Workload | None) -> bool:
     """Return True unless a workload belongs to a preview, or an environment such as staging."""
-    if spec is None or spec.guise is not None:
+    if spec is None or spec.preview_alias is not None:
         return False
     return spec.environment is None or spec.environment.name in PRODUCTION_NAMES
 

@@ -212,7 +212,7 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
     a user set it manually.
     """
     spec, live = state.spec_of_revision(revision), state.live_spec(service.name)
-    sourced = state.specs.get(service.sourced)
+    sourced = state.specs.get(service.source_spec_hash)
     scaled = any(
         deploy.origin.kind in ("scale", "manual")
         for retained in service.revisions

@@ -173,7 +173,7 @@ def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
         strategy="",
         batch=0,
         watch_ms=0,
-        way_back=0,
+        rollback_revision=0,
         diverged=change.diverged and service.diverged,
     )
 

@@ -252,7 +252,10 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
         and not discard_hotfix
         and MANUAL_OWNER not in (owner, task.owner)
         and not same
-        and (key == task.sourced or is_same_declared_spec(spec, state.task_specs.get(task.sourced)))
+        and (
+            key == task.source_spec_hash
+            or is_same_declared_spec(spec, state.task_specs.get(task.source_spec_hash))
+        )
     )
     new_owner = task.owner if owner == MANUAL_OWNER else owner
     diverged = keeps_hotfix or (owner == MANUAL_OWNER != task.owner and (task.diverged or not same))

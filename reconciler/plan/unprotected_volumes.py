@@ -143,7 +143,7 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
             )
         elif mounts:
             yield UnprotectedVolume(name, f"run mill volume backup {name}, {_OPT_OUT_HINT}")
-        elif record.filled and not is_volume_in_deploy(state, name):
+        elif record.has_data and not is_volume_in_deploy(state, name):
             yield UnprotectedVolume(
                 name,
                 f"nothing uses it: run mill volume backup {name}, or mill volume delete {name}",

@@ -275,7 +275,9 @@ def unpersisted_data_warnings(
     ]
     names = {*state.volumes, *(volume.name for volume in spec.volumes)}
     warnings = []
-    for directory in unmounted_image_volumes(declared, covered) if spec.guise is None else ():
+    for directory in (
+        unmounted_image_volumes(declared, covered) if spec.preview_alias is None else ()
+    ):
         name = _suggest_volume_name(spec.name, directory, names)
         names.add(name)
         shared_setting = "; shared = true" if spec.replicas > 1 else ""
@@ -301,7 +303,7 @@ def data_hidden_by_new_volume_warnings(
     (`declared`) keeps data inside its container. That data is set aside and can be recovered.
     """
     old = state.live_spec(spec.name)
-    if old is None or spec.guise is not None:
+    if old is None or spec.preview_alias is not None:
         return []
     data_dirs = unmounted_image_volumes(
         declared,
@@ -488,8 +490,8 @@ def can_remove_volume_copy(
     It can if it is deleted or partial, or if the volume has moved and its services have been
     healthy on the new node for an hour.
     """
-    if copy.why != "moved":
-        return copy.why in ("deleted", "partial")
+    if copy.reason != "moved":
+        return copy.reason in ("deleted", "partial")
     if not record.node or record.move is not None or now_ms - copy.since_ms < OLD_COPY_RETENTION_MS:
         return False
     return all(

@@ -210,7 +210,7 @@ def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     is_held = hold is not None and hold.at_ms <= deploy.started_ms
     if hold is not None and is_held and _changes_any_of(state, deploy, hold.services):
         reason = f"source {hold.source} is held, and this commit does not build what is running"
-        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, outside=True))]
+        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, has_external_cause=True))]
     if deploy.checks_builds and (part := find_rolled_back_build(state, deploy)):
         reason = (
             f"{part.description}; commit a fix, or retry with: mill git sync "

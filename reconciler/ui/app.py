@@ -221,7 +221,7 @@ class WebUiApp:
     @property
     def _configured_host(self) -> str:
         """Return the host name that the edge routes to the web UI, or "" if none is set."""
-        return self._backend.ledger.state.pages.host
+        return self._backend.ledger.state.ui_settings.host
 
     def _is_allowed_host(self, host: str) -> bool:
         return _is_ip_or_localhost(host) or (
@@ -253,7 +253,9 @@ class WebUiApp:
 
         self.preload()
         state = self._backend.ledger.state
-        provider_host = urlsplit(state.pages.sign_in.issuer).hostname if state.pages.sign_in else ""
+        provider_host = (
+            urlsplit(state.ui_settings.sign_in.issuer).hostname if state.ui_settings.sign_in else ""
+        )
         page = rendering.LoginPage(
             cluster=state.cluster,
             theme=browser.theme,
@@ -477,7 +479,7 @@ class WebUiApp:
 
     async def _handle_oidc_sign_in(self, browser: _BrowserRequest, path: str) -> Response:
         """Redirect the browser to the OpenID provider, or handle the provider's callback."""
-        config = self._backend.ledger.state.pages.sign_in
+        config = self._backend.ledger.state.ui_settings.sign_in
         if config is None:
             return self._login_page(
                 browser, "Single sign-on is not configured. Log in with a token.", 404

@@ -99,7 +99,7 @@ def test_notified_problem_lasts_until_the_source_is_synced(cluster: PlanningClus
     record = SentNotification(
         to="team slack", alarm="source:app", severity="failed", what="", at_ms=cluster.state.time_ms
     )
-    cluster.state = replace(cluster.state, told={record.key: record})
+    cluster.state = replace(cluster.state, sent_notifications={record.key: record})
     observe_source(cluster, "deploying", "d-9")
     assert list(active_alarms(cluster)) == ["source:app"]
     observe_source(cluster, "synced")

@@ -133,7 +133,7 @@ async def test_root_cause_is_notified_once_with_symptoms_and_once_when_resolved(
         (firing,) = first["began"]
         assert [item["id"] for item in firing["so"]] == ["service:db", "service:web"]
         assert (firing["hint"], firing["line"]) == ("start it", "mill nodes")
-        await harness.wait_until(lambda: bool(harness.ledger.state.told))
+        await harness.wait_until(lambda: bool(harness.ledger.state.sent_notifications))
     async with harness.run_notifier():  # A new leader neither repeats nor loses a notification.
         harness.active_alarms = []
         resolved = await harness.advance_until_notified(webhook)
@@ -234,7 +234,7 @@ async def test_simultaneous_alarms_are_batched_into_one_notification(
     async with harness.run_notifier():
         message = await webhook.next_payload()
         assert (len(alarm_ids(message)), message["more"]) == (10, 490)
-        await harness.wait_until(lambda: len(harness.ledger.state.told) == 500)
+        await harness.wait_until(lambda: len(harness.ledger.state.sent_notifications) == 500)
         harness.active_alarms.append(sample_alarm("last"))
         assert alarm_ids(await webhook.next_payload()) == ["service:last"]
 
@@ -273,7 +273,10 @@ async def test_hanging_receiver_blocks_no_other_and_is_retried(
             )
             hanging_server.response_status = 200
             await harness.wait_until(
-                lambda: any(item.to == "deaf slack" for item in harness.ledger.state.told.values())
+                lambda: any(
+                    item.to == "deaf slack"
+                    for item in harness.ledger.state.sent_notifications.values()
+                )
             )
             assert not alarm_notifier.delivery_errors
 

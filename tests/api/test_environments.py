@@ -56,7 +56,7 @@ async def test_host_of_other_environment_and_suffix_of_preview_are_409(
     await cluster.nodes[0].ledger.propose_command(
         BeginPreview(
             Source(name="shop-qa", url=URL),
-            Preview(of="shop-staging", ref="refs/heads/qa", slug="qa"),
+            Preview(parent_source="shop-staging", ref="refs/heads/qa", slug="qa"),
         )
     )
     for settings, conflict in (

@@ -26,7 +26,7 @@ async def test_hotfix_is_listed_with_its_changes_and_can_be_discarded(
         state.services["web"],
         owner="shop",
         diverged=True,
-        sourced=spec_hash(source_spec),
+        source_spec_hash=spec_hash(source_spec),
         live=9,
         revisions=(Revision(number=9, spec_hash=spec_hash(running_spec), digest="", at_ms=1),),
     )

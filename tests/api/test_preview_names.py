@@ -64,7 +64,7 @@ class Shop:
             files={"app.mill": text.encode()},
             owner=source,
             prune=True,
-            preview=preview_namespace(state, source) if source in state.previewed else None,
+            preview=preview_namespace(state, source) if source in state.preview_sources else None,
             origin=DeployTrigger(kind="git", source=source, commit=f"{state.index:040}"),
         )
         async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -73,7 +73,7 @@ class Shop:
 
     async def begin_preview(self, slug: str) -> None:
         source = Source(name=f"shop-{slug}", url="/srv/shop")
-        preview = Preview(of="shop", ref=f"refs/heads/{slug}", slug=slug)
+        preview = Preview(parent_source="shop", ref=f"refs/heads/{slug}", slug=slug)
         await self.ledger.propose_command(c.BeginPreview(source, preview))
 
 
@@ -110,7 +110,7 @@ async def test_production_evicts_the_preview_which_returns_under_other_names(
     old_folder = shop.ledger.state.volumes["data-v2"].folder
     await shop.deploy("shop", WEB + block)
     state = shop.ledger.state
-    assert not state.previewed
+    assert not state.preview_sources
     assert {item.owner for item in (*state.services.values(), *state.tasks.values())} == {"shop"}
     volume = state.volumes["data-v2"]
     assert volume.folder != old_folder
@@ -131,9 +131,9 @@ async def test_plan_and_refused_deploy_evict_nothing_but_a_manual_deploy_does(sh
     assert status == 200, plan
     assert "preview shop-v2 (v2 of shop) is deleted with its data" in plan
     assert (await post("/v1/deploy?detach=true", text.replace("0.05", "900")))[0] in (409, 422)
-    assert "shop-v2" in shop.ledger.state.previewed
+    assert "shop-v2" in shop.ledger.state.preview_sources
     assert (await post("/v1/deploy?detach=true", text))[0] == 202
-    assert not shop.ledger.state.previewed
+    assert not shop.ledger.state.preview_sources
 
 
 async def test_preview_takes_no_name_that_is_in_use_or_only_declared(shop: Shop) -> None:
@@ -179,4 +179,4 @@ async def test_new_source_evicts_the_preview_that_has_its_name(shop: Shop) -> No
     body = {"name": "shop-v2", "url": "https://git.test/other.git"}
     assert (await shop.api.post("/v1/sources", json=body)).status_code == 201
     state = shop.ledger.state
-    assert (state.previewed, state.sources["shop-v2"].url) == ({}, body["url"])
+    assert (state.preview_sources, state.sources["shop-v2"].url) == ({}, body["url"])

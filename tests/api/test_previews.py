@@ -115,12 +115,12 @@ async def test_pull_request_is_approved_at_its_current_commit(
     await leader.ledger.propose_command(
         BeginPreview(
             Source(name="shop-pr-12", url="https://git.test/shop.git"),
-            Preview(of="shop", ref="refs/pull/12/head", slug="pr-12"),
+            Preview(parent_source="shop", ref="refs/pull/12/head", slug="pr-12"),
         )
     )
     for ref_text in ("12&commit=aaaaaaa", "%2312", "!12", "https://git.test/shop/pull/12/files"):
         assert (await api.post(f"{allow}{ref_text}")).status_code == 200, ref_text
-    (approval,) = leader.state.previews["shop"].words
+    (approval,) = leader.state.previews["shop"].decisions
     assert (approval.ref, approval.commit, approval.allows) == ("refs/pull/12/head", "a" * 40, True)
     assert set(leader.sources.synced) == {("shop-pr-12", SyncOptions(forced=True))}, (
         "it is looked at again"

@@ -41,7 +41,9 @@ async def test_change_keeps_keys_gates_and_previews_which_follow_the_new_setting
     await admin.put("/v1/sources/app/previews", json={"host": "*.preview.test"})
     await admin.put("/v1/sources/app/gates", json={"approval": True})
     preview = Source(name="app-x", url=ssh_url, branch="x", secret_ref="git.app.key")
-    await node.ledger.propose_command(c.BeginPreview(preview, Preview(of="app", ref="x", slug="x")))
+    await node.ledger.propose_command(
+        c.BeginPreview(preview, Preview(parent_source="app", ref="x", slug="x"))
+    )
     secrets = node.state.secrets
 
     changed = await change(admin, url=URL, branch="trunk", variables={"a": None, "c": "3"})

@@ -92,7 +92,7 @@ async def test_certificates_can_be_renewed_and_disabled(
 ) -> None:
     await set_up_certificates(cluster)
     assert (await mill.run_async("certificates", "renew", HOST.upper())).code == 0
-    assert cluster.nodes[0].state.certificates[HOST].wanted
+    assert cluster.nodes[0].state.certificates[HOST].is_renewal_requested
     rejected = await mill.run_async("certificates", "renew", "else.example.com")
     assert (rejected.code, "no route needs an ACME certificate" in rejected.err) == (6, True)
     assert (await mill.run_async("certificates", "forget")).code == 0

@@ -226,7 +226,7 @@ async def test_export_recreates_the_settings_on_an_empty_cluster_and_on_another(
                 await original.check("cluster", "plan", "--check")
                 assert (await empty.apply(text)).code == 0
                 assert await empty.export() == text
-                for field in ("previews", "pages", "folders"):
+                for field in ("previews", "ui_settings", "folders"):
                     assert getattr(empty.state, field) == getattr(original.state, field)
                 for name, source in original.state.sources.items():
                     assert empty.state.sources[name] == source
@@ -349,11 +349,11 @@ async def test_source_of_the_file_takes_the_name_of_a_preview(connect) -> None:
     async with connect() as admin:
         await admin.apply(FILE)
         source = Source(name="staging-eu", url="mill://staging")
-        preview = Preview(of="staging", ref="refs/heads/eu", slug="eu")
+        preview = Preview(parent_source="staging", ref="refs/heads/eu", slug="eu")
         await admin.cluster.nodes[0].ledger.propose_command(c.BeginPreview(source, preview))
         result = await admin.apply(FILE + 'source "staging-eu" { url = "https://git.test/eu" }')
         assert "preview staging-eu is deleted with its data" in result.out, result.err
-        assert admin.state.previewed == {}
+        assert admin.state.preview_sources == {}
         assert admin.state.sources["staging-eu"].url == "https://git.test/eu"
 
 

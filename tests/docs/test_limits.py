@@ -12,7 +12,8 @@ from reconciler.alarms import notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
 from reconciler.executor.agent import alloc_supervisor
-from reconciler.executor.agent.backups import backup_lineage, cluster_backups, file_backups
+from reconciler.executor.agent.backups import cluster_backups, file_backups
+from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.builds import sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader import cluster_backup, control_loops
@@ -87,7 +88,7 @@ PHRASES_BY_PAGE = {
         f"A node has at most {apply_placement.MAX_LABELS_PER_NODE}.",
     ],
     "reference/previews": [
-        f"| `--max N` | {_PREVIEWS.most} |",
+        f"| `--max N` | {_PREVIEWS.max_previews} |",
         f"| `--lifetime TIME` | `{_PREVIEWS.lifetime_ms // _DAY_MS}d` |",
         f"| `--max-capacity PERCENT` | {_PREVIEWS.room_percent} |",
     ],

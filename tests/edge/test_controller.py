@@ -102,7 +102,7 @@ async def test_web_ui_host_change_alone_triggers_publish(node: EdgeNode) -> None
     node.start(FakeLedger(with_next_index(State())))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
-    node.log.write(replace(with_next_index(node.log.state), pages=UiSettings(host=HOST)))
+    node.log.write(replace(with_next_index(node.log.state), ui_settings=UiSettings(host=HOST)))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 503  # routed, but this node has no web UI
 

@@ -83,12 +83,14 @@ def _random_config_change(rng: random.Random, state: State) -> State:
             deploy = replace(
                 deploy, changes=(change,), vacated=vacated, committed=rng.random() < 0.3
             )
-            return replace(state, deploys={"d-1": deploy}, watched=rng.choice(("", "d-1")))
+            return replace(
+                state, deploys={"d-1": deploy}, oldest_watched_deploy_id=rng.choice(("", "d-1"))
+            )
         case 3:
-            return replace(state, pages=UiSettings(host=rng.choice(("", "a.example.com"))))
+            return replace(state, ui_settings=UiSettings(host=rng.choice(("", "a.example.com"))))
         case 4:
-            preview = Preview(of="app", ref="branch", slug="branch")
-            return replace(state, previewed=rng.choice(({}, {"preview": preview})))
+            preview = Preview(parent_source="app", ref="branch", slug="branch")
+            return replace(state, preview_sources=rng.choice(({}, {"preview": preview})))
         case 5:
             settings = PreviewSettings(host="*.example.com", auth=rng.choice(("", "logins")))
             return replace(state, previews=rng.choice(({}, {"app": settings})))

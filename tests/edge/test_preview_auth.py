@@ -27,7 +27,7 @@ async def test_password_covers_every_route_of_running_preview_until_it_is_remove
     state = replace(
         state,
         services={"web": replace(state.services["web"], owner="shop-a")},
-        previewed={"shop-a": Preview(of="shop", ref="refs/heads/a", slug="a")},
+        preview_sources={"shop-a": Preview(parent_source="shop", ref="refs/heads/a", slug="a")},
         previews={"shop": PreviewSettings(host="example.com")},
     )
     node.start(FakeLedger(state))

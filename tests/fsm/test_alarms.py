@@ -39,12 +39,12 @@ def test_receiver_holds_its_secret_and_bounded_notifications_until_removed() -> 
             (*notifications, SentNotification(to="gone slack", alarm="a", severity="now", what=""))
         )
     )
-    assert len(machine.state.told) == MAX_SENT_NOTIFICATIONS
-    assert "team slack service:0" not in machine.state.told
+    assert len(machine.state.sent_notifications) == MAX_SENT_NOTIFICATIONS
+    assert "team slack service:0" not in machine.state.sent_notifications
     deploy_alarm_changes(machine, AlarmChange(alarm="team", action="remove"))
     assert not machine.state.alarms
     assert not machine.submit(c.RecordSentNotifications(()))
-    assert not machine.state.told
+    assert not machine.state.sent_notifications
 
 
 def test_silence_expires_and_ending_a_missing_silence_is_rejected() -> None:

@@ -96,7 +96,7 @@ def test_restore_keeps_old_data_as_copy_and_stops_volume_users() -> None:
     assert not machine.submit(c.ActivateRestoredVolume("db", "back", "the line that was lost"))
     after = machine.state.volumes["db"]
     assert (after.node, after.folder) == ("node-1", job.folder)
-    assert [(copy.folder, copy.why) for copy in after.copies] == [(before.folder, "replaced")]
+    assert [(copy.folder, copy.reason) for copy in after.copies] == [(before.folder, "replaced")]
     assert {alloc.status for alloc in machine.state.allocations.values()} == {"stopping"}
     own = f"test-{before.made_ms}"
     assert volume_data_lineage_id(machine.state, "db") == own, "also in a copy that 0.9.0 restored"
@@ -119,4 +119,4 @@ def test_failed_restore_marks_its_directory_as_partial_copy() -> None:
     end_job(machine, "back", error="no room")
     after = machine.state.volumes["db"]
     assert after.folder == before.folder
-    assert [copy.why for copy in after.copies] == ["partial"]
+    assert [copy.reason for copy in after.copies] == ["partial"]

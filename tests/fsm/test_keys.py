@@ -22,7 +22,11 @@ def bootstrap_cluster(traffic: c.TrafficEncryption, nodes: int = 2) -> FsmDriver
 
 
 def encryption_state(machine: FsmDriver) -> tuple[int, int, bool]:
-    return machine.state.keys, machine.state.next_keys, machine.state.clear
+    return (
+        machine.state.tunnel_key_generation,
+        machine.state.next_tunnel_key_generation,
+        machine.state.is_encryption_disabled,
+    )
 
 
 def test_initial_encryption_follows_init_command_and_defaults_to_off() -> None:

@@ -17,7 +17,8 @@ PREVIEW_VOLUME = replace(PRODUCTION_VOLUME, name="data-login")
 
 def make_preview_service(volume: Volume = PREVIEW_VOLUME) -> ServiceSpec:
     return replace(
-        make_service("db-login", volumes=(volume,)), guise=PreviewOriginalName("app-login", "db")
+        make_service("db-login", volumes=(volume,)),
+        preview_alias=PreviewOriginalName("app-login", "db"),
     )
 
 
@@ -33,7 +34,7 @@ def machine() -> FsmDriver:
         c.SetPreviews("app", PreviewSettings(host="p.example.com")),
         c.BeginPreview(
             Source(name="app-login", url="/srv/app", branch="login"),
-            Preview(of="app", ref="refs/heads/login", slug="login"),
+            Preview(parent_source="app", ref="refs/heads/login", slug="login"),
         ),
     ):
         assert not machine.submit(command)
@@ -55,8 +56,8 @@ def test_ending_preview_deletes_only_its_own_volumes(machine: FsmDriver) -> None
     remove_service(machine, "db-login")
     assert not machine.submit(c.EndPreview("app-login"))
     state = machine.state
-    assert (sorted(state.sources), state.previewed) == (["app"], {})
-    assert [copy.why for copy in state.volumes["data-login"].copies] == ["deleted"]
+    assert (sorted(state.sources), state.preview_sources) == (["app"], {})
+    assert [copy.reason for copy in state.volumes["data-login"].copies] == ["deleted"]
     assert (state.volumes["data"].node, state.volumes["data"].copies) == ("node-1", ())
 
 
@@ -69,7 +70,7 @@ def test_ending_preview_keeps_volume_that_existed_before_it() -> None:
         c.SetPreviews("app", PreviewSettings(host="p.example.com")),
         c.BeginPreview(
             Source(name="app-login", url="/srv/app"),
-            Preview(of="app", ref="refs/heads/login", slug="login"),
+            Preview(parent_source="app", ref="refs/heads/login", slug="login"),
         ),
     ):
         assert not machine.submit(command)
@@ -94,7 +95,7 @@ def test_second_preview_of_branch_and_preview_of_preview_are_rejected(machine: F
     assert "already has a preview" in machine.submit(
         c.BeginPreview(
             Source(name="other", url="/srv/app"),
-            Preview(of="app", ref="refs/heads/login", slug="other"),
+            Preview(parent_source="app", ref="refs/heads/login", slug="other"),
         )
     )
     assert "itself a preview" in machine.submit(
@@ -104,8 +105,10 @@ def test_second_preview_of_branch_and_preview_of_preview_are_rejected(machine: F
 
 def test_preview_decisions_survive_settings_update(machine: FsmDriver) -> None:
     assert not machine.submit(c.RecordPreviewDecision("app", "refs/pull/1/head", "a" * 40, True))
-    assert not machine.submit(c.SetPreviews("app", PreviewSettings(host="q.example.com", most=2)))
-    assert [decision.ref for decision in machine.state.previews["app"].words] == [
+    assert not machine.submit(
+        c.SetPreviews("app", PreviewSettings(host="q.example.com", max_previews=2))
+    )
+    assert [decision.ref for decision in machine.state.previews["app"].decisions] == [
         "refs/pull/1/head"
     ]
 
@@ -131,5 +134,5 @@ def test_volume_seeded_from_backup_belongs_to_preview_and_ends_with_it(machine: 
     assert machine.state.volumes[new].preview == "app-login"
     remove_service(machine, "db-login")
     assert not machine.submit(c.EndPreview("app-login"))
-    assert [copy.why for copy in machine.state.volumes[new].copies] == ["deleted"]
+    assert [copy.reason for copy in machine.state.volumes[new].copies] == ["deleted"]
     assert new not in machine.state.backups

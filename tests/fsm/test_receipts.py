@@ -103,7 +103,7 @@ def test_no_receipts_are_recorded_before_receipts_format() -> None:
     machine = make_cluster()
     machine.deploy(make_service("web"))
     record_exec(machine, "web-1")
-    assert (machine.state.receipts, machine.state.by_hand) == ((), {})
+    assert (machine.state.receipts, machine.state.manual_actions) == ((), {})
 
 
 def test_exec_records_user_but_not_command_line(machine: FsmDriver) -> None:
@@ -118,7 +118,8 @@ def test_exec_records_user_but_not_command_line(machine: FsmDriver) -> None:
     )
     assert len(actions) == MAX_MANUAL_ACTIONS + 1, "what comes too often is only counted"
     assert (
-        sum(action.times for action in machine.state.by_hand.values()) == 2 * MAX_MANUAL_ACTIONS + 2
+        sum(action.times for action in machine.state.manual_actions.values())
+        == 2 * MAX_MANUAL_ACTIONS + 2
     )
     assert b"hunter2" not in b"".join(b"".join(lines) for lines in machine.state.receipts)
 

@@ -32,7 +32,7 @@ def make_cluster_with_source(url: str) -> FsmDriver:
         c.SetPreviews("app", PreviewSettings(host="p.example.com")),
         c.BeginPreview(
             Source(name="app-login", url=url, secret_ref="git.app.key"),
-            Preview(of="app", ref="refs/heads/login", slug="login"),
+            Preview(parent_source="app", ref="refs/heads/login", slug="login"),
         ),
         c.StartDeploy(changes=(), alarms=(alarm,), origin=DeployTrigger(), budget_ms=1),
     ):

@@ -43,7 +43,7 @@ def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = ""
         sources={"staging": Source(name="staging", url="", applied=applied)},
         deploys={record.id: record for record in deploys},
         services={"web": Service(name="web", vip="", owner="staging")},
-        watched=watched,
+        oldest_watched_deploy_id=watched,
     )
     return "".join(find_successfully_deployed_commits(state, "staging", now_ms).commits)
 

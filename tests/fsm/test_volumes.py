@@ -35,7 +35,7 @@ def schedule_replacement(machine: FsmDriver, node: str) -> str:
 
 
 def test_volume_is_bound_to_node_of_first_container(machine: FsmDriver) -> None:
-    assert (data_volume_record(machine).node, data_volume_record(machine).filled) == (
+    assert (data_volume_record(machine).node, data_volume_record(machine).has_data) == (
         "node-1",
         True,
     )
@@ -78,9 +78,9 @@ def test_move_stops_volume_users_and_allows_restart_only_on_target(machine: FsmD
         "node-2",
         move.folder,
     )
-    assert [(copy.node, copy.folder, copy.why) for copy in data_volume_record(machine).copies] == [
-        ("node-1", before, "moved")
-    ]
+    assert [
+        (copy.node, copy.folder, copy.reason) for copy in data_volume_record(machine).copies
+    ] == [("node-1", before, "moved")]
     assert (
         schedule_replacement(machine, "node-1")
         == "cannot use the volume on node-1: volume data is on node-2, not on node-1"
@@ -99,7 +99,7 @@ def test_volume_without_data_stays_unfilled_after_move() -> None:
     assert not machine.submit(c.EndRollback(deploy, "cancelled"))
     assert not machine.submit(c.MoveVolumes(("data",), "node-2"))
     assert not machine.submit(c.EndVolumeMove(("data",)))
-    assert (data_volume_record(machine).node, data_volume_record(machine).filled) == (
+    assert (data_volume_record(machine).node, data_volume_record(machine).has_data) == (
         "node-2",
         False,
     )
@@ -113,7 +113,7 @@ def test_failed_move_leaves_volume_on_its_node(machine: FsmDriver) -> None:
         before.node,
         before.folder,
     )
-    assert [(copy.node, copy.why) for copy in data_volume_record(machine).copies] == [
+    assert [(copy.node, copy.reason) for copy in data_volume_record(machine).copies] == [
         ("node-2", "partial")
     ]
     assert (
@@ -148,7 +148,7 @@ def test_volume_can_be_deleted_only_when_unused(machine: FsmDriver) -> None:
     assert data_volume_record(machine).node == "node-1", "removing a service keeps its volume"
     assert not machine.submit(c.DeleteVolume("data"))
     (copy,) = data_volume_record(machine).copies
-    assert (data_volume_record(machine).node, copy.node, copy.why) == ("", "node-1", "deleted")
+    assert (data_volume_record(machine).node, copy.node, copy.reason) == ("", "node-1", "deleted")
     assert not machine.submit(c.RecordVolumeCopyRemoved("data", copy.folder))
     assert not machine.state.volumes
 
@@ -159,16 +159,16 @@ def test_volume_can_be_marked_lost_only_while_its_node_is_down(machine: FsmDrive
     lost = data_volume_record(machine).folder
     assert not machine.submit(c.MarkVolumeLost("data"))
     assert not schedule_replacement(machine, "node-2")
-    assert (data_volume_record(machine).node, data_volume_record(machine).filled) == (
+    assert (data_volume_record(machine).node, data_volume_record(machine).has_data) == (
         "node-2",
         False,
     )
     assert data_volume_record(machine).folder != lost, (
         "what comes back with the node is never taken for it"
     )
-    assert [(copy.node, copy.folder, copy.why) for copy in data_volume_record(machine).copies] == [
-        ("node-1", lost, "lost")
-    ]
+    assert [
+        (copy.node, copy.folder, copy.reason) for copy in data_volume_record(machine).copies
+    ] == [("node-1", lost, "lost")]
 
 
 def test_volume_stays_bound_to_removed_node(machine: FsmDriver) -> None:
@@ -188,7 +188,7 @@ def test_recovered_directory_replaces_volume_data(machine: FsmDriver) -> None:
     assert "is on node-1, but the data to recover is on node-2" in machine.submit(elsewhere)
     assert not machine.submit(keep)
     record = data_volume_record(machine)
-    assert (record.folder, record.filled, record.copies[0].folder) == ("data.left", True, before)
+    assert (record.folder, record.has_data, record.copies[0].folder) == ("data.left", True, before)
     assert [alloc.status for alloc in machine.state.active_allocs_of_service("db")] == ["stopping"]
     assert "already belongs to a volume" in machine.submit(
         c.AdoptOrphanedVolume(name="other", node="node-1", folder="data.left")

@@ -145,7 +145,7 @@ def test_trim_keeps_deploy_while_it_is_watched() -> None:
             c.StartDeploy(changes=(), origin=DeployTrigger(), budget_ms=1, key=str(number))
         )
         assert not machine.submit(c.FinishDeploy(machine.state.active_deploy))
-    assert machine.state.watched == failed
+    assert machine.state.oldest_watched_deploy_id == failed
     assert not machine.submit(c.Trim(machine.now_ms + 1))
     assert len(machine.state.deploys) == 21
     assert failed in machine.state.deploys

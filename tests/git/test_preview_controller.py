@@ -21,7 +21,7 @@ from reconciler.git.sources.sync_decisions import SyncOptions
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness
 
-PREVIEWS = PreviewSettings(host="p.example.com", most=2)
+PREVIEWS = PreviewSettings(host="p.example.com", max_previews=2)
 
 
 @pytest.fixture
@@ -58,13 +58,13 @@ async def test_branch_has_preview_until_it_is_deleted(
     idle_leader: LeaderHarness, controller: PreviewController, repository: GitWorkTree
 ) -> None:
     git(repository.directory, "branch", "feature/a")
-    state = await idle_leader.wait_until(lambda s: s.previewed)
-    assert (list(state.previewed), state.sources["app-feature-a"].branch) == (
+    state = await idle_leader.wait_until(lambda s: s.preview_sources)
+    assert (list(state.preview_sources), state.sources["app-feature-a"].branch) == (
         ["app-feature-a"],
         "feature/a",
     )
     git(repository.directory, "branch", "-D", "feature/a")
-    await idle_leader.wait_until(lambda s: not s.previewed)
+    await idle_leader.wait_until(lambda s: not s.preview_sources)
     assert list(idle_leader.ledger.state.sources) == ["app"]
 
 
@@ -72,17 +72,17 @@ async def test_unreachable_repository_removes_no_previews(
     idle_leader: LeaderHarness, controller: PreviewController, repository: GitWorkTree
 ) -> None:
     git(repository.directory, "branch", "a")
-    await idle_leader.wait_until(lambda s: s.previewed)
+    await idle_leader.wait_until(lambda s: s.preview_sources)
     renamed = repository.directory.with_name("away")
     repository.directory.rename(renamed)
     async with asyncio.timeout(60):
         while not controller.get_waiting_branches_and_error("app")[1]:
             await asyncio.sleep(0.02)
-    assert list(idle_leader.ledger.state.previewed) == ["app-a"]
+    assert list(idle_leader.ledger.state.preview_sources) == ["app-a"]
     renamed.rename(repository.directory)
     controller.request_poll("app")
     git(repository.directory, "branch", "-D", "a")
-    await idle_leader.wait_until(lambda s: not s.previewed)
+    await idle_leader.wait_until(lambda s: not s.preview_sources)
 
 
 async def test_commit_preview_is_removed_on_release_or_leader_change(
@@ -96,16 +96,16 @@ async def test_commit_preview_is_removed_on_release_or_leader_change(
     with pytest.raises(Conflict, match=r"commit ccccccc of .* already has a temporary preview"):
         await controller.create_commit_preview(source, commit)
     git(repository.directory, "branch", "a")
-    state = await idle_leader.wait_until(lambda s: "app-a" in s.previewed)
-    assert state.previewed.keys() == {"app-a", name}, "no look at branches ends it"
+    state = await idle_leader.wait_until(lambda s: "app-a" in s.preview_sources)
+    assert state.preview_sources.keys() == {"app-a", name}, "no look at branches ends it"
     controller.mark_commit_preview_for_removal(name)
     await controller.create_commit_preview(source, CommitManifests(sha="d" * 40, files={}))
-    assert name not in idle_leader.ledger.state.previewed, "whoever comes next finds its room"
+    assert name not in idle_leader.ledger.state.preview_sources, "whoever comes next finds its room"
     await idle_leader.ledger.propose_command(
         make_commit_preview_command(source, "e" * 40)
     )  # left by a previous leader
     controller.request_poll("app")
-    await idle_leader.wait_until(lambda s: s.previewed.keys() == {"app-a", "app-ddddddd"})
+    await idle_leader.wait_until(lambda s: s.preview_sources.keys() == {"app-a", "app-ddddddd"})
 
 
 async def test_preview_is_removed_by_user_or_with_its_source(
@@ -114,14 +114,14 @@ async def test_preview_is_removed_by_user_or_with_its_source(
     git(repository.directory, "branch", "a")
     git(repository.directory, "branch", "b")
     git(repository.directory, "branch", "c")
-    await idle_leader.wait_until(lambda s: len(s.previewed) == PREVIEWS.most)
+    await idle_leader.wait_until(lambda s: len(s.preview_sources) == PREVIEWS.max_previews)
     head = git(repository.directory, "rev-parse", "a")
     await idle_leader.ledger.propose_command(
         c.RecordPreviewDecision("app", "refs/heads/a", head, False)
     )
-    await idle_leader.wait_until(lambda s: set(s.previewed) == {"app-b", "app-c"})
+    await idle_leader.wait_until(lambda s: set(s.preview_sources) == {"app-b", "app-c"})
     await idle_leader.ledger.propose_command(c.RemoveSource("app"))
-    await idle_leader.wait_until(lambda s: not s.previewed and not s.sources)
+    await idle_leader.wait_until(lambda s: not s.preview_sources and not s.sources)
     assert controller.get_waiting_branches_and_error("app") == ((), "")
 
 

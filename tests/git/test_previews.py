@@ -29,7 +29,9 @@ from tests.git.git_fixtures import GitServer, GitWorkTree, git
 DAY_MS = 86_400_000
 NOW_MS = 100 * DAY_MS
 APP_SOURCE = Source(name="app", url="https://git.example.com/app.git", privileged=True)
-PREVIEW_SETTINGS = PreviewSettings(host="preview.example.com", most=3, lifetime_ms=7 * DAY_MS)
+PREVIEW_SETTINGS = PreviewSettings(
+    host="preview.example.com", max_previews=3, lifetime_ms=7 * DAY_MS
+)
 
 
 def apply_preview_changes(state: State, changes: PreviewChanges) -> State:
@@ -41,8 +43,10 @@ def apply_preview_changes(state: State, changes: PreviewChanges) -> State:
             name: item for name, item in state.sources.items() if name not in changes.to_remove
         }
         | {name: item[0] for name, item in created.items()},
-        previewed={
-            name: item for name, item in state.previewed.items() if name not in changes.to_remove
+        preview_sources={
+            name: item
+            for name, item in state.preview_sources.items()
+            if name not in changes.to_remove
         }
         | {name: item[1] for name, item in created.items()},
     )
@@ -78,7 +82,7 @@ def test_previews_keep_their_slots_and_never_exceed_limit(
 ) -> None:
     state, previews = (
         State(sources={"app": APP_SOURCE}),
-        replace(PREVIEW_SETTINGS, most=max_previews),
+        replace(PREVIEW_SETTINGS, max_previews=max_previews),
     )
     for refs in polls:
         tips = [
@@ -86,16 +90,18 @@ def test_previews_keep_their_slots_and_never_exceed_limit(
             for ref, (commit, age) in refs.items()
         ]
         recent = {tip.ref for tip in tips if NOW_MS - tip.committed_ms <= previews.lifetime_ms}
-        before = {preview.ref for preview in state.previewed.values()}
+        before = {preview.ref for preview in state.preview_sources.values()}
         state = apply_preview_changes(
             state, plan_previews(APP_SOURCE, previews, tips, state, NOW_MS)
         )
-        after = {preview.ref for preview in state.previewed.values()}
+        after = {preview.ref for preview in state.preview_sources.values()}
         assert len(after) == min(max_previews, len(recent))
         assert after <= recent
         assert before & recent <= after, "who runs is not pushed out"
-        assert len({preview.slug for preview in state.previewed.values()}) == len(state.previewed)
-        assert not any(state.sources[name].privileged for name in state.previewed)
+        assert len({preview.slug for preview in state.preview_sources.values()}) == len(
+            state.preview_sources
+        )
+        assert not any(state.sources[name].privileged for name in state.preview_sources)
         second_changes = plan_previews(APP_SOURCE, previews, tips, state, NOW_MS)
         assert (second_changes.to_create, second_changes.to_remove) == ((), ())
 
@@ -115,7 +121,7 @@ def test_free_preview_slot_goes_to_newest_commit() -> None:
 def test_preview_ended_by_user_returns_with_next_commit() -> None:
     ref = "refs/heads/login"
     previews, state = (
-        replace(PREVIEW_SETTINGS, words=(PreviewApprovalDecision(ref, "1", False, 5),)),
+        replace(PREVIEW_SETTINGS, decisions=(PreviewApprovalDecision(ref, "1", False, 5),)),
         State(sources={"app": APP_SOURCE}),
     )
     assert (
@@ -136,7 +142,9 @@ def test_pull_request_preview_runs_only_approved_commit() -> None:
     ref = "refs/pull/12/head"
     refs = {ref: "1", "refs/pull/13/head": "1", "refs/heads/main": "1", "refs/heads/a": "1"}
     assert list(filter_preview_refs(APP_SOURCE, PREVIEW_SETTINGS, refs)) == ["refs/heads/a"]
-    allowed = replace(PREVIEW_SETTINGS, words=(PreviewApprovalDecision(ref, "1", True, NOW_MS),))
+    allowed = replace(
+        PREVIEW_SETTINGS, decisions=(PreviewApprovalDecision(ref, "1", True, NOW_MS),)
+    )
     assert list(filter_preview_refs(APP_SOURCE, allowed, refs)) == ["refs/heads/a", ref]
     assert preview_ref_prefixes(allowed) == ["refs/heads/", ref], (
         "nobody asks for all pull requests"
@@ -167,7 +175,7 @@ def test_pull_request_preview_runs_only_approved_commit() -> None:
 
 def test_branch_outside_patterns_gets_preview_if_approved() -> None:
     approval = PreviewApprovalDecision("refs/heads/odd", "1", True, NOW_MS)
-    previews = replace(PREVIEW_SETTINGS, branches=("feature/*",), words=(approval,))
+    previews = replace(PREVIEW_SETTINGS, branches=("feature/*",), decisions=(approval,))
     assert preview_ref_prefixes(previews) == ["refs/heads/feature/", "refs/heads/odd"]
     refs = {f"refs/heads/{name}": "2" for name in ("feature/a", "odd", "other", "main")}
     assert list(filter_preview_refs(APP_SOURCE, previews, refs)) == [
@@ -211,4 +219,4 @@ def test_preview_of_ssh_source_uses_its_deploy_key() -> None:
     )
     ((source, preview),) = changes.to_create
     assert source.secret_ref == "git.app.key"
-    assert preview == Preview(of="app", ref="refs/heads/a", slug="a")
+    assert preview == Preview(parent_source="app", ref="refs/heads/a", slug="a")

@@ -397,7 +397,9 @@ async def test_push_mentions_preview_only_for_matching_branch(
     assert (
         "a preview will be deployed" in (await app.git("push", cluster.url("app"), "main:fix/a"))[1]
     )
-    await ledger.propose_command(c.SetPreviews("app", PreviewSettings(host="p.test", most=0)))
+    await ledger.propose_command(
+        c.SetPreviews("app", PreviewSettings(host="p.test", max_previews=0))
+    )
     _, output = await app.git("push", cluster.url("app"), "main:fix/b")
     assert "no preview starts: the limit of 0 is reached" in output
     date = f"GIT_COMMITTER_DATE={ledger.clock.wall_ms() // 1000 - 8 * 86_400} +0000"

@@ -77,7 +77,7 @@ def test_pending_status_has_a_link_and_no_part_of_a_command() -> None:
         status="gated",
         head="a" * 40,
     )
-    state = State(pages=UiSettings(host="mill.example.com"))
+    state = State(ui_settings=UiSettings(host="mill.example.com"))
     for length in range(0, 200, 7):
         reason = f"9f3c1d2 is waiting: check {'x' * length} failed; it needs approval ({command})"
         status = find_commit_status(state, replace(source, reason=reason), 8443)

@@ -34,7 +34,7 @@ async def replicate_into_store(
     other = RepositoryStore(store.base_dir.parent / "other", store.disk_guard)
     head = work_tree.head()
     repository = HostedRepository(
-        name="app", made=number, head="main", refs=(GitRef("refs/heads/main", head),)
+        name="app", created_index=number, head="main", refs=(GitRef("refs/heads/main", head),)
     )
     async with other.open_locked(repository) as bare_dir:
         git(work_tree.directory, "push", "-q", str(bare_dir), "main")
@@ -67,7 +67,7 @@ async def test_incomplete_transfer_is_discarded(store: RepositoryStore, tmp_path
     work_tree = WorkTree(tmp_path / "made")
     first, last = work_tree.commit({"web.mill": "one"}), work_tree.commit({"web.mill": "two"})
     other = RepositoryStore(tmp_path / "other", store.disk_guard)
-    repository = HostedRepository(name="app", made=1, head="main")
+    repository = HostedRepository(name="app", created_index=1, head="main")
     async with other.open_locked(repository) as bare_dir:
         git(work_tree.directory, "push", "-q", str(bare_dir), "main")
     async with store.open_locked(repository):
@@ -108,6 +108,6 @@ async def test_missing_git_program_is_reported_with_hint(
     monkeypatch.setitem(stores._GIT_ENV, "PATH", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(MillError, match="git is not installed on this node") as raised:
-        async with store.open_locked(HostedRepository(name="app", made=1, head="main")):
+        async with store.open_locked(HostedRepository(name="app", created_index=1, head="main")):
             pass
     assert raised.value.hint == "apt install git"

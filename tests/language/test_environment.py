@@ -85,7 +85,7 @@ def test_environment_keeps_replicas_schedules_and_backups() -> None:
     manifest = rewrite().reading.manifest
     db, sso, web = manifest.services
     assert (web.name, web.replicas, web.watch_ms, web.follow) == ("web-staging", 3, 60_000, "v1.*")
-    assert (sso.per_node, web.guise, web.name_in_manifest) == (True, None, "web")
+    assert (sso.per_node, web.preview_alias, web.name_in_manifest) == (True, None, "web")
     assert [(task.name, task.schedule) for task in manifest.tasks] == [
         ("mails-staging", "0 8 * * *")
     ]

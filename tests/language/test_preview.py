@@ -93,7 +93,11 @@ def test_preview_service_gets_own_name_network_and_single_replica() -> None:
     assert {spec.network for spec in specs.values()} == {"app-login", "inner-app-login"}
     assert not any(spec.per_node or spec.listens or spec.watch_ms for spec in specs.values())
     assert specs["web-login"].depends_on == ("api-login",)
-    assert [spec.guise and spec.guise.called for spec in specs.values()] == ["api", "db", "web"]
+    assert [spec.preview_alias and spec.preview_alias.original_name for spec in specs.values()] == [
+        "api",
+        "db",
+        "web",
+    ]
 
 
 def test_preview_hosts_share_one_wildcard_and_are_rewritten_in_env() -> None:

@@ -116,8 +116,12 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
 @pytest.mark.parametrize(
     ("spec_type", "schema", "label"),
     [
-        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment", "cpu_origin", "project"}),
-        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment", "cpu_origin", "project"}),
+        (
+            ServiceSpec,
+            SERVICE_SCHEMA,
+            {"name", "preview_alias", "environment", "cpu_origin", "project"},
+        ),
+        (TaskSpec, TASK_SCHEMA, {"name", "preview_alias", "environment", "cpu_origin", "project"}),
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
         (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),

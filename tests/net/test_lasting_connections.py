@@ -35,7 +35,7 @@ def build_state(**changes: object) -> State:
     state = with_live_service(with_pending_service(State(), spec, VIP, "d-1"), spec, VIP)
     state = with_alloc(state, "c-2", "db", BACKEND, PORT)
     allocs = {"c-2": replace(state.allocations["c-2"], **changes)}
-    return replace(state, allocations=allocs, active_deploy="", watched="d-1")
+    return replace(state, allocations=allocs, active_deploy="", oldest_watched_deploy_id="d-1")
 
 
 async def apply(controller: ServiceNatController, state: State, *silent: str) -> None:

@@ -15,7 +15,7 @@ from reconciler.node.restored_disk import check_for_old_volumes, has_forgotten_a
 from reconciler.raft.disk_and_quorum_recovery import OLD_DISK_MARKER_FILE
 
 NODES = {"node-2": Node(name="node-2", number=2, api="", agent="", cpu_milli=1, memory_bytes=1)}
-VOLUMES = {"db": VolumeRecord(name="db", node="node-2", folder="db.1", filled=True)}
+VOLUMES = {"db": VolumeRecord(name="db", node="node-2", folder="db.1", has_data=True)}
 
 
 def _state_with_replica(status: AllocStatus, healthy_ms: int = 1) -> State:

@@ -39,7 +39,7 @@ def cluster() -> PlanningCluster:
         cluster.submit(
             c.BeginPreview(
                 Source(name=f"app-{slug}", url="/srv/app"),
-                Preview(of="app", ref=f"refs/heads/{slug}", slug=slug),
+                Preview(parent_source="app", ref=f"refs/heads/{slug}", slug=slug),
             )
         )
     return cluster
@@ -48,7 +48,7 @@ def cluster() -> PlanningCluster:
 def make_preview_service(slug: str, gib: int, **fields: object) -> ServiceSpec:
     return replace(
         make_service(f"web-{slug}", memory_bytes=gib * GIB, **fields),
-        guise=PreviewOriginalName(f"app-{slug}", "web"),
+        preview_alias=PreviewOriginalName(f"app-{slug}", "web"),
     )
 
 

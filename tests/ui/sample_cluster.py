@@ -183,7 +183,7 @@ class SampleCluster:
                         spec_hash=spec_hash(spec),
                         owner=source,
                         from_revision=existing.live if existing else 0,
-                        sourced=spec_hash(spec),
+                        source_spec_hash=spec_hash(spec),
                         to_revision=existing.last_revision + 1 if existing else 1,
                         slots=tuple(
                             ReplicaSlot(f"node-{item}") for item in NODES_BY_SERVICE[spec.name]

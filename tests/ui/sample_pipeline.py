@@ -58,7 +58,7 @@ class SamplePipeline:
             await self.propose(
                 c.BeginPreview(
                     Source(name=name, url=URL, branch=branch),
-                    Preview(of="website", ref=f"refs/heads/{branch}", slug=branch),
+                    Preview(parent_source="website", ref=f"refs/heads/{branch}", slug=branch),
                 )
             )
             await self._deploy_copy(name, branch, subject, f"{branch}.preview.example.com")

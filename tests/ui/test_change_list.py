@@ -81,7 +81,7 @@ async def deploy_preview(cluster: ApiTestCluster) -> None:
         c.SetPreviews("app", PreviewSettings(host="p.example.com")),
         c.BeginPreview(
             Source(name="app-fix", url="/srv/app"),
-            Preview(of="app", ref="refs/heads/fix", slug="fix"),
+            Preview(parent_source="app", ref="refs/heads/fix", slug="fix"),
         ),
     ):
         await cluster.nodes[0].ledger.propose_command(command)

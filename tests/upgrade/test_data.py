@@ -161,7 +161,7 @@ async def test_released_backup_is_restored_completely(
     previews = {
         name
         for name in released_state.services
-        if (spec := released_state.live_spec(name)) and spec.guise
+        if (spec := released_state.live_spec(name)) and spec.preview_alias
     }
     assert state.services.keys() == released_state.services.keys() - previews
     for name, service in state.services.items():
@@ -170,7 +170,7 @@ async def test_released_backup_is_restored_completely(
     assert {(s.url, s.status) for s in state.sources.values()} == {
         (s.url, "suspended")
         for name, s in released_state.sources.items()
-        if name not in released_state.previewed
+        if name not in released_state.preview_sources
     }
     assert state.restore is not None
     await ledger.propose_command(FinishRestore())

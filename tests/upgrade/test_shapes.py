@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from reconciler.language.spec import PreviewOriginalName, TaskSpec, spec_hash
 from reconciler.versioned_structs import FORMAT, VersionedStruct, _literal_value_formats
 from tests.upgrade import shapes
 
@@ -92,8 +93,9 @@ def _check_new_field(
     assert "default" in description, f"{name} is new and has no default: what is stored lacks it"
     config = kind.__struct_config__
     if issubclass(kind, VersionedStruct):
+        field = kind.__struct_fields__[kind.__struct_encode_fields__.index(field)]
         assert field in kind.__later__, (
-            f"{name} is new: = later({FORMAT}, {description['default']})"
+            f"{name} is new: = added_in_format({FORMAT}, {description['default']})"
         )
         since = kind.__later__[field].since
         assert since == 1 or release_format < since <= FORMAT, name
@@ -101,3 +103,10 @@ def _check_new_field(
     else:
         assert not config.forbid_unknown_fields, f"older nodes refuse {name}, whatever it says"
         assert not config.array_like, f"older nodes refuse {name}, whatever it says"
+
+
+def test_renamed_spec_field_keeps_its_released_hash_and_attribute() -> None:
+    alias = PreviewOriginalName("x", "a")
+    spec = TaskSpec(name="a-x", image="a:1", hostname="h", preview_alias=alias)
+    assert spec_hash(spec) == "3f788d208ba5607fb5cabe935e66bde409bb486ccf55d3b43f24c853c7d81a11"
+    assert spec.guise is alias

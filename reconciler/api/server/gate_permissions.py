@@ -78,6 +78,6 @@ def list_unknown_approver_warnings(state: State, gates: ReleaseGates | None) -> 
     return tuple(
         f"no token that may approve is named {name}; see: mill token list"
         for name in (gates.approvers if gates else ())
-        if not ("@" in name and state.pages.sign_in)
+        if not ("@" in name and state.ui_settings.sign_in)
         and not any(is_named_approver(token, ReleaseGates(approvers=(name,))) for token in tokens)
     )

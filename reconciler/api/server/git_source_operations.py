@@ -144,13 +144,13 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         self._check_exists(name)
         state = self.ledger.state
         if is_preview(state, name):
-            preview = state.previewed[name]
+            preview = state.preview_sources[name]
             if is_commit_preview_ref(preview.ref):
                 await self.end_commit_preview(name)
-            elif preview.of in state.previews:  # otherwise it is being removed already
+            elif preview.parent_source in state.previews:  # otherwise it is being removed already
                 await self.ledger.propose_command(
                     c.RecordPreviewDecision(
-                        preview.of, preview.ref, state.sources[name].head, allows=False
+                        preview.parent_source, preview.ref, state.sources[name].head, allows=False
                     )
                 )
             return

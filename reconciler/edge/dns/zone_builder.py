@@ -176,7 +176,7 @@ def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
     if alloc.is_unknown:
         return "serving"
     if alloc.status == "healthy" and (
-        alloc.live or alloc.ahead or is_service_in_first_deploy(state, alloc)
+        alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
     ):
         return "serving"
     return "standby" if alloc.standby else "starting"

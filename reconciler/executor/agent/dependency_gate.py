@@ -138,7 +138,7 @@ class DependencyGate(msgspec.Struct):
             return uncommitted[0]  # the deploy has just checked it
         # Nodes before 0.11.0 cannot be queried, so the state must suffice until all are upgraded.
         can_query = state.all_nodes_support_format(HealthyAllocsQuery.__since__)
-        candidates = [*(a for a in healthy if a.live or a.ahead), *uncommitted]
+        candidates = [*(a for a in healthy if a.live or a.is_routed_early), *uncommitted]
         if not can_query:
             return next(iter(candidates), None)
         queries = [self._start_query(alloc.node) for alloc in candidates]

@@ -277,7 +277,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                         service=owner,
                         node=node.name,
                         logs=tuple(lines),
-                        outside=last_step.outside,
+                        has_external_cause=last_step.outside,
                     )
                 )
             errors.append(last_step.error)
@@ -286,7 +286,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                 reason="no node can build it: "
                 f"{merge_node_build_errors(errors)[:500] or 'no node is ready'}",
                 service=owner,
-                outside=True,
+                has_external_cause=True,
             )
         )
 
@@ -336,7 +336,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                     reason=f"cannot be built with --no-cache: upgrade mill on {node.name} first",
                     service=self.spec.name,
                     node=node.name,
-                    outside=True,
+                    has_external_cause=True,
                 )
             )
         return ""
@@ -421,7 +421,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                 DeployFailure(
                     reason=f"cannot get the build context: {error}",
                     service=self.spec.name,
-                    outside=error.status >= Unavailable.status,
+                    has_external_cause=error.status >= Unavailable.status,
                 )
             ) from error
         return b""

@@ -303,7 +303,9 @@ async def restore_backup(
         contents = replace(contents, store=store)
     if state.drill:
         origin = replace(origin, tokens_omitted="a drill does not load them")
-        contents = replace(contents, tokens={}, pages=replace(contents.pages, sign_in=None))
+        contents = replace(
+            contents, tokens={}, ui_settings=replace(contents.ui_settings, sign_in=None)
+        )
     restore = replace(
         origin,
         cluster=contents.cluster,

@@ -53,7 +53,7 @@ def _iter_blocks(state: State) -> Iterator[tuple[BlockPath, _Values]]:
     yield BlockPath("cluster"), {"store": state.store.location if state.store else ""}
     if state.acme:
         yield BlockPath("certificates"), _export_certificates(state.acme)
-    yield BlockPath("ui"), _export_ui(state.pages)
+    yield BlockPath("ui"), _export_ui(state.ui_settings)
     labels = state.absent_nodes | {name: node.labels for name, node in state.nodes.items()}
     for name in labels:
         yield BlockPath("node", name), {"labels": labels[name]}
@@ -70,7 +70,7 @@ def _iter_blocks(state: State) -> Iterator[tuple[BlockPath, _Values]]:
     for name, mirrors in state.registry_mirrors.items():
         yield BlockPath("registry", name), {"mirrors": mirrors}
     for name, source in state.sources.items():
-        if name in state.previewed:
+        if name in state.preview_sources:
             continue
         yield BlockPath("source", name), _export_source(state, source)
         yield BlockPath("variables", name), dict(source.variables)
@@ -149,10 +149,10 @@ def _export_previews(previews: PreviewSettings) -> _Values:
     return {
         "host": f"*.{previews.host}",
         "branches": previews.branches,
-        "max": previews.most,
+        "max": previews.max_previews,
         "lifetime": format_duration(previews.lifetime_ms),
         "secrets": previews.secrets,
-        "volumes": "backup" if previews.filled else "empty",
+        "volumes": "backup" if previews.seeds_volumes else "empty",
         "max_capacity": previews.room_percent,
         "tls_secret": previews.tls_secret,
         "auth": previews.auth,

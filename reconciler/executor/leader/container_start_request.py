@@ -250,7 +250,7 @@ def _build_mount(state: State, volume: Volume) -> ContainerMount:
         path=volume.path,
         folder=record.folder,
         read_only=volume.read_only,
-        new=not record.filled,
+        new=not record.has_data,
         alone=not volume.shared,
         size_bytes=volume.size_bytes,
     )

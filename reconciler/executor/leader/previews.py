@@ -31,11 +31,11 @@ def preview_namespace(state: State, name: str) -> PreviewNamespace:
     """Return the settings that isolate a preview environment from production: its names, domain,
     secrets and share of capacity.
     """
-    preview = state.previewed[name]
-    previews, parent = state.previews[preview.of], state.sources[preview.of]
+    preview = state.preview_sources[name]
+    previews, parent = state.previews[preview.parent_source], state.sources[preview.parent_source]
     return PreviewNamespace(
         name=name,
-        parent_source=preview.of,
+        parent_source=preview.parent_source,
         slug=preview.slug,
         ref=git_ref_display_name(preview.ref),
         domain=previews.host,
@@ -80,7 +80,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
             preview=namespace,
             variables={**request.variables, **preview_variables(namespace, request.origin.commit)},
         )
-        if state.previews[namespace.parent_source].filled:
+        if state.previews[namespace.parent_source].seeds_volumes:
             reading = await self.parser_pool.parse_manifest(request.files, request.variables, name)
             if not reading.problems:
                 reading = await asyncio.to_thread(rewrite_for_project, reading)

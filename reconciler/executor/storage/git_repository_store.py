@@ -59,7 +59,7 @@ class RepositoryStore(msgspec.Struct):
         """Return a repository's directory, which differs from that of any earlier repository with
         the same name.
         """
-        return self.base_dir / f"{repository.name}-{repository.made}.git"
+        return self.base_dir / f"{repository.name}-{repository.created_index}.git"
 
     @property
     def hooks_dir(self) -> Path:

@@ -119,8 +119,9 @@ class HostedRepositories(msgspec.Struct, frozen=True):
                 await self._fetch_objects(repository, missing, holders)
             newest = self.ledger.state.repositories.get(repository.name, repository)
             others = {ref.at for ref in newest.refs}.difference(objects)
-            if newest.made == repository.made and not await self.store.find_missing_objects(
-                newest, others
+            if (
+                newest.created_index == repository.created_index
+                and not await self.store.find_missing_objects(newest, others)
             ):
                 await self.store.sync_refs(newest)
 
@@ -360,7 +361,7 @@ class RepositoryRpcClient(PeerClient, frozen=True):
                     RECORD_GIT_PUSH_RPC,
                     RecordGitPushRequest(
                         repository=repository.name,
-                        made=repository.made,
+                        made=repository.created_index,
                         moves=tuple(moves),
                         nodes=tuple(nodes),
                         by=actor,

@@ -173,10 +173,10 @@ def find_final_status(state: State, source: Source, commit: str) -> CommitStatus
 
 def find_status_link(state: State, source: Source, https_port: int) -> str:
     """Return the URL of a preview, or of the source in the web UI if that has a host, or ""."""
-    if is_preview(state, source.name) or not state.pages.host:
+    if is_preview(state, source.name) or not state.ui_settings.host:
         return preview_url(state, source.name)
     port = "" if https_port == 443 else f":{https_port}"
-    return f"https://{state.pages.host}{port}/sources#{source.name}"
+    return f"https://{state.ui_settings.host}{port}/sources#{source.name}"
 
 
 def find_commit_status(state: State, source: Source, https_port: int = 443) -> CommitStatus | None:

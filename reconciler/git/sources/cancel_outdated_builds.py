@@ -48,13 +48,13 @@ def make_supersede_deploy_command(
     """
     if head.sha == deploy.origin.commit or head.files == files:
         return None
-    # `outside` keeps the commit out of quarantine: the branch may come back to it.
+    # An external cause keeps the commit out of quarantine: the branch may come back to it.
     return RollBackDeploy(
         deploy.id,
         DeployFailure(
             reason=f"replaced by the newer commit {head.sha[:SHORT_COMMIT_CHARS]} while it was "
             "building",
             cancelled=True,
-            outside=True,
+            has_external_cause=True,
         ),
     )

@@ -91,7 +91,7 @@ def sync_result_from_deploy(deploy: Deploy | None, name: str) -> SyncResult:
         return CommitRolledBack(deploy.reverted_by, reason)
     if deploy.outcome == "deployed":
         return CommitDeployed(name)
-    if deploy.failure and deploy.failure.outside:
+    if deploy.failure and deploy.failure.has_external_cause:
         return RetryableFailure(reason)
     return CommitRolledBack(name, reason or deploy.outcome.replace("_", " "))
 

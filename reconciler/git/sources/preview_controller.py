@@ -112,8 +112,8 @@ class PreviewController:
                     if poll_state.next_poll_at <= loop.time()
                 ]
                 await asyncio.gather(*(self._poll_source(group, name) for name in due))
-                for name, preview in sorted(self._ledger.state.previewed.items()):
-                    if preview.of not in self._ledger.state.previews or (
+                for name, preview in sorted(self._ledger.state.preview_sources.items()):
+                    if preview.parent_source not in self._ledger.state.previews or (
                         is_commit_preview_ref(preview.ref) and name not in self._commit_previews
                     ):
                         self._start_removal(group, name)
@@ -139,7 +139,7 @@ class PreviewController:
             lambda now: (
                 not any(
                     is_commit_preview_ref(preview.ref) and name not in self._commit_previews
-                    for name, preview in now.previewed.items()
+                    for name, preview in now.preview_sources.items()
                 )
             )
         )
@@ -189,7 +189,9 @@ class PreviewController:
             (poll_state.next_poll_at for poll_state in self._poll_states.values()),
             default=float("inf"),
         )
-        if any(preview.of not in seen.previews for preview in seen.previewed.values()):
+        if any(
+            preview.parent_source not in seen.previews for preview in seen.preview_sources.values()
+        ):
             # No source is polled for these, so nothing else would retry a removal that failed.
             due_s = min(due_s, asyncio.get_running_loop().time() + REMOVAL_RETRY_INTERVAL_S)
         wait_s = due_s - asyncio.get_running_loop().time()

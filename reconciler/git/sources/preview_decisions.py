@@ -66,7 +66,7 @@ def preview_ref_prefixes(previews: PreviewSettings) -> list[str]:
     prefixes = {
         BRANCH_PREFIX + re.split(r"[*?\[]", pattern, maxsplit=1)[0] for pattern in previews.branches
     }
-    prefixes |= {decision.ref for decision in previews.words if decision.allows}
+    prefixes |= {decision.ref for decision in previews.decisions if decision.allows}
     return sorted(prefixes)
 
 
@@ -76,7 +76,7 @@ def filter_preview_refs(
     """Return the refs that may get a preview, with their commits, except the source's
     own branch.
     """
-    allowed = {decision.ref for decision in previews.words if decision.allows}
+    allowed = {decision.ref for decision in previews.decisions if decision.allows}
     return {
         ref: commit
         for ref, commit in sorted(refs.items())
@@ -108,13 +108,19 @@ def plan_previews(
         if now_ms - tip.committed_ms <= previews.lifetime_ms
     ]
     running = {
-        preview.ref: name for name, preview in state.previewed.items() if preview.of == source.name
+        preview.ref: name
+        for name, preview in state.preview_sources.items()
+        if preview.parent_source == source.name
     }
     ranked = sorted(recent, key=lambda tip: (tip.ref not in running, -tip.committed_ms, tip.ref))
-    chosen, waiting = ranked[: previews.most], ranked[previews.most :]
+    chosen, waiting = ranked[: previews.max_previews], ranked[previews.max_previews :]
     chosen_refs = {tip.ref for tip in chosen}
     to_create: list[tuple[Source, Preview]] = []
-    used_slugs = {preview.slug for preview in state.previewed.values() if preview.of == source.name}
+    used_slugs = {
+        preview.slug
+        for preview in state.preview_sources.values()
+        if preview.parent_source == source.name
+    }
     # A branch named `staging` must not get the names of that environment.
     used_slugs |= {other.environment for other in state.sources.values()}
     others = list_name_owners(state).others if chosen else {}
@@ -135,7 +141,7 @@ def plan_previews(
             to_create.append(
                 (
                     _make_preview_source(source, tip.ref, suffixed_name(source.name, slug)),
-                    Preview(of=source.name, ref=tip.ref, slug=slug),
+                    Preview(parent_source=source.name, ref=tip.ref, slug=slug),
                 )
             )
     return PreviewChanges(
@@ -153,10 +159,12 @@ def plan_previews(
 
 def _can_take_other_slug(state: State, name: str, slug: str) -> bool:
     """Return True if a preview has this slug, runs nothing, and would get another one."""
-    preview = state.previewed.get(name)
+    preview = state.preview_sources.get(name)
     return (
         preview is not None
-        and preview.slug == slug != make_preview_slug(preview.ref, (slug,), (), preview.of)
+        and preview.slug
+        == slug
+        != make_preview_slug(preview.ref, (slug,), (), preview.parent_source)
         and not any(workloads_owned_by_source(state, name))
     )
 
@@ -176,12 +184,14 @@ def explain_missing_preview(
     if source.is_suspended:
         return f"{source.name} is suspended; resume it with: mill git resume {source.name}"
     places = sum(
-        item.of == source.name and item.ref != tip.ref and not is_commit_preview_ref(item.ref)
-        for item in state.previewed.values()
+        item.parent_source == source.name
+        and item.ref != tip.ref
+        and not is_commit_preview_ref(item.ref)
+        for item in state.preview_sources.values()
     )
-    if places >= previews.most:
+    if places >= previews.max_previews:
         return (
-            f"the limit of {previews.most} is reached, so the branch waits; check it with: "
+            f"the limit of {previews.max_previews} is reached, so the branch waits; check it with: "
             f"mill git previews {source.name}"
         )
     return ""
@@ -194,7 +204,7 @@ def _apply_user_decisions(
 
     An approved ref's age counts from its approval.
     """
-    decisions = {decision.ref: decision for decision in previews.words}
+    decisions = {decision.ref: decision for decision in previews.decisions}
     for tip in tips:
         decision = decisions.get(tip.ref)
         if decision is None or (decision.commit != tip.commit and not decision.allows):
@@ -255,7 +265,7 @@ def make_commit_preview_command(source: Source, commit: str) -> BeginPreview:
     preview_source = _make_preview_source(source, commit, suffixed_name(source.name, slug))
     return BeginPreview(
         replace(preview_source, branch=source.branch, status="suspended"),
-        Preview(of=source.name, ref=commit, slug=slug),
+        Preview(parent_source=source.name, ref=commit, slug=slug),
     )
 
 
@@ -263,23 +273,23 @@ def reject_unapproved_commit(state: State, source: Source, poll_result: PollResu
     """Reject a pull request's commit unless a user has approved exactly that commit, since anyone
     can be its author. Other poll results are returned unchanged.
     """
-    preview = state.previewed.get(source.name)
+    preview = state.preview_sources.get(source.name)
     if (
         preview is None
         or not is_pull_request_ref(preview.ref)
         or not isinstance(poll_result, CommitManifests)
     ):
         return poll_result
-    previews = state.previews.get(preview.of)
+    previews = state.previews.get(preview.parent_source)
     if previews and any(
         decision.allows and (decision.ref, decision.commit) == (preview.ref, poll_result.sha)
-        for decision in previews.words
+        for decision in previews.decisions
     ):
         return poll_result
     return CommitRejected(
         f"{git_ref_display_name(preview.ref)} has a new commit, "
         f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, which needs approval; "
-        f"review it, then run: mill git allow {preview.of} {preview.ref.split('/')[2]}",
+        f"review it, then run: mill git allow {preview.parent_source} {preview.ref.split('/')[2]}",
         poll_result.sha,
     )
 
@@ -288,8 +298,8 @@ def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -
     """Return the names of the previews whose refs have moved since they were last polled."""
     return [
         name
-        for name, preview in sorted(state.previewed.items())
-        if preview.of == source
+        for name, preview in sorted(state.preview_sources.items())
+        if preview.parent_source == source
         and name in state.sources
         and refs.get(preview.ref, "") not in ("", state.sources[name].head)
     ]

@@ -348,7 +348,7 @@ def find_unrecorded_deploy_of_previous_leader(
     if deploy.outcome == "deployed":
         return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
     reason = deploy.failure.reason if deploy.failure else deploy.outcome
-    if deploy.failure and deploy.failure.outside:
+    if deploy.failure and deploy.failure.has_external_cause:
         return make_sync_result_command(source, sha, RetryableFailure(reason))
     return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))
 

@@ -230,7 +230,8 @@ def _deploy_changes(
             (
                 name
                 for name in owners
-                if name in state.previewed or deploy.started_ms <= preview_end_times.get(name, -1)
+                if name in state.preview_sources
+                or deploy.started_ms <= preview_end_times.get(name, -1)
             ),
             "",
         )
@@ -423,7 +424,7 @@ def _preview_of_volume(
     if record is not None:
         return record.preview
     previews = (
-        *state.previewed,
+        *state.preview_sources,
         *(name for name, end_ms in preview_end_times.items() if at_ms <= end_ms),
     )
     return next(

@@ -28,7 +28,7 @@ def is_commit_on_source_branch(state: State, source: Source, commit: str) -> boo
     Only the plan of such a commit may use the source's key. For any other, even the answer
     "unchanged" would confirm a guessed value.
     """
-    if source.name in state.previewed or commit != source.head:
+    if source.name in state.preview_sources or commit != source.head:
         return False
     verdict = source.gate_progress.verdict
     # The head is also recorded if its signature was rejected.

@@ -78,7 +78,7 @@ def test_resolver_files_are_world_readable_regardless_of_umask(
         ({}, "mq"),
         ({"hostname": "rabbit.shop"}, "rabbit.shop"),
         ({"replicas": 2}, ""),
-        ({"guise": PreviewOriginalName("branch", "queue")}, "queue"),
+        ({"preview_alias": PreviewOriginalName("branch", "queue")}, "queue"),
     ],
 )
 def test_single_replica_has_stable_hostname_and_multiple_replicas_do_not(

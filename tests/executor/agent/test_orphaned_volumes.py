@@ -130,7 +130,7 @@ async def test_adopted_orphan_becomes_data_of_service_volume(tmp_path: Path) -> 
         )
         record = w.ledger.state.volumes["data"]
         assert (w.nodes[node].volumes.mounts.directory / record.folder / "rows").exists()
-        assert [copy.why for copy in record.copies] == ["replaced"]
+        assert [copy.reason for copy in record.copies] == ["replaced"]
         await operations.delete("db.2")
         with pytest.raises(NotFound, match=r"orphaned data db.* not found"):
             await operations.adopt_orphaned_data("db", "")

@@ -338,7 +338,7 @@ async def test_lost_volume_without_backup_starts_empty_and_reports_a_failure(
     *_, last = await collect_steps(recovery.restore_lost("db", True, "", "dan"))
     assert (last.phase, "it starts empty" in last.reason) == ("failed", True)
     async with asyncio.timeout(TIMEOUT_S):
-        await backup_harness.cluster.ledger.wait_until(lambda state: state.volumes["db"].filled)
+        await backup_harness.cluster.ledger.wait_until(lambda state: state.volumes["db"].has_data)
 
 
 async def test_volume_that_is_newer_than_the_cluster_backup_gets_its_data_when_it_is_deployed(
@@ -371,7 +371,7 @@ async def test_volume_that_is_newer_than_the_cluster_backup_gets_its_data_when_i
         broken.rename(broken.with_name("away"))
         failed = await deploy("late")
         assert "volume late" in failed.failure.reason
-        assert failed.failure.outside, "so a source tries again"
+        assert failed.failure.has_external_cause, "so a source tries again"
         assert not list(ledger.state.allocs_of_deploy(failed.id))
         broken.with_name("away").rename(broken)
     deployed = await deploy("late")

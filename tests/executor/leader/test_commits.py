@@ -72,7 +72,7 @@ async def test_only_the_failed_service_blocks_a_commit(harness: AdmissionHarness
 @pytest.mark.parametrize(
     "failure",
     [
-        DeployFailure(reason="node-1 is lost", service="web", outside=True),
+        DeployFailure(reason="node-1 is lost", service="web", has_external_cause=True),
         DeployFailure(reason="cancelled", cancelled=True),
     ],
 )

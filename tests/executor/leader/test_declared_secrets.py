@@ -445,7 +445,9 @@ async def test_secret_of_a_preview_is_not_backed_up_and_ends_with_it(
     cluster.submit(c.RemoveSource("shop-pay"))
     cluster.submit(c.SetPreviews("shop", PreviewSettings(host="preview.test")))
     source = Source(name="shop-pay", url="file:///shop", branch="pay")
-    cluster.submit(c.BeginPreview(source, Preview(of="shop", ref="refs/heads/pay", slug="pay")))
+    cluster.submit(
+        c.BeginPreview(source, Preview(parent_source="shop", ref="refs/heads/pay", slug="pay"))
+    )
     namespace = preview_namespace(cluster.state, "shop-pay")
     await earlier_source.push(GENERATED + WEB, preview=namespace)
     kept = cluster.state.secrets.keys() - {"api.key-shop-pay"}

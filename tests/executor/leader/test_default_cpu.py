@@ -138,11 +138,11 @@ async def test_default_cpu_neither_fills_preview_quota_nor_evicts() -> None:
         capacity_percent=25,
     )
     spec = make_service(
-        "web-fix", cpu_milli=250, replicas=9, guise=PreviewOriginalName("shop-fix", "web")
+        "web-fix", cpu_milli=250, replicas=9, preview_alias=PreviewOriginalName("shop-fix", "web")
     )
     stated = cluster.plan(replace(spec, cpu_origin="stated", replicas=3))
     with pytest.raises(PreviewQuotaExceededError):
         check_preview_limits(stated, cluster.state, namespace)
     check_preview_limits(cluster.deploy(spec), cluster.state, namespace)
     cluster.deploy(make_service("db", cpu_milli=2000))
-    assert previews_to_evict(replace(cluster.state, previewed={"shop-fix": None})) == ()
+    assert previews_to_evict(replace(cluster.state, preview_sources={"shop-fix": None})) == ()

@@ -83,7 +83,7 @@ async def test_pull_timeout_names_image_and_node(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         ended = await w.has_ended(await w.deploy(service("web", "slow"), budget_ms=1_000))
         assert ended.failure is not None
-        assert (ended.failure.service, ended.failure.outside) == ("web", True)
+        assert (ended.failure.service, ended.failure.has_external_cause) == ("web", True)
         assert ended.failure.reason.startswith("node-1 timed out pulling ")
         assert "--timeout" in ended.failure.reason
 

@@ -70,7 +70,10 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
             send_heartbeat("node-1")
             for _ in range(10):
                 await asyncio.sleep(0)
-            assert (ledger.state.keys, ledger.state.next_keys) == (0, 0)
+            assert (
+                ledger.state.tunnel_key_generation,
+                ledger.state.next_tunnel_key_generation,
+            ) == (0, 0)
 
             await register("node-2", LOCAL_VERSION.format)
             send_heartbeat("node-2", 0)
@@ -82,10 +85,10 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
                 send_heartbeat("node-2", 0)
                 for _ in range(10):
                     await asyncio.sleep(0)
-                assert ledger.state.next_keys == 0
+                assert ledger.state.next_tunnel_key_generation == 0
             clock.advance(2.0)
             send_heartbeat("node-2", 0)
-            await ledger.wait_until(lambda state: state.next_keys == 1)
+            await ledger.wait_until(lambda state: state.next_tunnel_key_generation == 1)
             for generation in (1, 2):
                 for name in NAMES:
                     send_heartbeat(name, generation - 1, generation)
@@ -97,9 +100,11 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
                 send_heartbeat("node-2", generation - 1, generation, met="those of before")
                 for _ in range(10):
                     await asyncio.sleep(0)
-                assert ledger.state.keys == generation - 1
+                assert ledger.state.tunnel_key_generation == generation - 1
                 send_heartbeat("node-2", generation - 1, generation, met=ring)
-                await ledger.wait_until(lambda state, of=generation: state.keys == of)
+                await ledger.wait_until(
+                    lambda state, of=generation: state.tunnel_key_generation == of
+                )
                 if generation == 1:
                     await ledger.propose_command(c.BeginTunnelKeyRotation(2))
     finally:

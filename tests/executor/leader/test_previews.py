@@ -58,7 +58,7 @@ async def ledger_with_two_previews() -> Ledger:
         await ledger.propose_command(
             c.BeginPreview(
                 Source(name=f"app-{slug}", url="/srv/app"),
-                Preview(of="app", ref=f"refs/heads/{slug}", slug=slug),
+                Preview(parent_source="app", ref=f"refs/heads/{slug}", slug=slug),
             )
         )
     return ledger

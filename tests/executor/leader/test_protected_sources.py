@@ -147,7 +147,7 @@ async def test_preview_needs_a_domain_of_its_own(
     harness.cluster.state = replace(
         harness.cluster.state,
         previews={"prod": PreviewSettings(host=domain)},
-        previewed={"prod-shop": Preview(of="prod", ref="shop", slug="shop")},
+        preview_sources={"prod-shop": Preview(parent_source="prod", ref="shop", slug="shop")},
     )
     preview = PreviewNamespace(
         name="prod-shop", parent_source="prod", slug="shop", ref="shop", domain=domain

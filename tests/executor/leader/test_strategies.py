@@ -60,7 +60,7 @@ async def test_rolling_replaces_in_batches_and_keeps_healthy_count(tmp_path: Pat
             min_healthy = min(
                 min_healthy,
                 sum(
-                    (a.live or a.ahead) and a.status == "healthy"
+                    (a.live or a.is_routed_early) and a.status == "healthy"
                     for a in state.active_allocs_of_service("web")
                 ),
             )
@@ -85,7 +85,7 @@ async def test_rolling_deploy_failing_halfway_restores_replaced_replicas(tmp_pat
             min_healthy = min(
                 min_healthy,
                 sum(
-                    (a.live or a.ahead) and a.status == "healthy"
+                    (a.live or a.is_routed_early) and a.status == "healthy"
                     for a in state.active_allocs_of_service("web")
                 ),
             )

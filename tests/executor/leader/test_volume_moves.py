@@ -101,7 +101,9 @@ async def test_move_copies_data_and_metadata_and_starts_service_on_target(tmp_pa
         assert os.getxattr(volume_dir(w) / "rows", "user.of") == b"db"
         assert (volume_dir(w) / "hole").stat().st_blocks * 512 < 1_000_000, "a hole stays one"
         assert (before / "rows").read_text().splitlines() == [first], "the old copy stays"
-        assert [(entry.node, entry.why) for entry in volume_record(w).copies] == [(source, "moved")]
+        assert [(entry.node, entry.reason) for entry in volume_record(w).copies] == [
+            (source, "moved")
+        ]
         assert [step.phase for step in await move_volume(w, to)] == ["done"]  # a repeated request
 
 
@@ -273,7 +275,7 @@ async def test_log_decides_which_of_two_volume_copies_is_current(tmp_path: Path)
                 await asyncio.sleep(0.01)
         assert first not in read_rows(w)
         assert (before / "rows").read_text().splitlines() == [first]
-        assert [(entry.node, entry.why) for entry in volume_record(w).copies] == [(lost, "lost")]
+        assert [(entry.node, entry.reason) for entry in volume_record(w).copies] == [(lost, "lost")]
 
 
 async def test_update_never_mounts_volume_in_two_containers(tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ async def test_crash_during_watch_reverts_all_services_in_one_entry(tmp_path: Pa
             assert revert.failure.logs
             await w.ledger.wait_until(lambda s: live_revisions(s, "worker") == [(3, "healthy")])
         assert w.ledger.state.specs[w.ledger.state.services["web"].revisions[-1].spec_hash] == WEB
-        assert w.ledger.state.watched == ""
+        assert w.ledger.state.oldest_watched_deploy_id == ""
         assert w.phases(revert_id)[0] == "started"
         assert w.phases(revert_id)[-1] == "done"
 
@@ -99,7 +99,7 @@ async def test_watch_expires_and_stops_standby_allocations(tmp_path: Path) -> No
         await deploy_watched_update(w, watch_ms=300)
         state = await w.until(
             lambda s: (
-                not s.watched
+                not s.oldest_watched_deploy_id
                 and not any(
                     a.revision == 1 and a.status not in ENDED_STATUSES
                     for a in s.allocations.values()
@@ -114,7 +114,7 @@ async def test_next_deploy_ends_watch(tmp_path: Path) -> None:
         await deploy_watched_update(w)
         await w.has_ended(await w.deploy(service("api")))
         state = w.ledger.state
-        assert not state.watched
+        assert not state.oldest_watched_deploy_id
         assert not any(a.standby for a in state.allocations.values())
 
 
@@ -147,12 +147,14 @@ async def test_watch_continues_after_a_power_cut_that_outlasts_its_period(
     async with virtual_time_world(tmp_path) as w:
         deploy = await deploy_watched_update(w, watch_ms=20_000)
         await cut_power(w, 60, kept=kept)
-        assert not await w.ledger.wait_until_or_timeout(15, lambda s: not s.watched)
+        assert not await w.ledger.wait_until_or_timeout(
+            15, lambda s: not s.oldest_watched_deploy_id
+        )
         allocs = list(w.ledger.state.active_allocs_of_service("web"))
         assert [(a.revision, a.status) for a in allocs] == [(2, "healthy")] * 2
         for alloc in allocs if crashes else ():
             w.nodes[alloc.node].runtime.kill(alloc.id)
-        state = await w.until(lambda s: not s.watched)
+        state = await w.until(lambda s: not s.oldest_watched_deploy_id)
         assert state.deploys[deploy].watch_result == ("failed" if crashes else "passed")
         await w.until(lambda s: live_revisions(s, "web") == [(2 + crashes, "healthy")] * 2)
 
@@ -162,7 +164,7 @@ async def test_watch_is_interrupted_if_the_old_version_is_unhealthy_too(tmp_path
         deploy = await deploy_watched_update(w)
         for node in w.nodes.values():
             node.runtime.failing_probes.add("web")
-        record = (await w.until(lambda s: not s.watched)).deploys[deploy]
+        record = (await w.until(lambda s: not s.oldest_watched_deploy_id)).deploys[deploy]
         assert record.watch_interruption == "the old version fails its health check too"
 
 

@@ -31,9 +31,9 @@ def deploy_versions(numbers: range, records: list[Deploy], recorder: stories.Sto
     recorder.wait_for_deploys()
     for number in numbers:
         recorder.deploy("a good version", replace(WEB, user=str(1000 + number)))
-        recorder.until(lambda: bool(world.cluster_invariants.newest.watched))
-        deploy = world.cluster_invariants.newest.watched
-        recorder.until(lambda: not world.cluster_invariants.newest.watched)
+        recorder.until(lambda: bool(world.cluster_invariants.newest.oldest_watched_deploy_id))
+        deploy = world.cluster_invariants.newest.oldest_watched_deploy_id
+        recorder.until(lambda: not world.cluster_invariants.newest.oldest_watched_deploy_id)
         recorder.wait_for_deploys()
         records.append(world.cluster_invariants.newest.deploys[deploy])
 

@@ -174,7 +174,7 @@ class ClusterInvariants:
             first = not state.services[service].live
             if alloc.is_unknown:
                 self._check_serves_current_data(state, alloc)
-            elif not (alloc.live or alloc.ahead or first) or alloc.service != service:
+            elif not (alloc.live or alloc.is_routed_early or first) or alloc.service != service:
                 raise InvariantViolationError(
                     f"{service} is routed to {alloc.id}, which is not live"
                 )

@@ -21,12 +21,12 @@ def switch_to_failing_version(recorder: stories.StoryRecorder, old_user: str = "
     until_s = world.now_s + 5
     recorder.until(lambda: world.now_s > until_s)
     recorder.deploy("the failing version", replace(WEB, user=FAILING_USER, memory_bytes=10**8))
-    recorder.until(lambda: bool(world.cluster_invariants.newest.watched))
-    return world.cluster_invariants.newest.watched
+    recorder.until(lambda: bool(world.cluster_invariants.newest.oldest_watched_deploy_id))
+    return world.cluster_invariants.newest.oldest_watched_deploy_id
 
 
 def finish_watch(recorder: stories.StoryRecorder, deploy: str) -> Deploy:
-    recorder.until(lambda: not recorder.world.cluster_invariants.newest.watched)
+    recorder.until(lambda: not recorder.world.cluster_invariants.newest.oldest_watched_deploy_id)
     recorder.wait_for_deploys()
     return recorder.world.cluster_invariants.newest.deploys[deploy]
 
@@ -38,10 +38,10 @@ def test_failing_version_is_rolled_back_even_if_the_leader_dies(fault: str) -> N
         deploy = switch_to_failing_version(recorder)
         switched_s = world.now_s
         recorder.wait_for_deploys()
-        assert world.cluster_invariants.newest.watched == deploy
+        assert world.cluster_invariants.newest.oldest_watched_deploy_id == deploy
         if fault != "none":
             getattr(world, fault)(recorder.wait_for_leader())
-        recorder.until(lambda: not world.cluster_invariants.newest.watched)
+        recorder.until(lambda: not world.cluster_invariants.newest.oldest_watched_deploy_id)
         assert world.now_s - switched_s < 10
         state = world.cluster_invariants.newest
         record = state.deploys[deploy]
@@ -98,7 +98,7 @@ def test_errors_of_a_deleted_service_do_not_roll_back_a_new_one_of_its_name() ->
         recorder.wait_for_deploys()
         serve(replace(unwatched, user="1"), 2)
         serve(replace(WEB, user="2"), 0)
-        deploy = world.cluster_invariants.newest.watched
+        deploy = world.cluster_invariants.newest.oldest_watched_deploy_id
         assert not finish_watch(recorder, deploy).reverted_by
 
     stories.run_story(story)

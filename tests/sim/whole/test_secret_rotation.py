@@ -94,7 +94,7 @@ class RotationStory:
         self.recorder.until(check)
 
     def finish(self) -> None:
-        self.until(lambda: not self.state.active_deploy and not self.state.watched)
+        self.until(lambda: not self.state.active_deploy and not self.state.oldest_watched_deploy_id)
 
     def replace_leader_after(self, entries: int, fault: str = "kill") -> None:
         kill_at = self.state.index + entries
@@ -156,7 +156,7 @@ def test_watch_reverts_the_value_with_its_commit_when_the_leader_dies() -> None:
         shop.until(lambda: not shop.state.active_deploy)
         shop.push(SECOND, web(user=FAILING_USER, **watch))
         shop.until(lambda: shop.current_value == SECOND)
-        watched = shop.state.watched
+        watched = shop.state.oldest_watched_deploy_id
         shop.replace_leader_after(0)
         shop.finish()
         assert shop.state.deploys[watched].reverted_by

@@ -75,7 +75,7 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
     pauses = {
         BlockPath("source", name).name_setting(): f"source {name}, which is {pause}"
         for name, source in state.sources.items()
-        if name not in draft.ledger.state.sources and name not in state.previewed
+        if name not in draft.ledger.state.sources and name not in state.preview_sources
         if (pause := find_pause_ended_by_removal(state, source))
     }
     rows = tuple(_build_row(change, file, {*manual, *pauses}) for change in changes)
@@ -104,7 +104,9 @@ async def plan_cluster_file(ctx: RequestContext, body: ClusterFileRequest) -> Cl
 
 def list_previews_in_the_way(state: State, file: ClusterFileReadResult) -> list[str]:
     """Return the previews that have the name of one of the file's sources."""
-    return [name for name in state.previewed if BlockPath("source", name).key in file.settings]
+    return [
+        name for name in state.preview_sources if BlockPath("source", name).key in file.settings
+    ]
 
 
 def _warn_about_file(
@@ -254,12 +256,15 @@ def _describe_effects(before: State, after: State) -> Iterator[str]:
     """Describe what the changes cause, from the states before and after them."""
     for name in sorted(before.sources.keys() | after.sources.keys()):
         old, new = before.sources.get(name), after.sources.get(name)
-        if name in before.previewed:
-            if before.previewed[name].of not in after.previews or name not in after.previewed:
+        if name in before.preview_sources:
+            if (
+                before.preview_sources[name].parent_source not in after.previews
+                or name not in after.preview_sources
+            ):
                 yield f"preview {name} is deleted with its data"
-            if name in after.previewed:
+            if name in after.preview_sources:
                 continue
-        if old is None or name in before.previewed:
+        if old is None or name in before.preview_sources:
             yield f"source {name} starts to deploy" + (
                 " behind its gates" if new and new.gates else ""
             )

@@ -570,7 +570,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
         return [
             source
             for source in sources_tracking_ref(state, self.repository, ref)
-            if (preview := state.previewed.get(source.name)) is None
+            if (preview := state.preview_sources.get(source.name)) is None
             or not is_commit_preview_ref(preview.ref)
         ] + self._sources_choosing_tag(state, ref)
 

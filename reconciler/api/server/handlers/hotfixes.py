@@ -63,7 +63,7 @@ def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:
         deploy=live.deploy if live else "",
         changes=(
             *describe_hotfix_commit_difference(state, service),
-            *_diff_specs(state.specs.get(service.sourced), state.live_spec(service.name)),
+            *_diff_specs(state.specs.get(service.source_spec_hash), state.live_spec(service.name)),
         ),
     )
 
@@ -76,7 +76,9 @@ def _build_task_hotfix_row(state: State, task: Task) -> HotfixRow:
         since=responses.format_optional_timestamp(task.at_ms),
         by=(deploy.origin.author or deploy.origin.token) if deploy else "",
         deploy=task.deploy,
-        changes=_diff_specs(state.task_specs.get(task.sourced), state.task_specs[task.spec_hash]),
+        changes=_diff_specs(
+            state.task_specs.get(task.source_spec_hash), state.task_specs[task.spec_hash]
+        ),
     )
 
 

@@ -253,7 +253,7 @@ def _deploy_metrics(state: State) -> Iterator[Iterator[str]]:
         (
             ({"source": name, "status": item.status}, 1)
             for name, item in sorted(state.sources.items())
-            if name not in state.previewed
+            if name not in state.preview_sources
         ),
     )
     yield _format_gauge(

@@ -276,10 +276,10 @@ async def assign_secret_to_git_source(
 
 def _require_decrypting_source(state: State, name: str) -> Source:
     source = require_source(state, name)
-    if preview := state.previewed.get(source.name):
+    if preview := state.preview_sources.get(source.name):
         raise Unprocessable(
             f"{source.name} is a preview, and previews never decrypt secrets",
-            hint=f"use its source instead: {preview.of}",
+            hint=f"use its source instead: {preview.parent_source}",
         )
     return source
 
@@ -322,7 +322,7 @@ def _list_cluster_credentials(state: State) -> set[str]:
             webhook_secret_name(source.name),
             deploy_key_secret_name(source.name),
         }
-    return names | ({state.pages.sign_in.secret} if state.pages.sign_in else set())
+    return names | ({state.ui_settings.sign_in.secret} if state.ui_settings.sign_in else set())
 
 
 CALLS = bind(

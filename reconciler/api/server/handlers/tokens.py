@@ -195,7 +195,7 @@ async def _create_join_token(ctx: RequestContext, body: CreateTokenRequest) -> C
             id=token.id,
             secret=secret,
             prefix=ctx.local_cluster_state.prefix,
-            clear=ctx.local_cluster_state.clear,
+            clear=ctx.local_cluster_state.is_encryption_disabled,
         )
     )
     return await _store_token_and_respond(ctx, token, text)

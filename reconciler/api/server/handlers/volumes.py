@@ -213,9 +213,9 @@ def _build_volume_row(
             VolumeCopyRow(
                 node=item.node,
                 folder=item.folder,
-                why=item.why,
+                why=item.reason,
                 since=responses.format_optional_timestamp(item.since_ms),
-                goes=item.why in ("moved", "partial", "deleted"),
+                goes=item.reason in ("moved", "partial", "deleted"),
             )
             for item in record.copies
         ),

@@ -41,7 +41,7 @@ async def show_ui_settings(
 
 async def set_ui_settings(ctx: RequestContext, call: calls.SetUiSettings) -> WebUiSettingsResponse:
     """Update the web UI's settings. Omitted fields stay unchanged."""
-    body, before = call.body, ctx.local_cluster_state.pages
+    body, before = call.body, ctx.local_cluster_state.ui_settings
     pages = before
     if body.host is not UNSET:
         host = body.host.lower()
@@ -63,7 +63,7 @@ async def set_ui_settings(ctx: RequestContext, call: calls.SetUiSettings) -> Web
 async def _revoke_sessions_of_other_providers(backend: ApiServerDependencies) -> None:
     """Sign out the users of an OIDC provider that was removed or replaced."""
     state = backend.ledger.state
-    issuer = state.pages.sign_in.issuer if state.pages.sign_in else ""
+    issuer = state.ui_settings.sign_in.issuer if state.ui_settings.sign_in else ""
     for token in state.tokens.values():
         if token.issuer not in ("", issuer):
             with contextlib.suppress(ProposalRejectedError):  # the user has just signed out
@@ -123,7 +123,7 @@ async def _validate_oidc_settings(
 def _build_ui_settings_response(
     state: State, backend: ApiServerDependencies
 ) -> WebUiSettingsResponse:
-    pages, port = state.pages, "" if backend.https_port == 443 else f":{backend.https_port}"
+    pages, port = state.ui_settings, "" if backend.https_port == 443 else f":{backend.https_port}"
     public_urls = [f"https://{pages.host}{port}"] if pages.host else []
     url = public_urls[0] if public_urls else ""
     nodes = [address_to_base_url(state.nodes[name].api) for name in sorted(state.nodes)]

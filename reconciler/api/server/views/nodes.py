@@ -28,7 +28,9 @@ def build_node_encryption_status(state: State) -> NodeTrafficEncryptionStatus | 
     if not nodes_run_on_separate_machines(state):
         return UNSET
     return NodeTrafficEncryptionStatus(
-        encrypted=state.keys > 0, generation=state.keys, next_generation=state.next_keys
+        encrypted=state.tunnel_key_generation > 0,
+        generation=state.tunnel_key_generation,
+        next_generation=state.next_tunnel_key_generation,
     )
 
 

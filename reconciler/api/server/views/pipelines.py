@@ -76,15 +76,15 @@ class PipelineRowBuilder:
             stages=tuple(self._build_stage(source, stages) for source in stages),
             previews=tuple(
                 self._build_stage(source, [source])
-                for name, preview in sorted(state.previewed.items())
-                if preview.of in names and (source := state.sources.get(name))
+                for name, preview in sorted(state.preview_sources.items())
+                if preview.parent_source in names and (source := state.sources.get(name))
             ),
         )
 
     def _build_stage(self, source: Source, stages: Sequence[Source]) -> StageRow:
         state, name = self._state, source.name
         span, head = find_commit_range(state, source, stages), find_branch_head(source)
-        live, preview = find_release_history(state, name).live, state.previewed.get(name)
+        live, preview = find_release_history(state, name).live, state.preview_sources.get(name)
         waiting, step = build_waiting_commit_row(source), find_next_step_for_stage(state, source)
         watch = find_watches_of_commits(state, name).get(span.live)
         candidates = dict.fromkeys((head, waiting.commit if waiting else head))

@@ -82,7 +82,9 @@ def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
         "tasks and services"
     )
     specs = filter(None, map(state.live_spec, state.services))
-    hosts = sorted({state.pages.host, *(r.host for spec in specs for r in spec.routes)} - {""})
+    hosts = sorted(
+        {state.ui_settings.host, *(r.host for spec in specs for r in spec.routes)} - {""}
+    )
     if hosts:
         addresses = sorted({parse_host(node.api) for node in state.nodes.values()})
         yield f"point the DNS records of {', '.join(hosts)} at {', '.join(addresses)}"

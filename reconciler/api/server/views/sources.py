@@ -70,7 +70,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     next_ms = None if source.is_suspended else backend.sources.next_poll_ms(source.name)
     conditions, live = list_source_conditions(state, source), find_live_commit(state, source)
     tag, applied_tag = find_followed_tag(source), find_deployed_tag(replace(source, applied=live))
-    is_environment = bool(source.environment) and source.name not in state.previewed
+    is_environment = bool(source.environment) and source.name not in state.preview_sources
     history, step = (
         find_release_history(state, source.name),
         find_next_step_for_source(state, source),
@@ -175,15 +175,19 @@ def build_preview_settings_row(
     return PreviewSettingsRow(
         host=f"*.{stored.host}",
         branches=stored.branches,
-        most=stored.most,
+        most=stored.max_previews,
         lifetime=format_duration(stored.lifetime_ms),
         secrets=stored.secrets,
         room=stored.room_percent,
-        volumes="backup" if stored.filled else "empty",
+        volumes="backup" if stored.seeds_volumes else "empty",
         tls_secret=stored.tls_secret,
         auth=stored.auth or UNSET,
         running=tuple(
-            sorted(name for name, preview in state.previewed.items() if preview.of == source.name)
+            sorted(
+                name
+                for name, preview in state.preview_sources.items()
+                if preview.parent_source == source.name
+            )
         ),
         waiting=waiting,
         reason=reason,
@@ -196,11 +200,11 @@ def build_preview_row(
     """Return a preview's parent source, branch and URLs, or UNSET if the source is not
     a preview.
     """
-    preview = state.previewed.get(source.name)
+    preview = state.preview_sources.get(source.name)
     if preview is None:
         return UNSET
     return PreviewRow(
-        of=preview.of,
+        of=preview.parent_source,
         branch=git_ref_display_name(preview.ref),
         urls=list_source_urls(state, backend, source.name),
     )

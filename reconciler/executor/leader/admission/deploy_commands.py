@@ -41,7 +41,7 @@ from reconciler.plan.tasks import TaskDiff
 from reconciler.versioned_structs import DataFormatRequirement
 
 ROLLBACK_TARGET_FORMAT = 2
-"""The first format version with `Change.way_back`."""
+"""The first format version with `Change.rollback_revision`."""
 BATCHES_FORMAT = 3
 """The first format version in which old allocations can stop before a deploy commits."""
 
@@ -124,7 +124,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
     start = replace(start, ends_hold=source is not None and source.hold is not None)
     if (
         source is not None
-        and source.name not in state.previewed
+        and source.name not in state.preview_sources
         and state.all_nodes_support_format(HOLDS_FORMAT)
     ):
         start = replace(start, keeps_removed=any(change.action == "remove" for change in changes))
@@ -286,4 +286,4 @@ def set_rollback_target_revision(
     ]
     if not others or others[-1] in service.revisions[1 - RETAINED_REVISIONS :]:
         return change
-    return replace(change, way_back=others[-1].number)
+    return replace(change, rollback_revision=others[-1].number)

@@ -440,7 +440,9 @@ class DeployOperations(msgspec.Struct, frozen=True):
                 await self.ledger.propose_command(
                     c.RollBackDeploy(
                         deploy.id,
-                        DeployFailure(reason="it was preempted by another deploy", outside=True),
+                        DeployFailure(
+                            reason="it was preempted by another deploy", has_external_cause=True
+                        ),
                     )
                 )
         return await completes_within(

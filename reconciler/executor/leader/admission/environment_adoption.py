@@ -34,7 +34,7 @@ def check_adopted_resources(
         resources = [(kind, name) for kind, name, _, _ in _iter_volumes_and_secrets(stored)]
         if stored.environment and stored.environment.name == environment.name:
             own.update(resources)
-        elif not stored.guise:  # a preview borrows the secrets of its source
+        elif not stored.preview_alias:  # a preview borrows the secrets of its source
             earlier_users |= dict.fromkeys(resources, stored.name)
     is_admin = request.origin.kind == "manual" and request.privileged
     problems, warnings = [], []
@@ -88,7 +88,7 @@ def _is_foreign(state: State, environment: str, kind: str, name: str) -> bool:
     """Return True if a volume or secret has content that is not recorded as the environment's."""
     if kind == "volume":
         volume = state.volumes.get(name)
-        return volume is not None and volume.filled and volume.environment != environment
+        return volume is not None and volume.has_data and volume.environment != environment
     secret = state.secrets.get(name)
     source = state.sources.get(secret.source) if secret else None
     return secret is not None and (source is None or source.environment != environment)

@@ -29,7 +29,7 @@ def find_environment_source(state: State, name: str) -> Source:
     sources = [
         source
         for _, source in sorted(state.sources.items())
-        if source.environment and source.name not in state.previewed
+        if source.environment and source.name not in state.preview_sources
     ]
     matches = [source for source in sources if source.environment == name]
     if len(matches) != 1:
@@ -59,7 +59,7 @@ def environment_of_request(state: State, request: DeployRequest) -> EnvironmentS
             f"cannot deploy to the environment: source {request.environment_source} was removed",
             hint="list sources with: mill git list",
         )
-    if source is None or not source.environment or source.name in state.previewed:
+    if source is None or not source.environment or source.name in state.preview_sources:
         return None
     return EnvironmentSettings(
         name=source.environment,
@@ -183,11 +183,11 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
         names = [name for used in referenced_resources(spec) for name in list_secret_names(used)]
         if _environment_name(spec) == environment:
             own.update(names)
-        elif not spec.guise:  # a preview borrows the secrets of its source
+        elif not spec.preview_alias:  # a preview borrows the secrets of its source
             users |= dict.fromkeys(names, f"{spec.name} {_describe_location(spec, owner)}")
     for name, secret in state.secrets.items():
         if declarer := state.sources.get(secret.source):
-            if declarer.environment == environment and declarer.name not in state.previewed:
+            if declarer.environment == environment and declarer.name not in state.preview_sources:
                 own.add(name)
             else:
                 users[name] = f"source {declarer.name}"

@@ -31,7 +31,7 @@ from reconciler.plan.tasks import TaskDiff
 
 
 SOURCE_HASH_FORMAT = 3
-"""The first format version with `Change.sourced`."""
+"""The first format version with `Change.source_spec_hash`."""
 
 
 class VersionAlreadyRolledBackError(Unprocessable):
@@ -69,7 +69,7 @@ def record_spec_hash_from_git(
     is_from_source = origin.kind == "git" and change.action != "remove" and not change.diverged
     if not is_from_source or not state.all_nodes_support_format(SOURCE_HASH_FORMAT):
         return change  # an older node would reject the field, which must not block a commit
-    return replace(change, sourced=change.spec_hash)
+    return replace(change, source_spec_hash=change.spec_hash)
 
 
 def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: DeployRequest) -> None:

@@ -112,7 +112,7 @@ class PreDeployBuild:
             self._fail(error.failure)
             raise
         except MillError as error:
-            self._fail(DeployFailure(reason=error.what, outside=True))
+            self._fail(DeployFailure(reason=error.what, has_external_cause=True))
             raise
         finally:
             self._fail(DeployFailure(reason="its request was interrupted", cancelled=True))

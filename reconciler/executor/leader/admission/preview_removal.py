@@ -42,7 +42,7 @@ async def evict_preview(ledger: Ledger, start_deploy: StartDeploy, name: str) ->
     reason = "its containers have not stopped"
     try:
         async with asyncio.timeout(EVICTION_TIMEOUT_S):
-            while name in ledger.state.previewed:
+            while name in ledger.state.preview_sources:
                 try:
                     await remove_preview(ledger, start_deploy, name)
                 except MillError as error:
@@ -50,7 +50,7 @@ async def evict_preview(ledger: Ledger, start_deploy: StartDeploy, name: str) ->
                         raise
                     reason = error.what
                     await ledger.wait_until_or_timeout(
-                        EVICTION_RETRY_DELAY_S, lambda state: name not in state.previewed
+                        EVICTION_RETRY_DELAY_S, lambda state: name not in state.preview_sources
                     )
     except TimeoutError:
         raise Conflict(

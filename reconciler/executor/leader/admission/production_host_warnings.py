@@ -51,8 +51,8 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
     Those of its last deploy are included, because only a deploy sees the manifest's original hosts
     and the secrets. The rest is found again, because other sources may have added hosts since.
     """
-    if preview := state.previewed.get(source.name):
-        settings = state.previews.get(preview.of)
+    if preview := state.preview_sources.get(source.name):
+        settings = state.previews.get(preview.parent_source)
         own_domain = settings.host if settings else ""
     elif source.environment:
         own_domain = source.environment_host
@@ -79,7 +79,7 @@ def _build_detector(
     live = [
         spec
         for spec in map(state.live_spec, state.services)
-        if spec is not None and not spec.guise and not spec.environment
+        if spec is not None and not spec.preview_alias and not spec.environment
     ]
     hosts = {route.host for spec in live for route in spec.routes}
     ports = {listen.port for spec in live for listen in spec.listens}

@@ -187,7 +187,7 @@ class _ProjectChecker:
             record = self._state.volumes.get(volume)
             return (
                 record is not None
-                and record.filled
+                and record.has_data
                 and not record.preview
                 and (volume not in holders or holders[volume] in self._earlier_versions)
             )
@@ -210,7 +210,7 @@ class _ProjectChecker:
         return (
             self._project.volume_name(name) != name
             and record is not None
-            and record.filled
+            and record.has_data
             and record.project != self._project.name
             and not any(
                 spec.project_name == self._project.name
@@ -280,7 +280,7 @@ class _ProjectChecker:
                 or owner == self._request.owner != MANUAL_OWNER
             ):
                 own.update(names)
-            elif not spec.guise:  # a preview borrows the secrets of its source
+            elif not spec.preview_alias:  # a preview borrows the secrets of its source
                 users |= dict.fromkeys(names, f"{spec.name} {_describe_location(spec)}")
         for name, source in self._state.sources.items():
             users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")

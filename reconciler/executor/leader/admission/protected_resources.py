@@ -134,8 +134,12 @@ def _is_host_allowed(
     if resource.kind != "host" or source is None:
         return False
     domain = source.environment_host
-    if preview := state.previewed.get(source.name):
-        domain = state.previews[preview.of].host if preview.of in state.previews else ""
+    if preview := state.preview_sources.get(source.name):
+        domain = (
+            state.previews[preview.parent_source].host
+            if preview.parent_source in state.previews
+            else ""
+        )
     if domain and is_at_or_below(resource.name, domain) and not is_at_or_below(held.name, domain):
         return True
     return any(
@@ -147,10 +151,10 @@ def _is_host_allowed(
 
 def _build_hint(use: _Use, protected: str, state: State) -> str:
     kind, source = use.resource.kind, state.sources.get(use.owner)
-    if preview := state.previewed.get(use.owner):
+    if preview := state.preview_sources.get(use.owner):
         return "rename the branch" + (
-            f", or ask an admin to give previews their own domain: mill git previews {preview.of} "
-            "--host DOMAIN"
+            ", or ask an admin to give previews their own domain: "
+            f"mill git previews {preview.parent_source} --host DOMAIN"
             if kind == "host"
             else ""
         )

@@ -102,7 +102,7 @@ async def find_previews_to_evict(
     request: AnyDeployRequest, state: State, dependencies: AdmissionDependencies
 ) -> dict[str, NameClaim]:
     """Return the previews that have a name which the request needs, each with that name."""
-    if not state.previewed:
+    if not state.preview_sources:
         return {}
     if not isinstance(request, DeployRequest):
         return find_previews_in_the_way((await read(request, state, dependencies)).specs, (), state)

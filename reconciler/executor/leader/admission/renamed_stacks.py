@@ -32,7 +32,7 @@ def list_rename_warnings(
     """
     if request.preview is not None or not (stack.volumes or stack.secrets):
         return []
-    filled = {name for name, volume in state.volumes.items() if volume.filled}
+    filled = {name for name, volume in state.volumes.items() if volume.has_data}
     generated = {name for name, secret in state.secrets.items() if secret.generated}
     in_use = (container_secret_names(item.spec) for item in iter_running_workloads(state))
     new_volumes = sorted({*stack.volumes} - filled)

@@ -234,7 +234,7 @@ def _rollback_desired_state(
 
 def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:
     check_all_nodes_support_format(DataFormatRequirement(HOLDS_FORMAT, "holding a source"), state)
-    if source in state.previewed:
+    if source in state.preview_sources:
         raise Unprocessable(
             f"cannot pause (hold) the deploys of {source}: it is a preview",
             hint="push a fix to its branch, or roll back without --hold",

@@ -67,4 +67,4 @@ def shared_auth_service_warnings(
 
 def _is_in_production(state: State, service: str) -> bool:
     spec = state.live_spec(service)
-    return spec is not None and not spec.environment and not spec.guise
+    return spec is not None and not spec.environment and not spec.preview_alias

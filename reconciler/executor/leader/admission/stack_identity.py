@@ -70,7 +70,7 @@ def list_known_stacks(state: State) -> list[StackRecord]:
     )
     groups: dict[tuple[str, str], list[Workload]] = {}
     for spec, owner, _, deploy in iter_running_workloads(state):
-        if spec.name in unrecorded and not spec.guise:
+        if spec.name in unrecorded and not spec.preview_alias:
             key = ("", deploy) if owner == MANUAL_OWNER else (owner, "")
             groups.setdefault(key, []).append(spec)
     return [
@@ -136,7 +136,7 @@ def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
         volumes = [
             name
             for name in sorted({*stack.volumes} & {*other.volumes})
-            if name in state.volumes and state.volumes[name].filled
+            if name in state.volumes and state.volumes[name].has_data
         ]
         if workloads and stack.source and other.source:
             continue  # a source gets another's workload only if that source hands it over

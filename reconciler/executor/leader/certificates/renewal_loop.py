@@ -504,7 +504,7 @@ def hosts_due_for_order(state: State, now_ms: int, suggested: Mapping[bytes, int
                 continue
             if (
                 record.pair is None
-                or record.wanted
+                or record.is_renewal_requested
                 or record.directory != account.directory
                 or now_ms >= renewal_time_ms(record, suggested.get(record.pair.nonce))
             ):

@@ -88,7 +88,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
                         service=alloc.service,
                         alloc=alloc.id,
                         node=alloc.node,
-                        outside=not report.final,
+                        has_external_cause=not report.final,
                     )
                 )
             await asyncio.sleep(PULL_BACKOFF_S[attempt])

@@ -102,7 +102,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         ]
         if deploy.pulls_done or not unpulled:
             return DeployFailure(
-                reason=f"the deploy timed out: {hint}", outside=not deploy.pulls_done
+                reason=f"the deploy timed out: {hint}", has_external_cause=not deploy.pulls_done
             )
         first = min(unpulled, key=lambda alloc: alloc.id)
         return DeployFailure(
@@ -110,7 +110,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             service=first.service,
             alloc=first.id,
             node=first.node,
-            outside=True,
+            has_external_cause=True,
         )
 
     async def _start_rollback(self, failure: DeployFailure) -> None:
@@ -205,7 +205,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                         reason=f"{command.service} could not be placed on {command.node}",
                         service=command.service,
                         node=command.node,
-                        outside=True,
+                        has_external_cause=True,
                     )
                 )
 
@@ -248,7 +248,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             # New allocations were watched until now, so an unchanged allocation or a node has
             # failed.
             raise DeployFailedError(
-                DeployFailure(reason=rejection.what, outside=True)
+                DeployFailure(reason=rejection.what, has_external_cause=True)
             ) from rejection
 
     async def _finish(self) -> None:

@@ -272,7 +272,7 @@ class ContainerStartStage(msgspec.Struct):
                     reason=f"{alloc.service} could not be placed on {node}",
                     service=alloc.service,
                     node=node,
-                    outside=True,
+                    has_external_cause=True,
                 )
             )
         placed = self.ctx.ledger.state.allocations[new]
@@ -286,7 +286,7 @@ class ContainerStartStage(msgspec.Struct):
                 service=alloc.service,
                 alloc=alloc.id,
                 node=alloc.node,
-                outside=True,
+                has_external_cause=True,
             )
         )
 

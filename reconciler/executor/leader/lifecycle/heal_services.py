@@ -432,7 +432,7 @@ class AllocHealingController(msgspec.Struct):
             if node is None:
                 node_without_standbys = (
                     find_node_for_replica_or_none(state, *requirements, count_standbys=False)
-                    if state.watched
+                    if state.oldest_watched_deploy_id
                     else None
                 )
                 for deploy in state.deploys_in_post_deploy_watch() if node_without_standbys else ():
@@ -465,7 +465,9 @@ class AllocHealingController(msgspec.Struct):
 
         They are stopped once the old allocations serve again, or if they fail.
         """
-        for alloc in list(filter(attrgetter("ahead"), self.ledger.state.allocations.values())):
+        for alloc in list(
+            filter(attrgetter("is_routed_early"), self.ledger.state.allocations.values())
+        ):
             with contain("replacement", alloc.id):
                 agent = self.agents.get_if_connected(alloc.node)
                 report = agent.allocs.get(alloc.id) if agent else None

@@ -114,7 +114,7 @@ def _find_monitored_services(state: State) -> dict[str, ServiceSpec]:
     return {
         name: spec
         for name, service in state.services.items()
-        if service.owner not in state.previewed
+        if service.owner not in state.preview_sources
         and (spec := state.live_spec(name))
         and spec.routes
         and state.desired_replicas(spec)

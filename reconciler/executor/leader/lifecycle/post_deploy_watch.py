@@ -225,7 +225,9 @@ class PostDeployWatchController(msgspec.Struct):
                 if other.outcome == "running" and images_still_to_build(state, other):
                     reason = f"it was preempted by the automatic rollback of {deploy.id}"
                     await self.ledger.propose_command(
-                        c.RollBackDeploy(other.id, DeployFailure(reason=reason, outside=True))
+                        c.RollBackDeploy(
+                            other.id, DeployFailure(reason=reason, has_external_cause=True)
+                        )
                     )
             await self.ledger.wait_for_change(state)
 

@@ -73,7 +73,9 @@ class NodeOperations(msgspec.Struct, frozen=True):
 
         Raises ProposalRejectedError during another rotation.
         """
-        await self.ledger.propose_command(c.BeginTunnelKeyRotation(self.ledger.state.keys + 1))
+        await self.ledger.propose_command(
+            c.BeginTunnelKeyRotation(self.ledger.state.tunnel_key_generation + 1)
+        )
 
     async def keep_node_traffic_unencrypted(self) -> None:
         """Keep the traffic between nodes unencrypted. Raises ProposalRejectedError if it is already

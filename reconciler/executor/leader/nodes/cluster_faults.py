@@ -28,7 +28,7 @@ def attribute_failure(
     """Return the failure with its likely cause, if the cluster has a fault that explains it."""
     state = ledger.state
     nodes = _list_involved_nodes(state, deploy, failure)
-    if failure.outside or failure.cancelled or not nodes:
+    if failure.has_external_cause or failure.cancelled or not nodes:
         return failure
     faults = (
         *_iter_node_faults(state, agents, nodes),
@@ -39,7 +39,7 @@ def attribute_failure(
     return replace(
         failure,
         reason=f"{failure.reason}; the likely cause: {faults[0][:MAX_FAULT_CHARS]}",
-        outside=True,
+        has_external_cause=True,
         has_cluster_fault=state.all_nodes_support_format(CLUSTER_FAULT_FORMAT),
     )
 

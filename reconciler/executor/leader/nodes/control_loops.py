@@ -405,7 +405,11 @@ class TunnelKeyRotationLoop(msgspec.Struct):
         if not state.cluster or not all_nodes_support_encryption(state):
             self._all_upgraded_at = None
             return None  # an older node remains, so traffic stays unencrypted
-        if not (state.keys or state.next_keys or state.clear):
+        if not (
+            state.tunnel_key_generation
+            or state.next_tunnel_key_generation
+            or state.is_encryption_disabled
+        ):
             now = self.ledger.clock.monotonic()
             self._all_upgraded_at = now if self._all_upgraded_at is None else self._all_upgraded_at
             return (
@@ -420,17 +424,18 @@ class TunnelKeyRotationLoop(msgspec.Struct):
         }
         for name in sorted(tunnel_reports.keys() & state.nodes.keys()):
             for generation, key in tunnel_reports[name].keys:
-                if 0 < generation in (state.keys, state.next_keys) and key != node_public_key(
-                    state.nodes[name], generation
-                ):
+                if 0 < generation in (
+                    state.tunnel_key_generation,
+                    state.next_tunnel_key_generation,
+                ) and key != node_public_key(state.nodes[name], generation):
                     return c.SetNodeTunnelKey(name, generation, key)
-        ring = hash_node_public_keys(state, state.next_keys)
+        ring = hash_node_public_keys(state, state.next_tunnel_key_generation)
         if (
-            state.next_keys != state.keys
+            state.next_tunnel_key_generation != state.tunnel_key_generation
             and ring
             and all(
                 name in tunnel_reports and tunnel_reports[name].met == ring for name in state.nodes
             )
         ):
-            return c.ActivateTunnelKeys(state.next_keys)
+            return c.ActivateTunnelKeys(state.next_tunnel_key_generation)
         return None

@@ -509,7 +509,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
                     reason=f"{change.task} could not be placed",
                     service=change.task,
                     node=change.node,
-                    outside=True,
+                    has_external_cause=True,
                 )
             )
         if not run.has_succeeded:
@@ -520,7 +520,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
                     alloc=run.id,
                     node=run.node,
                     logs=run.logs,
-                    outside=_may_be_retried(self.ctx.ledger.state, run),
+                    has_external_cause=_may_be_retried(self.ctx.ledger.state, run),
                 )
             )
 

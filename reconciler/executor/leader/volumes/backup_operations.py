@@ -247,18 +247,18 @@ class BackupOperations(msgspec.Struct, frozen=True):
         if job.kind == "restore":
             state = self.ledger.state
             migration_warnings = warn_about_migrations_newer_than_data(
-                state, volume, job.snapshot, is_seeded=bool(job.like)
+                state, volume, job.snapshot, is_seeded=bool(job.seed_volume)
             )
             for warning in (
-                restore_from_other_volume_warnings(state, volume, job.like, job.snapshot)
-                if job.like
+                restore_from_other_volume_warnings(state, volume, job.seed_volume, job.snapshot)
+                if job.seed_volume
                 else warn_about_secrets_newer_than_backup(state, volume, job.snapshot)
             ):
                 yield BackupJobProgress(phase="doing", volume=volume, message=f"warning: {warning}")
         while True:
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
             if backups.last is not None and backups.last.id == job.id:
-                snapshot_owner = self.ledger.state.backups.get(job.like or volume, backups)
+                snapshot_owner = self.ledger.state.backups.get(job.seed_volume or volume, backups)
                 # These come last, because their commands must not run before the data is back.
                 for warning in () if backups.last.error else migration_warnings:
                     yield BackupJobProgress(
@@ -357,7 +357,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
             record is None and config is None and volume not in state.backups
         ):
             raise volume_not_found_error(state, volume)
-        if kind == "backup" and record is not None and record.preview in state.previewed:
+        if kind == "backup" and record is not None and record.preview in state.preview_sources:
             # The backup would outlive it, and a later volume of that name would start from it.
             raise Conflict(
                 f"cannot back up {volume}: it is deleted with preview {record.preview}, to which "

@@ -217,7 +217,7 @@ class BackupLoop(msgspec.Struct):
             with contain("volume", name):
                 record = state.volumes.get(name)
                 backups = state.backups.get(name, VolumeBackups())
-                if record is None or not record.filled or backups.job is not None:
+                if record is None or not record.has_data or backups.job is not None:
                     continue
                 due_ms = latest_due_time_ms(
                     config.backup.schedule,
@@ -549,7 +549,7 @@ def _activation_command(
     command = c.ActivateRestoredVolume(volume, job.id, line)
     if not state.all_nodes_support_format(LINEAGE_FORMAT):
         return command
-    if report.owner == cluster_backup_lineage_id(state) and not job.like:
+    if report.owner == cluster_backup_lineage_id(state) and not job.seed_volume:
         command = replace(command, made_ms=int(report.line.rpartition("-")[2]))
     copy = find_volume_copy(state, volume, job.folder)
     return replace(
@@ -571,7 +571,7 @@ def _end_job_command(
         volume=volume,
         job=job.id,
         error=report.error,
-        snapshots=None if job.like else report.snapshots,  # they belong to another volume
+        snapshots=None if job.seed_volume else report.snapshots,  # they belong to another volume
         checked=report.snapshot if was_verified else "",
     )
     if not state.all_nodes_support_format(LINEAGE_FORMAT):
@@ -596,12 +596,12 @@ def _end_job_command(
 
 def _is_recovery(state: State, volume: str, job: BackupJob) -> bool:
     """Return True if a job looks for the newest backup of a held volume."""
-    return is_volume_held(state, volume) and not job.snapshot and not job.like
+    return is_volume_held(state, volume) and not job.snapshot and not job.seed_volume
 
 
 def _is_seeded_by_user(job: BackupJob) -> bool:
     """Return True for `mill volume restore --from`, as opposed to the seeding of a new preview."""
-    return bool(job.like) and not job.preview
+    return bool(job.seed_volume) and not job.preview
 
 
 def _format_error(error: MillError) -> str:
@@ -729,8 +729,12 @@ def build_backup_job_request(
     Raises BackupJobNotReadyError if it has to wait, such as for a service, and Unprocessable if it
     cannot run.
     """
-    backups = state.backups.get(job.like if _is_seeded_by_user(job) else volume, VolumeBackups())
-    place = backup_repository_config(state, job.like or volume, backups.location, backups.secret)
+    backups = state.backups.get(
+        job.seed_volume if _is_seeded_by_user(job) else volume, VolumeBackups()
+    )
+    place = backup_repository_config(
+        state, job.seed_volume or volume, backups.location, backups.secret
+    )
     if volume == CLUSTER_BACKUP_KEY:
         return ClusterBackupRequest(
             term=term,
@@ -826,7 +830,7 @@ def _build_restore_request(
 ) -> VolumeRestoreRequest:
     # A dump is loaded by the volume's own service, so that the database gets that service's
     # password. A new preview has no service yet, and borrows the one of the original volume.
-    loaded_as = job.like if job.preview else volume
+    loaded_as = job.seed_volume if job.preview else volume
     config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
     if config is None or is_volume_held(state, loaded_as):
         config = find_backup_policy_in_deploys(state, loaded_as) or config
@@ -858,7 +862,7 @@ def _build_restore_request(
         if config
         else None,
         verify=job.kind == "verify",
-        lines=restore_lineages(state, job.like or volume),
+        lines=restore_lineages(state, job.seed_volume or volume),
         owner=cluster_backup_lineage_id(state),
         only_lines=_is_recovery(state, volume, job),
     )

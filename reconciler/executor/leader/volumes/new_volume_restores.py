@@ -57,7 +57,7 @@ async def restore_new_volumes(backups: BackupOperations, ctx: DeployContext) -> 
                 "again, or give the volume another name"
             )
             raise DeployFailedError(
-                DeployFailure(reason=reason, service=volume.workload, outside=True)
+                DeployFailure(reason=reason, service=volume.workload, has_external_cause=True)
             ) from error
 
 
@@ -74,7 +74,7 @@ def _list_new_volumes(state: State, deploy: Deploy) -> list[_NewVolume]:
     ]
     new: dict[str, _NewVolume] = {}
     for spec, planned_node in placed:
-        if spec is None or spec.guise is not None:
+        if spec is None or spec.preview_alias is not None:
             continue
         mounts = persistent_volumes(spec)
         shared_nodes = (new[mount.name].node for mount in mounts if mount.name in new)
@@ -138,7 +138,7 @@ async def _restore_held_volume(
             last = state.backups[name].last
             reason = f"cannot restore volume {name}, which stays held: {last.error if last else ''}"
             raise DeployFailedError(
-                DeployFailure(reason=reason, service=volume.workload, outside=True)
+                DeployFailure(reason=reason, service=volume.workload, has_external_cause=True)
             )
 
 

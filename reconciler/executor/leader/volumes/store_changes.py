@@ -22,7 +22,8 @@ def is_pruning_postponed(state: State, volume: str) -> bool:
     A restore takes no lock, so nothing else keeps a prune from deleting what it reads.
     """
     return _is_in_rescue_period(state) or any(
-        backups.job and backups.job.like == volume != "" for backups in state.backups.values()
+        backups.job and backups.job.seed_volume == volume != ""
+        for backups in state.backups.values()
     )
 
 

@@ -82,10 +82,10 @@ async def change_source(ctx: RequestContext, call: calls.ChangeSource) -> GitSou
 
 
 def _check_source_can_change(state: State, source: Source, change: UpdateSourceRequest) -> None:
-    if preview := state.previewed.get(source.name):
+    if preview := state.preview_sources.get(source.name):
         raise Conflict(
             f"cannot change {source.name}: it is a preview, which uses its source's settings",
-            hint=f"change them with: mill git set {preview.of}",
+            hint=f"change them with: mill git set {preview.parent_source}",
         )
     if change.environment not in (UNSET, source.environment):
         raise Unprocessable(
@@ -219,12 +219,16 @@ def _describe_change(setting: str, old: Source, new: Source) -> str:
 async def _cancel_outdated_builds(ledger: Ledger, source: str) -> None:
     """Cancel the deploys of a source and its previews that still build with the old settings.
 
-    They could no longer read their build contexts. `outside` keeps their commits out of quarantine.
+    They could no longer read their build contexts. Their commits are not quarantined.
     """
     state = ledger.state
-    previews = [name for name, preview in state.previewed.items() if preview.of == source]
+    previews = [
+        name for name, preview in state.preview_sources.items() if preview.parent_source == source
+    ]
     failure = DeployFailure(
-        reason="its source was changed while it was building", cancelled=True, outside=True
+        reason="its source was changed while it was building",
+        cancelled=True,
+        has_external_cause=True,
     )
     for name in (source, *previews):
         if deploy := find_deploy_still_building_images(state, name):

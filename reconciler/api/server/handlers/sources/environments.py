@@ -68,7 +68,7 @@ def _normalize_environment_host(raw_host: str) -> str:
 
 
 def _check_environment_is_free(state: State, source: Source) -> None:
-    for name, preview in sorted(state.previewed.items()):
+    for name, preview in sorted(state.preview_sources.items()):
         if preview.slug == source.environment:
             raise Conflict(
                 f"cannot use the environment name {source.environment}: the services of preview "

@@ -39,7 +39,8 @@ def merge_and_validate_gates(
     if is_preview(state, source.name):
         raise Unprocessable(
             f"cannot set gates on {source.name}: it is a preview",
-            hint=f"set them on its source: mill git gate {state.previewed[source.name].of}",
+            hint="set them on its source: "
+            f"mill git gate {state.preview_sources[source.name].parent_source}",
         )
     changes = {
         name: value for name, value in msgspec.structs.asdict(body).items() if value is not UNSET

@@ -76,7 +76,7 @@ async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceRes
             if ctx.local_cluster_state.all_nodes_support_format(SOURCE_STATE_FORMAT)
             else replace(source, status="suspended")
         )
-    if source.name in ctx.local_cluster_state.previewed:
+    if source.name in ctx.local_cluster_state.preview_sources:
         await ctx.server_dependencies.deploys.evict_preview(source.name, "the source's name")
     if source.name not in ctx.local_cluster_state.sources:
         # Otherwise adding it fails, and must change nothing.

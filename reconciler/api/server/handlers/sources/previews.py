@@ -49,7 +49,8 @@ async def set_previews(ctx: RequestContext, call: calls.SetPreviews) -> GitSourc
     if is_preview(state, source.name):
         raise Conflict(
             f"cannot configure previews for {source.name}: it is a preview itself",
-            hint=f"configure them on its source, {state.previewed[source.name].of}",
+            hint="configure them on its source, "
+            f"{state.preview_sources[source.name].parent_source}",
         )
     if source.url.startswith("dir:"):
         raise Unprocessable(
@@ -116,8 +117,8 @@ async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSou
     await ctx.server_dependencies.ledger.propose_command(
         RecordPreviewDecision(source.name, matched_ref, commits[matched_ref], True)
     )
-    for name, preview in sorted(ctx.local_cluster_state.previewed.items()):
-        if (preview.of, preview.ref) == (source.name, matched_ref):
+    for name, preview in sorted(ctx.local_cluster_state.preview_sources.items()):
+        if (preview.parent_source, preview.ref) == (source.name, matched_ref):
             await ctx.server_dependencies.sources.sync(name, SyncOptions(forced=True))
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
@@ -168,11 +169,11 @@ def _validate_preview_settings(body: ConfigurePreviewsRequest, auth: str) -> Pre
     return PreviewSettings(
         host=domain,
         branches=tuple(sorted(set(body.branches))),
-        most=body.most,
+        max_previews=body.most,
         lifetime_ms=lifetime_ms,
         secrets=tuple(sorted(set(body.secrets))),
         room_percent=body.room,
-        filled=body.volumes == "backup",
+        seeds_volumes=body.volumes == "backup",
         tls_secret=body.tls_secret,
         auth=auth,
     )
