@@ -357,7 +357,9 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
             f"{describe_backup_target(command.volume)} is no longer in progress"
         )
     updated = replace(
-        backups, job=None, last=replace(job, ended_ms=state.time_ms, error=command.error)
+        backups,
+        job=None,
+        last=replace(job, ended_ms=state.time_ms, error=command.error, warnings=command.warnings),
     )
     if command.snapshots is not None:
         updated = replace(

@@ -1396,6 +1396,8 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     """The user who requested a restore."""
     is_first_in_store: bool = added_in_format(12, False)
     """The leader started this backup after a change of store. A user's job replaces it."""
+    warnings: tuple[str, ...] = added_in_format(13, ())
+    """What a finished dump leaves out, or how restored data differs from its backup."""
 
 
 class PreviousStoreBackups(ImmutableRecord, frozen=True, since=12):

@@ -236,6 +236,11 @@ class VolumeBackupSpec(
     dump: DumpEngine = added_in_format(12, "")
     verify_ms: int = added_in_format(12, 0)
 
+    @property
+    def overrides_load(self) -> bool:
+        """Whether a `restore_command` replaces mill's own load of a `dump`."""
+        return bool(self.dump and self.restore_command)
+
 
 class Volume(
     VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3

@@ -23,6 +23,7 @@ from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_fo
 from reconciler.plan.deploy_plan import group_by_dependency_level
 from reconciler.plan.restore_warnings import (
     find_migrations_newer_than,
+    list_differences_from_backup,
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.restored_passwords import find_outdated_passwords
@@ -150,7 +151,10 @@ def list_data_mismatches(state: State) -> Iterator[str]:
                     f"it migrates this data: mill run {task}"
                 )
         if outcome.snapshot:
-            for warning in warn_about_secrets_newer_than_backup(state, name, outcome.snapshot):
+            for warning in (
+                *list_differences_from_backup(state, name),
+                *warn_about_secrets_newer_than_backup(state, name, outcome.snapshot),
+            ):
                 yield f"volume {name}: {warning}"
 
 

@@ -13,6 +13,12 @@ from reconciler.plan.restored_passwords import find_outdated_passwords
 from reconciler.util.clock import format_rfc3339
 
 
+def list_differences_from_backup(state: State, volume: str) -> tuple[str, ...]:
+    """Return the warnings of a volume's last job, if that was a restore."""
+    job = state.backups.get(volume, VolumeBackups()).last
+    return job.warnings if job and job.kind == "restore" else ()
+
+
 def warn_about_secrets_newer_than_backup(
     state: State, volume: str, snapshot: str = ""
 ) -> tuple[str, ...]:

@@ -54,6 +54,10 @@ _EXPLICIT_FIELDS = ("image", "port", "env", "files", "hostname", "stop_timeout_m
 """The start request fields that are set explicitly. Other shared fields are copied from the spec by
 name.
 """
+EXACT_RESTORE_FORMAT = 13
+"""The first format with folders in a temporary instance, the warnings of a backup job, and
+`restore_command` beside `dump`.
+"""
 FAST_PROBE_MARGIN_MS = 2_000
 """How long after the settle time an allocation is still probed at the faster deploy interval."""
 

@@ -112,6 +112,8 @@ class HostMount(VersionedStruct, frozen=True, kw_only=True, since=6):
     read_only: bool = False
     mount: str = ""
     parent: str = ""
+    only_files: bool = added_in_format(13, False)
+    """Show its files read-only, and let none of its sockets or pipes reach the host."""
 
 
 class SessionHello(VersionedStruct, frozen=True, tag="hello"):
@@ -654,6 +656,10 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     cluster: ResticRepositoryConfig | None = added_in_format(1, None)
     only_if_first: bool = added_in_format(12, False)
     """If the store already has a backup of this data, make none, and only list the backups."""
+    env: tuple[ContainerEnvVar, ...] = added_in_format(1, ())
+    files: tuple[ContainerFile, ...] = added_in_format(1, ())
+    """Those of `alloc`. The backup records their digests, to recognize a changed password."""
+    is_built_in_dump: bool = added_in_format(1, False)
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
@@ -720,6 +726,14 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     only_find: bool = added_in_format(10, False)
     is_background: bool = added_in_format(12, False)
     """Cancel the job as soon as its caller stops listening."""
+    is_command_inferred: bool = added_in_format(1, False)
+    """`command` is not the manifest's `restore_command`."""
+    is_command_for_built_in_dump: bool = added_in_format(13, False)
+    """`command` is a `restore_command` beside `dump`."""
+    is_other_environment: bool = added_in_format(1, False)
+    """The backup is of another environment's volume."""
+    deployed_ms: int = added_in_format(1, 0)
+    """Since when the volume has had the service of `trial`, or 0 if that is unknown."""
 
 
 class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):
@@ -794,3 +808,5 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """The store that was opened is not new."""
     write_error: str = added_in_format(1, "")
     """Why the store that was opened can only be read."""
+    warnings: tuple[str, ...] = added_in_format(1, ())
+    """What a dump leaves out, or how restored data differs from its backup."""

@@ -260,7 +260,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
             if backups.last is not None and backups.last.id == job.id:
                 snapshot_owner = self.ledger.state.backups.get(job.seed_volume or volume, backups)
                 # These come last, because their commands must not run before the data is back.
-                for warning in () if backups.last.error else migration_warnings:
+                advice = () if backups.last.error else migration_warnings
+                for warning in (*backups.last.warnings, *advice):
                     yield BackupJobProgress(
                         phase="doing", volume=volume, message=f"warning: {warning}"
                     )

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.container_start_request import (
+    EXACT_RESTORE_FORMAT,
+    alloc_start_request,
     backup_verification_start_request,
     encrypted_registry_credentials,
 )
@@ -27,6 +29,7 @@ from reconciler.executor.leader.volumes.image_backups import (
     image_job_request,
     next_image_backup_or_restore,
 )
+from reconciler.executor.leader.volumes.restore_from_other_volume import is_other_environment
 from reconciler.executor.leader.volumes.store_changes import (
     find_due_first_backups,
     is_pruning_postponed,
@@ -564,8 +567,11 @@ def _end_job_command(
     state: State, volume: str, job: BackupJob, report: BackupJobReport
 ) -> c.EndBackupJob:
     """Return the command that records the result of a job."""
+    policy = find_backup_policy(state, volume)
+    # Such a load may skip statements, and a restore runs no `check`.
+    has_own_load = policy is not None and policy.backup.overrides_load
     was_verified = (job.kind == "verify" and not is_inconclusive(report)) or (
-        job.kind == "restore" and not report.error
+        job.kind == "restore" and not report.error and not has_own_load
     )
     command = c.EndBackupJob(
         volume=volume,
@@ -573,6 +579,7 @@ def _end_job_command(
         error=report.error,
         snapshots=None if job.seed_volume else report.snapshots,  # they belong to another volume
         checked=report.snapshot if was_verified else "",
+        warnings=report.warnings if state.all_nodes_support_format(EXACT_RESTORE_FORMAT) else (),
     )
     if not state.all_nodes_support_format(LINEAGE_FORMAT):
         unmarked = command.snapshots and tuple(
@@ -806,6 +813,7 @@ def _build_backup_request(
             if holder.node == record.node
         )
     backups = state.backups.get(volume, VolumeBackups())
+    container = alloc_start_request(state, state.allocations[alloc], term) if alloc else None
     return VolumeBackupRequest(
         term=term,
         job=job.id,
@@ -822,6 +830,9 @@ def _build_backup_request(
         lines=restore_lineages(state, volume),
         cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
         only_if_first=job.is_first_in_store,
+        env=container.env if container else (),
+        files=container.files if container else (),
+        is_built_in_dump=bool(config and config.backup.dump),
     )
 
 
@@ -839,6 +850,7 @@ def _build_restore_request(
             f"the image of {config.service} must be restored from backup first"
         )
     restore_settings = config.restore_method if config else RestoreMethod()
+    revision = state.live_revision(config.service) if config and not config.deploy else None
     return VolumeRestoreRequest(
         term=term,
         job=job.id,
@@ -865,4 +877,9 @@ def _build_restore_request(
         lines=restore_lineages(state, job.seed_volume or volume),
         owner=cluster_backup_lineage_id(state),
         only_lines=_is_recovery(state, volume, job),
+        is_command_inferred=bool(config and not config.backup.restore_command),
+        is_command_for_built_in_dump=bool(config and config.backup.overrides_load),
+        is_other_environment=bool(job.preview)
+        or is_other_environment(state, volume, job.seed_volume or volume),
+        deployed_ms=revision.at_ms if revision and not job.seed_volume else 0,
     )

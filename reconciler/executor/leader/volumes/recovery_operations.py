@@ -30,6 +30,7 @@ from reconciler.plan.backups import (
     restorable_volumes,
 )
 from reconciler.plan.restore_warnings import (
+    list_differences_from_backup,
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
@@ -242,6 +243,7 @@ def _find_recovery_result(
 
 def _find_warnings(state: State, volume: str, snapshot: str) -> Iterator[BackupJobProgress]:
     for warning in (
+        *list_differences_from_backup(state, volume),
         *warn_about_secrets_newer_than_backup(state, volume, snapshot),
         *warn_about_migrations_newer_than_data(state, volume, snapshot),
     ):

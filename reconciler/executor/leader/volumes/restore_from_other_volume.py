@@ -7,7 +7,12 @@ from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY, VolumeBackups
+from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    IMAGES_BACKUP_KEY,
+    VolumeBackups,
+    VolumeRecord,
+)
 from reconciler.language.spec import container_secret_names
 from reconciler.plan.backups import find_backup_policy
 from reconciler.plan.dump_warnings import restore_keeps_own_passwords
@@ -66,6 +71,19 @@ def restore_from_other_volume_warnings(
         f"{' or '.join(sorted(differing))}, as a database stores its passwords, change it there "
         "afterwards",
     )
+
+
+def is_other_environment(state: State, volume: str, from_volume: str) -> bool:
+    """Return True if two volumes belong to different environments.
+
+    After a major upgrade, no service uses the old volume, and only its record has the environment.
+    """
+    own, other = (
+        _environment_of_volume(state, name)
+        or state.volumes.get(name, VolumeRecord(name=name)).environment
+        for name in (volume, from_volume)
+    )
+    return own != other
 
 
 def _secrets_of_volume(state: State, volume: str) -> set[str]:
