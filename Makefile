@@ -7,7 +7,7 @@
 # make format    format the code
 # make check     check the formatting, and run the linter and the type checker
 # make unit      run the fast tests that need no containers
-# make test      run the checks and all tests, including those with real containers
+# make test      run the checks and all tests; without root, those that need no privileges
 # make test LANES="edge git"  run only some lanes of the tests; an unknown name lists them
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
@@ -15,7 +15,7 @@
 # make docs      build the manual as a site in build/site
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
-# Targets install missing dependencies: Debian packages with apt, Python packages from the lock file.
+# Each target installs the dependencies that it lacks: Debian packages with apt, Python packages from the lock file.
 
 SHELL := /bin/bash
 # Always cache bytecode, regardless of the environment: the CLI starts twice as fast.
@@ -23,76 +23,101 @@ unexport PYTHONDONTWRITEBYTECODE
 # Prefer Debian's Python: servers use it, and other builds found in PATH ran half as fast.
 PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
 BIN := .venv/bin
-STAMP := .venv/.installed
-PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns bind9-dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go apt-utils zstd
-TEST_PACKAGES := chromium fonts-dejavu-core
-BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy postgresql gcc libc6-dev $(TEST_PACKAGES)
+INSTALL = PYTHON="$(PYTHON)" bash scripts/install.sh
+CAN_RUN_CONTAINERS = $(if $(shell bash scripts/missing-privileges.sh),,yes)
+
+DEV_PACKAGES := git ca-certificates containerd runc nftables iproute2 slirp4netns e2fsprogs restic
+NODE_PACKAGES := $(DEV_PACKAGES) openssh-client gpgv tini wireguard-tools wireguard-go
+DEMO_PACKAGES := $(DEV_PACKAGES) docker-registry tcc bind9-dnsutils curl
+RELEASE_PACKAGES := gpg gpg-agent gpgv apt-utils
+UNIT_PACKAGES := $(RELEASE_PACKAGES) git ca-certificates curl docker-registry tcc openssh-client iproute2 procps restic
+BROWSER_PACKAGES := chromium fonts-dejavu-core
+UNPRIVILEGED_TEST_PACKAGES := $(UNIT_PACKAGES) $(BROWSER_PACKAGES) pebble
+# busybox-static would replace the busybox of Debian's initramfs; the tests then download their own copy.
+BUSYBOX_PACKAGE = $(if $(wildcard /bin/busybox),,busybox-static)
+TEST_PACKAGES := $(NODE_PACKAGES) $(DEMO_PACKAGES) $(UNPRIVILEGED_TEST_PACKAGES) $(BUSYBOX_PACKAGE) openssh-server skopeo systemd zstd
+GO_PACKAGE = $(if $(shell command -v go),,golang-go)
+# The service of an installed PostgreSQL would also start a second version.
+POSTGRES_PACKAGE = $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,postgresql)
+BENCH_PACKAGES = buildah etcd-server nginx haproxy caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
-CLIENT_PACKAGES := postgresql mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
+CLIENT_PACKAGES := $(POSTGRES_PACKAGE) mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
+SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
+.PHONY: help venv docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
 
-install: $(STAMP)
+install:
+	@$(INSTALL) $(NODE_PACKAGES)
+	@bash scripts/buildkit.sh
 
-$(STAMP): requirements.lock pyproject.toml Makefile reconciler/buildkitd/go.sum
-	@PACKAGES="$(PACKAGES)" PYTHON="$(PYTHON)" bash scripts/install.sh
-	@touch $@
+venv:
+	@$(INSTALL)
 
-package: $(STAMP)
+package:
+	@$(INSTALL) $(if $(ARCH),$(GO_PACKAGE))
+	@$(if $(ARCH),,bash scripts/buildkit.sh)
 	@$(BIN)/python -m debian.build $(ARCH) $(if $(FOR_PYTHON),--python $(FOR_PYTHON))
 
-release: $(STAMP)
+release:
+	@$(INSTALL) $(RELEASE_PACKAGES) $(GO_PACKAGE)
 	@$(BIN)/python -m debian.release --url "$$URL" --key "$$KEY" --targets "$$TARGETS" --out "$$OUT"
 
-demo: $(STAMP)
+# The demo installs BuildKit when it first builds an image.
+demo:
+	@bash scripts/require-privileges.sh $@
+	@$(INSTALL) $(DEMO_PACKAGES)
 	@$(BIN)/python -m examples.demo
 
 docs:
 	@PYTHON="$(PYTHON)" bash scripts/docs.sh
 
-format: $(STAMP)
+format: venv
 	$(BIN)/ruff format .
 
-check: $(STAMP)
+check: venv
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 
-unit: $(STAMP)
+unit:
+	@$(INSTALL) --optional $(UNIT_PACKAGES)
 	@$(BIN)/python -m tests.runner.unit
 
-test: $(STAMP)
+test:
+	@$(INSTALL) $(if $(CAN_RUN_CONTAINERS),$(TEST_PACKAGES),--optional $(UNPRIVILEGED_TEST_PACKAGES))
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
-	@BENCH_PACKAGES="$(TEST_PACKAGES)" bash scripts/install.sh
+	@$(if $(CAN_RUN_CONTAINERS),bash scripts/buildkit.sh)
 	@PYTHON="$(PYTHON)" bash scripts/docs.sh --install
 	@$(BIN)/python -m tests.runner.parallel --lanes "$(LANES)"
 
-bench: $(STAMP)
-	@BENCH_PACKAGES="$(BENCH_PACKAGES)" bash scripts/install.sh
-	@$(BIN)/python -c 'from buildkitd.get import ensure_compiled; ensure_compiled("buildctl")'
+bench:
+	@bash scripts/require-privileges.sh $@
+	@$(INSTALL) $(BENCH_PACKAGES)
+	@bash scripts/buildkit.sh
+	@$(BIN)/python -c 'from reconciler.buildkitd.compiler import ensure_compiled; ensure_compiled("buildctl")'
 	$(BIN)/python -m bench
 
-screenshots: $(STAMP)
-	@BENCH_PACKAGES="$(TEST_PACKAGES)" bash scripts/install.sh
+screenshots:
+	@$(INSTALL) $(BROWSER_PACKAGES)
 	$(BIN)/python -m tests.ui.screenshots
 
-soak: $(STAMP)
-	@BENCH_PACKAGES="$(SOAK_PACKAGES)" bash scripts/install.sh
+soak:
+	@$(INSTALL) $(SOAK_PACKAGES)
+	@bash scripts/buildkit.sh
 	@$(BIN)/python -m tests.runner.soak $(PARTS)
 
-soak-mutants: $(STAMP)
+soak-mutants: venv
 	$(BIN)/python -m tests.sim.mutants
 	$(BIN)/python -m tests.sim.whole.mutants
 
 # A reproducible build for each supported architecture. The output is committed because servers have no compiler.
 ZIG := .venv/ziglang==0.17.0
-zig: $(STAMP)
+zig: venv
 	@[ -d $(ZIG) ] || $(BIN)/pip install -qq --disable-pip-version-check --no-deps --target $(ZIG) $(notdir $(ZIG))
 
 envoy-module: zig

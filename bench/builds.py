@@ -29,6 +29,7 @@ from reconciler.language.build_block import built_image_name
 from reconciler.language.spec import ImageBuildSpec
 from reconciler.net.netns import NodeNetworkLayout
 from tests.executor.image_cluster import ImageCluster, containerd_daemons
+from tests.images.busybox import find_busybox
 
 REBUILD = Figure(
     "rebuilding an image of 12 steps after one changed file", "s", (Baseline("`buildah` by hand"),)
@@ -115,7 +116,7 @@ async def main() -> None:
         stack.callback(subprocess.run, ["umount", "-q", f"{work_dir}/store/overlay"], check=False)
         app = work_dir / "app"
         app.mkdir()
-        shutil.copy("/bin/busybox", app / "busybox")
+        shutil.copy(find_busybox(), app / "busybox")
         (app / "Dockerfile").write_text(DOCKERFILE)
         cluster = ImageCluster(stack.enter_context(containerd_daemons(work_dir, 1)), "bench")
         try:

@@ -21,8 +21,8 @@ import httpx
 
 from bench.ctr_baseline import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from bench.figures import Baseline, Figure, rounds, run_benchmark
-from buildkitd.get import ensure_compiled
 from reconciler.api.types.sources import AddSourceRequest
+from reconciler.buildkitd.compiler import ensure_compiled
 from reconciler.executor.containerd.daemon import daemon_paths
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.executor.image_cluster import containerd_daemons

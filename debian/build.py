@@ -29,6 +29,8 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from debian.manual import write_manual
+from reconciler.buildkitd.compiler import ensure_compiled
+from reconciler.errors import MillError
 from reconciler.machine.installation import render_systemd_unit
 from reconciler.version import VERSION
 
@@ -111,7 +113,11 @@ def main(arguments: list[str]) -> int:
     variant = f"_python{options.python}" if options.python else ""
     deb_path = ROOT / "dist" / f"mill_{VERSION}{variant}_{architecture}.deb"
     with tempfile.TemporaryDirectory(prefix="mill-wheel-") as wheel_dir:
-        build_package(package, build_wheel(Path(wheel_dir)), deb_path)
+        try:
+            build_package(package, build_wheel(Path(wheel_dir)), deb_path)
+        except MillError as error:
+            print(f"error: {error}\nhint: {error.hint}", file=sys.stderr)
+            return 1
     print(
         f"{deb_path.relative_to(ROOT)}  ({deb_path.stat().st_size >> 20} MB); install it on a "
         "server "
@@ -210,10 +216,7 @@ def _build_virtualenv(
         f"no wheel for Python {python_version} on {machine}, but built for this machine: "
         f"{wrong_libraries}"
     )
-    builder = _capture_output(
-        sys.executable, str(ROOT / "buildkitd/get.py"), "--arch", architecture
-    ).strip()
-    shutil.copy(builder, venv_dir / "bin/buildkitd")
+    shutil.copy(ensure_compiled("buildkitd", architecture), venv_dir / "bin/buildkitd")
     (venv_dir / "bin/mill").write_text(
         f"#!/{INSTALL_DIR}/bin/python3\nfrom reconciler.cli.main import main\nmain()\n"
     )

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
 # Builds the manual into build/site, or into the directory given as the argument.
 # MkDocs has its own environment, so that it is not in .venv or on servers. `--install` only creates that.
-set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
+source scripts/common.sh
 
 venv=build/docs-venv
 if ! cmp -s requirements-docs.lock $venv/installed.lock; then
   echo "installing MkDocs into $venv"
   rm -rf $venv
-  "${PYTHON:-python3}" -m venv $venv \
-    || { echo "error: cannot create $venv: check that python3-venv is installed" >&2; exit 1; }
+  create_venv $venv
   $venv/bin/python -m pip install -qq --disable-pip-version-check --no-compile --no-deps --require-hashes \
-    -r requirements-docs.lock || { echo "error: pip could not install requirements-docs.lock" >&2; exit 1; }
+    -r requirements-docs.lock || fail "pip could not install requirements-docs.lock"
   cp requirements-docs.lock $venv/installed.lock
 fi
 [ "${1:-}" != --install ] || exit 0

@@ -7,8 +7,6 @@ from __future__ import annotations
 import gc
 import logging
 import signal
-import subprocess
-import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -18,6 +16,7 @@ import structlog
 
 from tests.support.conda_programs import require_program
 from tests.support.fake_forge import FakeForge, running_forge
+from tests.support.requirements import find_skip_reason, skip_if_program_is_missing
 from tests.support.shared_clusters import run_shared_cluster_tests_last
 
 # Import hypothesis early. Otherwise its pytest plugin imports it at the very end, where Debian's
@@ -55,17 +54,22 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order the tests. Install BuildKit if container tests were collected and the virtual
-    environment predates that dependency.
-    """
     run_shared_cluster_tests_last(items)
-    link = Path(sys.prefix) / "bin/buildkitd"
-    if not link.exists() and any(item.get_closest_marker("containers") for item in items):
-        subprocess.run(
-            [sys.executable, Path(__file__).parents[1] / "buildkitd/get.py", "--into", link.parent],
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+    """Skip a test that this machine cannot run, before its own conditions and fixtures."""
+    if reason := find_skip_reason(item):
+        item.add_marker(pytest.mark.skipif(True, reason=reason), append=False)
+    with skip_if_program_is_missing():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    with skip_if_program_is_missing():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

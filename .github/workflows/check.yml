@@ -10,7 +10,7 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 45
-    # Debian 12 as root, which `make install` needs, with the Node.js that actions need on Gitea and Forgejo.
+    # Debian 12 as root, so that `make unit` can install its programs, with the Node.js that actions need on Gitea and Forgejo.
     container: node:22-bookworm
     steps:
       - uses: actions/checkout@v5
@@ -19,6 +19,5 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout, which may belong to the runner's user
         run: git config --global --add safe.directory "$PWD"
-      - run: make install
       - run: make check
       - run: make unit

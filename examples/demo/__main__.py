@@ -17,8 +17,8 @@ from pathlib import Path
 
 from examples.demo.bad_release import show_bad_release
 from examples.demo.output import DemoError, describe_failure, print_line
-from examples.demo.source import publish_base_image, show_deploy_from_source
-from examples.demo.stack import publish_stack_images, show_shop_stack
+from examples.demo.source import show_deploy_from_source
+from examples.demo.stack import show_shop_stack
 from examples.demo.total_loss import prepare_for_total_loss, show_rebuild
 from tests.end_to_end.load import LoadGenerator, generate_load
 from tests.images.build import publish_demo_images
@@ -33,12 +33,10 @@ GIT = ("git", "-c", "user.name=Ada", "-c", "user.email=ada@example.com", "-C", "
 
 
 def check_prerequisites() -> None:
-    """Raise DemoError if this machine cannot run the demo."""
-    if os.geteuid() != 0:
-        raise DemoError("root is needed to run containers: sudo make demo")
+    """Raise DemoError if a program or disk space is missing. `make demo` checks the privileges."""
     for program in ("containerd", "runc", "docker-registry", "git", "curl", "dig"):
         if shutil.which(program) is None:
-            raise DemoError(f"{program} is missing: make install")
+            raise DemoError(f"{program} is missing: run make demo, which installs it")
     free = shutil.disk_usage(".").free
     if free < MIN_FREE_BYTES:
         raise DemoError(
@@ -335,11 +333,9 @@ async def main() -> int:
         with tempfile.TemporaryDirectory(prefix="mill-demo-") as directory:
             registry_dir = Path(directory) / "registry"
             registry_dir.mkdir()
-            print_line("# build images from Debian packages and push them to a local registry")
+            print_line("# build two small images and push them to a local registry")
             with local_registry(registry_dir) as url:
                 publish_demo_images(url)
-                publish_stack_images(url)
-                publish_base_image(url)
                 demo = Demo(Path(directory), url.removeprefix("http://"))
                 print_line(f"  {demo.registry}/web, {demo.registry}/api\n\n# start three nodes")
                 async with demo.run_cluster():

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import httpx
@@ -41,10 +44,31 @@ def publish_base_image(url: str) -> None:
     push_image(url, "python", "3", python_image())
 
 
+async def install_buildkit() -> None:
+    """Install BuildKit, which the running nodes then find. The first time, this compiles it."""
+    child = await asyncio.create_subprocess_exec(
+        "bash",
+        "scripts/buildkit.sh",
+        cwd=Path(__file__).parents[2],
+        stdin=asyncio.subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    try:
+        if await child.wait():
+            raise DemoError("cannot install BuildKit; the output above has the reason")
+    except asyncio.CancelledError:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(child.pid, signal.SIGINT)  # so that it deletes the compiler's files
+        await child.wait()
+        raise
+
+
 async def show_deploy_from_source(demo: Demo) -> None:
     """Build and deploy a program manually, then update it through a repository hosted by the
     cluster.
     """
+    await install_buildkit()
+    await asyncio.to_thread(publish_base_image, f"http://{demo.registry}")
     project_dir = demo.directory / "hello"
     project_dir.mkdir()
     (project_dir / "hello.py").write_text(PROGRAM)

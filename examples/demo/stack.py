@@ -47,6 +47,8 @@ async def show_shop_stack(demo: Demo) -> None:
     """Deploy the stack, then show that a bad version with a migration is rolled back without
     downtime.
     """
+    print_line("  (building its images from Debian packages)")
+    await asyncio.to_thread(publish_stack_images, f"http://{demo.registry}")
     text = MANIFEST.read_text().replace("registry.example.com", demo.registry)
     text = text.replace('"postgres:15"', f'"{demo.registry}/postgres:system"')
     (demo.directory / "shop.mill").write_text(text)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from pathlib import Path
 
@@ -45,7 +44,7 @@ def test_example_manifest_is_valid_and_keeps_edits_except_legacy_image_addresses
     assert "to use the images stored in the cluster" in messages[-1]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a root folder of its own")
+@pytest.mark.containers
 def test_example_image_serves_its_page_using_only_its_own_files(tmp_path: Path) -> None:
     images = build_example_images()
     manifest = json.loads(images.tags["v2"])

@@ -292,18 +292,24 @@ def test_documented_dev_dependencies_match_project() -> None:
     assert sorted(documented) == sorted(_package_names(PROJECT["optional-dependencies"]["dev"]))
 
 
+def _list_make_packages(variable: str) -> set[str]:
+    """Return the packages of a list in the Makefile, including conditional ones."""
+    (value,) = re.findall(rf"(?m)^{variable} :?= (.+)$", read_page("Makefile"))
+    words = re.sub(r"\$\(if .*,(.*)\)", r"\1", value).split()
+    nested = [_list_make_packages(name) for name in re.findall(r"\$\((\w+)\)", value)]
+    return {word for word in words if re.fullmatch(r"[\w.-]+", word)}.union(*nested)
+
+
 def test_documented_debian_packages_match_makefile() -> None:
     rows = read_table("docs/dependencies.md", "package", "why", "## Debian packages")
     documented = [name for row in rows for name in find_inline_code(row["package"])]
-    (packages,) = re.findall(r"^PACKAGES := (.+)$", read_page("Makefile"), re.MULTILINE)
-    assert sorted(documented) == sorted(packages.split())
+    assert sorted(documented) == sorted({"python3-venv", *_list_make_packages("TEST_PACKAGES")})
 
 
 def test_every_debian_package_of_the_soak_is_documented() -> None:
     rows = read_table("docs/dependencies.md", "package", "why", "## For `make soak`")
     documented = {name for row in rows for name in find_inline_code(row["package"])}
-    lists = re.findall(r"(?m)^(?:SOAK|CLIENT|TEST)_PACKAGES :?= (.+)$", read_page("Makefile"))
-    packages = set(re.sub(r"\$\((?:[^()]|\([^()]*\))*\)", "", " ".join(lists)).split())
+    packages = _list_make_packages("SOAK_PACKAGES") - _list_make_packages("TEST_PACKAGES")
     assert "postgresql" in packages
     assert packages - documented == set()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -25,14 +24,15 @@ from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.support.ports import free_base_port
+from tests.support.requirements import privilege_skip_reason
 from tests.support.shared_clusters import is_shared_cluster_needed_later
 from tests.support.wait import raise_priority, wait_until
 
 
 def container_skip_reason() -> str:
     """Return the reason this machine cannot run containers, or "" if it can."""
-    if os.geteuid() != 0:
-        return "needs root"
+    if reason := privilege_skip_reason():
+        return reason
     missing = [p for p in ("containerd", "runc", "docker-registry") if shutil.which(p) is None]
     return f"needs {', '.join(missing)}" if missing else ""
 

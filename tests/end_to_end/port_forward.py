@@ -7,13 +7,13 @@ import contextlib
 import os
 import sys
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.images.busybox import find_busybox
 
 
 def push_busybox(registry: str) -> None:
-    program = Path("/bin/busybox").read_bytes()
+    program = find_busybox().read_bytes()
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
         LayerFile("bin/sh", program, mode=0o755),

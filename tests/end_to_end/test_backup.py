@@ -12,6 +12,7 @@ from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import SEED_MANIFEST, curl, responding_allocs
 from tests.git.git_fixtures import GitWorkTree
+from tests.images.busybox import find_busybox
 
 pytestmark = [pytest.mark.stored_data, pytest.mark.containers, pytest.mark.timeout(300)]
 
@@ -29,7 +30,7 @@ BUILD_SOURCE_FILES = {
 async def add_built_source(cluster: EndToEndCluster, directory: Path) -> None:
     """Add a source whose service the cluster builds, and wait until it is synced."""
     repository = GitWorkTree(directory)
-    (repository.directory / "busybox").write_bytes(Path("/bin/busybox").read_bytes())
+    (repository.directory / "busybox").write_bytes(find_busybox().read_bytes())
     (repository.directory / "busybox").chmod(0o755)
     repository.commit(BUILD_SOURCE_FILES)
     async with cluster.client() as client:

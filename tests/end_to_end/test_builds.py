@@ -13,6 +13,7 @@ from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitWorkTree
+from tests.images.busybox import find_busybox
 from tests.images.compile import compile_server
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
@@ -44,7 +45,7 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
 ) -> None:
     repository = GitWorkTree(tmp_path / "app")
     for name, data in (
-        ("busybox", Path("/bin/busybox").read_bytes()),
+        ("busybox", find_busybox().read_bytes()),
         ("server", compile_server()),
     ):
         (repository.directory / name).write_bytes(data)
@@ -119,7 +120,7 @@ async def test_hotfix_is_deployed_while_its_service_is_building(
     afterwards.
     """
     for name, data in (
-        ("busybox", Path("/bin/busybox").read_bytes()),
+        ("busybox", find_busybox().read_bytes()),
         ("server", compile_server()),
     ):
         (tmp_path / name).write_bytes(data)
@@ -161,7 +162,7 @@ async def test_sync_without_cache_rebuilds_after_a_changed_secret_was_reported(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:
     repository = GitWorkTree(tmp_path / "app")
-    (repository.directory / "busybox").write_bytes(Path("/bin/busybox").read_bytes())
+    (repository.directory / "busybox").write_bytes(find_busybox().read_bytes())
     (repository.directory / "busybox").chmod(0o755)
     repository.commit(
         {

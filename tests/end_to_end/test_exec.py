@@ -22,6 +22,7 @@ import pytest
 from reconciler.util.processes import iter_command_lines
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.images.busybox import find_busybox
 from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -143,7 +144,7 @@ def wait_until(condition: Callable[[], bool], message: str) -> None:
 
 @pytest.fixture
 async def mill(cluster: EndToEndCluster) -> RemoteCli:
-    program = Path("/bin/busybox").read_bytes()
+    program = find_busybox().read_bytes()
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
         LayerFile("bin/sh", program, mode=0o755),

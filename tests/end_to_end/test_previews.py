@@ -25,6 +25,7 @@ from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.images.busybox import find_busybox
 from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
@@ -56,7 +57,7 @@ service "db" {
 
 
 def publish_busybox(registry: str) -> None:
-    program = Path("/bin/busybox").read_bytes()
+    program = find_busybox().read_bytes()
     files = [
         LayerFile(f"bin/{name}", program, mode=0o755)
         for name in ("sh", "cat", "sleep", "test", "wget", "httpd")

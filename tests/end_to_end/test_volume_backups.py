@@ -22,6 +22,7 @@ from tests.end_to_end.seed import curl
 from tests.end_to_end.test_pushed_images import push_with_skopeo
 from tests.failures.rows import covers
 from tests.images.build import LayerFile, build_image, build_layer, push_image, server_image
+from tests.images.busybox import find_busybox
 
 pytestmark = pytest.mark.containers
 
@@ -67,7 +68,7 @@ LATE_STACK = STACK[STACK.index('service "db"') :].replace('"db"', '"late"')
 
 def publish_shell(registry: str, tag: str = "v1", **run: object) -> None:
     """Push an image that contains only busybox. `run` is added to the image config."""
-    program = Path("/bin/busybox").read_bytes()
+    program = find_busybox().read_bytes()
     files = [
         LayerFile(f"bin/{name}", program, mode=0o755)
         for name in ("sh", "cat", "grep", "sleep", "test")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.conftest import container_skip_reason
 from tests.failures.site import Site
 from tests.images.build import LayerFile, build_image, build_layer, publish_demo_images, push_image
+from tests.images.busybox import find_busybox
 from tests.images.registry import local_registry
 
 
@@ -20,7 +20,7 @@ def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         pytest.skip(reason)
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         LayerFile("tmp", is_directory=True, mode=0o1777),
     ]
     box = build_image([build_layer(files)], {"Entrypoint": ["/bin/busybox", "sh"]})

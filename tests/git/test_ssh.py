@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import shlex
 import subprocess
 import time
@@ -307,7 +306,7 @@ def test_unusable_private_key_is_rejected_with_hint(tmp_path: Path) -> None:
         assert hint in str(raised.value.hint)
 
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="sshd needs root")
+pytestmark = pytest.mark.containers
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import httpx
 
+from tests.images.busybox import find_busybox
 from tests.images.compile import HOST_ARCH, compile_server
 
 MANIFEST_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -157,7 +158,7 @@ def shell_image() -> BuiltTestImage:
     """
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         LayerFile("data", is_directory=True, mode=0o750, owner=1000),
         LayerFile("data/seed", b"seeded", mode=0o644, owner=1000),
         LayerFile("etc", is_directory=True, mode=0o755),

@@ -7,6 +7,7 @@ executable is cached under `.venv` across test runs.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import functools
 import hashlib
@@ -29,7 +30,7 @@ _COMMAND_TIMEOUT_S = 120
 def compile_server(arch: str = HOST_ARCH) -> bytes:
     """Return the server executable, built with gcc and glibc (1 MB) or else tcc and musl (84 KB).
 
-    Needs Debian's `tcc`, or `gcc` and `libc6-dev`; raises RuntimeError if neither works. For
+    Needs Debian's `tcc`, or `gcc` and `libc6-dev`; raises FileNotFoundError otherwise. For
     cross-compiling, Debian has `gcc-aarch64-linux-gnu` and `libc6-dev-arm64-cross`.
     """
     key = hashlib.sha256(SOURCE.read_bytes() + Path(__file__).read_bytes()).hexdigest()[:16]
@@ -54,7 +55,8 @@ def _compile(arch: str) -> bytes:
         except (OSError, subprocess.SubprocessError) as error:
             stderr = getattr(error, "stderr", None) or b""
             reasons.append(f"{compiler.__name__}: {error} {stderr.decode(errors='replace')[-300:]}")
-    raise RuntimeError("no static C compiler: apt-get install tcc. " + "; ".join(reasons))
+    message = "no static C compiler: apt-get install tcc. " + "; ".join(reasons)
+    raise FileNotFoundError(errno.ENOENT, message, "tcc")
 
 
 def compile_with_tcc() -> bytes:

@@ -17,10 +17,13 @@ from reconciler.language.backups import infer_restore_method
 from reconciler.language.dump_scripts import build_dump_command, build_load_command
 
 POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/none"))
-pytestmark = pytest.mark.skipif(
-    not (POSTGRES_BIN_DIR / "initdb").exists() or shutil.which("setpriv") is None,
-    reason="needs PostgreSQL",
-)
+pytestmark = [
+    pytest.mark.containers,
+    pytest.mark.skipif(
+        not (POSTGRES_BIN_DIR / "initdb").exists() or shutil.which("setpriv") is None,
+        reason="needs PostgreSQL",
+    ),
+]
 IMAGE_INIT_SQL = (
     "create database shop;",
     r"\connect shop",

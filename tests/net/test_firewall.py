@@ -20,9 +20,10 @@ from reconciler.net.firewall import (
     find_firewall_blocking_inbound_ports,
 )
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("iptables-restore"), reason="needs root and iptables"
-)
+pytestmark = [
+    pytest.mark.containers,
+    pytest.mark.skipif(not shutil.which("iptables-restore"), reason="needs iptables"),
+]
 
 UFW = """\
 *filter

@@ -30,9 +30,10 @@ from reconciler.node.diagnostics import check_firewall, plan_opening_node_ports
 from reconciler.node.firewall_monitor import FirewallMonitor
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("iptables-restore"), reason="needs root and iptables"
-)
+pytestmark = [
+    pytest.mark.containers,
+    pytest.mark.skipif(not shutil.which("iptables-restore"), reason="needs iptables"),
+]
 
 T = TypeVar("T")
 TAG = f"f{os.getpid() % 10**7}"

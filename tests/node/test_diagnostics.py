@@ -96,7 +96,7 @@ def test_disabled_ip_forwarding_is_enabled_again(tmp_path: Path) -> None:
     assert not ensure_ip_forwarding(setting)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
+@pytest.mark.containers
 def test_doctor_reports_every_reason_for_which_init_would_fail(tmp_path: Path) -> None:
     """The machine cannot encrypt, and has a network that overlaps the cluster's."""
     script = """
@@ -120,7 +120,7 @@ def test_doctor_reports_every_reason_for_which_init_would_fail(tmp_path: Path) -
     assert "the cluster's networks overlap this machine's" in result.stdout
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
+@pytest.mark.containers
 def test_doctor_reports_firewall_that_blocks_ingress_and_peers(tmp_path: Path) -> None:
     """A rule that accepts some source addresses does not count as blocking."""
     script = """
@@ -160,7 +160,7 @@ def test_doctor_reports_firewall_that_blocks_ingress_and_peers(tmp_path: Path) -
     assert "ports 80 and 443" not in run_doctor("tcp dport 80 accept")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
+@pytest.mark.containers
 @pytest.mark.parametrize("command", ["doctor", "init", "agent"])
 def test_unmounted_data_disk_is_not_mistaken_for_new_machine(tmp_path: Path, command: str) -> None:
     """Simulates a disk that is mounted late, as with `nofail`."""

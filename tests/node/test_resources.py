@@ -19,14 +19,14 @@ from reconciler.node.resources.file_systems import (
 )
 from reconciler.node.resources.kernel_limits import read_kernel_limits
 from reconciler.util.files import sync_directory
+from tests.support.requirements import require_privileges
 
 MIB = 1 << 20
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    if os.geteuid():
-        pytest.skip("needs root")
+    require_privileges()
     options = "size=32m,nr_inodes=2000"
     subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", tmp_path], check=True)
     yield tmp_path
@@ -70,8 +70,7 @@ async def test_users_are_ranked_by_files_if_inodes_run_out(disk: Path) -> None:
 def test_reserve_gives_a_little_room_each_time_and_refills(
     tmp_path: Path, root_percent: int
 ) -> None:
-    if os.geteuid():
-        pytest.skip("needs root")
+    require_privileges()
     image, disk = tmp_path / "image", tmp_path / "disk"
     disk.mkdir()
     subprocess.run(["mkfs.ext4", "-q", "-b4096", f"-m{root_percent}", image, "128M"], check=True)

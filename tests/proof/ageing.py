@@ -42,6 +42,7 @@ from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file, replay_log_files
 from reconciler.pki.certificates import certificate_expiry_time, create_ca, issue_tls_identity
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
+from tests.images.busybox import find_busybox
 from tests.support.acme_proxy import AcmeProxy
 from tests.support.pebble import LOOPBACK, Pebble
 from tests.support.shifted_clock import ShiftedClock
@@ -334,7 +335,7 @@ def write_image(archive: Path, release: int) -> None:
         root, image = Path(name, "root"), Path(name, "image")
         for directory in (root / "bin", root / "www", image):
             directory.mkdir(parents=True)
-        shutil.copy("/bin/busybox", root / "bin")
+        shutil.copy(find_busybox(), root / "bin")
         (root / "www/index.html").write_text(f"release {release}")
         subprocess.run(["tar", "-cf", image / "layer.tar", "-C", root, "."], check=True)
         digest = hashes.Hash(hashes.SHA256())

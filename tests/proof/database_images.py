@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
+from tests.images.busybox import find_busybox
 from tests.support.conda_programs import require_conda_program
 
 STRIP_ABOVE_BYTES = 60_000_000
@@ -173,7 +174,7 @@ def _build(
         for path in {*programs, *libraries, *data}
         if path.is_file()
     ]
-    busybox = Path("/bin/busybox").read_bytes()
+    busybox = find_busybox().read_bytes()
     names = [*APPLETS.split(), "sed", "dirname", "expr", "hostname", "uname", "tr", "ls", "find"]
     files += [LayerFile(f"bin/{name}", busybox, 0o755) for name in names]
     files += [

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
+from tests.images.busybox import find_busybox
 
 MIB = 1 << 20
 DISK_MIB, PAYLOAD_MIB, LOG_MIB = 900, 4, 2
@@ -147,7 +148,7 @@ async def main() -> None:
     with tempfile.TemporaryDirectory() as name, small_disk(Path(name), options.disk_mib) as disk:
         app = Path(name) / "app"
         app.mkdir()
-        shutil.copy("/bin/busybox", app)
+        shutil.copy(find_busybox(), app)
         (app / "app.mill").write_text(MANIFEST)
         (app / "Dockerfile").write_text(DOCKERFILE)
         async with run_cluster(disk / "dev", registry="", nodes=1) as cluster:

@@ -21,6 +21,7 @@ import pytest
 from tests.docs.pages import read_page
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.images.busybox import find_busybox
 from tests.images.registry import local_registry
 from tests.images.system_packages import find_installed_postgres
 from tests.support.conda_programs import require_conda_program
@@ -49,7 +50,7 @@ def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tu
     binaries = [bin_dir / name for name in PROGRAMS]
     binaries += [module_dir / name for name in ("plpgsql.so", "dict_snowball.so", "citext.so")]
     linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
-    paths = {*binaries, *map(Path, re.findall(r"(/\S+) \(0x", linked)), Path("/bin/busybox")}
+    paths = {*binaries, *map(Path, re.findall(r"(/\S+) \(0x", linked))}
     paths |= {*share_dir.glob("*.*"), Path("/usr/share/zoneinfo/UTC")}
     for name in ("extension", "timezonesets", "tsearch_data"):
         paths |= set((share_dir / name).iterdir())
@@ -58,8 +59,8 @@ def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tu
         for path in paths
         if path.is_file()
     }
-    for name in ("sh", "su", "id", "mkdir", "chown", "chmod", "cat", "sleep"):
-        files[name] = LayerFile(f"bin/{name}", Path("/bin/busybox").read_bytes(), 0o755)
+    for name in ("busybox", "sh", "su", "id", "mkdir", "chown", "chmod", "cat", "sleep"):
+        files[name] = LayerFile(f"bin/{name}", find_busybox().read_bytes(), 0o755)
     users = b"root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n"
     extra = [
         LayerFile("etc/passwd", users),

@@ -24,6 +24,7 @@ import pytest
 from reconciler.api.token_formats import derive_root_token
 from tests.end_to_end.conftest import container_skip_reason
 from tests.images.build import LayerFile, build_image, build_layer, server_image, write_oci_layout
+from tests.images.busybox import find_busybox
 from tests.machines.cluster import LabCluster
 from tests.machines.lab import Lab
 from tests.proof.outside_services import (
@@ -215,7 +216,7 @@ def push_images(site: Site) -> None:
     )
     env = [f"PATH={DEBIAN_BIN_DIR}:/bin", f"BIN={DEBIAN_BIN_DIR}", "PGHOST=/tmp"]
     env += ["PGDATA=/var/lib/postgresql/data"]
-    busybox = Path("/bin/busybox").read_bytes()
+    busybox = find_busybox().read_bytes()
     shell = build_layer(
         [LayerFile(f"bin/{name}", busybox, 0o755) for name in ("sh", "httpd", "sleep")]
     )

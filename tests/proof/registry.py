@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from buildkitd.get import find_go
+from reconciler.buildkitd.compiler import find_go
 from tests.api.cluster import TOKENS
 from tests.executor.image_cluster import ImageCluster, containerd_daemons
 

@@ -31,6 +31,7 @@ import pytest
 
 from tests.runner.report_plugin import RECORD_FILE_ENV
 from tests.runner.timings import TICKS_PER_S, Timing, load_timings, save_timings
+from tests.support.requirements import NO_PRIVILEGES, NO_PROGRAM
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_LANE = "other"
@@ -217,8 +218,12 @@ def run(
     *,
     root: Path = ROOT,
     timeout_s: float = LANE_TIMEOUT_S,
+    allow_skips: bool = False,
 ) -> int:
-    """Run the lanes in parallel, retry failures in isolation and return the exit code."""
+    """Run the lanes in parallel, retry failures in isolation and return the exit code.
+
+    If `CI` is set, a skip for missing privileges or programs fails the run, unless `allow_skips`.
+    """
     started, ticks_before = time.monotonic(), _cpu_ticks()
     _run_lanes(lanes, options, root, timeout_s)
     failed = {test: failure for lane in lanes for test, failure in lane.failed.items()}
@@ -243,14 +248,38 @@ def run(
         remark = f" ({no_retry}: not retried)" if no_retry else ""
         print(f"{status}: {test}{remark}\n  {reason}")
     passed = passed and len(flaky) == len(failed)
+    reasons = [reason for lane in lanes for reason in lane.skipped.values()]
+    skips = _summarize_skips(reasons)
+    is_incomplete = any(reason.startswith((NO_PRIVILEGES, NO_PROGRAM)) for reason in reasons)
+    if is_incomplete and os.environ.get("CI") and not allow_skips:
+        passed = False
+        skips += "; that is a failure because CI is set"
     count = sum(len(lane.finished) for lane in lanes)
     busy, total = (now - before for now, before in zip(_cpu_ticks(), ticks_before, strict=True))
     print(
         f"{'passed' if passed else 'FAILED'}: {count} tests in {time.monotonic() - started:.0f} s, "
-        f"{busy / TICKS_PER_S:.0f} s of CPU, utilization {100 * busy / max(1, total):.0f} %",
+        f"{busy / TICKS_PER_S:.0f} s of CPU, utilization {100 * busy / max(1, total):.0f} %"
+        f"{skips}",
         flush=True,
     )
     return 0 if passed else 1
+
+
+def _summarize_skips(reasons: Sequence[str]) -> str:
+    """Return the end of the last line: the number of skipped tests, and why."""
+    if not reasons:
+        return ""
+    programs = {r.removeprefix(NO_PROGRAM) for r in reasons if r.startswith(NO_PROGRAM)}
+    counts = Counter[str]()
+    for reason in reasons:
+        if reason.startswith(NO_PRIVILEGES):
+            counts[reason] += 1
+        elif reason.startswith(NO_PROGRAM):
+            counts[f"need a missing program ({', '.join(sorted(programs))})"] += 1
+        else:
+            counts["for reasons listed above"] += 1
+    parts = "; ".join(f"{count} {reason}" for reason, count in counts.most_common())
+    return f"; {len(reasons)} skipped: {parts}"
 
 
 def _format_skipped_tests(lanes: Sequence[Lane]) -> list[str]:

@@ -23,6 +23,7 @@ from tests.runner.parallel import (
     select_lanes,
 )
 from tests.runner.timings import load_timings
+from tests.support.requirements import NO_PRIVILEGES
 
 PASSING_TEST = "def test_good(): pass\n"
 FLAKY_TEST_TEMPLATE = '''
@@ -215,6 +216,20 @@ def test_summary_lists_skipped_tests_with_their_reason(
     )
     assert run_with_passing_lane(root, text) == 0
     assert capfd.readouterr().out.splitlines()[-2] == "skipped: no GPU: 2 in test_other.py"
+
+
+@pytest.mark.parametrize(("ci", "code"), [("", 0), ("true", 1)])
+def test_last_line_counts_skips_for_privileges_which_fail_in_ci(
+    root: Path,
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    ci: str,
+    code: int,
+) -> None:
+    monkeypatch.setenv("CI", ci)
+    text = f"import pytest\ndef test(): pytest.skip('{NO_PRIVILEGES}root')"
+    assert run_with_passing_lane(root, text) == code
+    assert "1 skipped: 1 cannot run containers without root" in output_lines(capfd)[-1]
 
 
 def test_lanes_are_selected_by_name_and_unknown_name_lists_them() -> None:

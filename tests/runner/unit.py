@@ -84,8 +84,9 @@ def build_unit_lanes() -> list[parallel.Lane]:
 
 if __name__ == "__main__":
     parallel.end_at_the_first_signal()
+    options = ["-m", "not (containers or browser or soak)", *sys.argv[1:]]
     try:
-        code = parallel.run(build_unit_lanes(), ["-m", "not containers", *sys.argv[1:]])
+        code = parallel.run(build_unit_lanes(), options, allow_skips=True)
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT
     raise SystemExit(code)

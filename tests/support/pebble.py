@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import shutil
@@ -154,7 +155,8 @@ class Pebble:
 
     def _run(self, program: str, *arguments: str) -> None:
         path = shutil.which(os.environ.get(f"MILL_{program.upper().replace('-', '_')}", program))
-        assert path, f"{program} is not installed: make install does it"
+        if path is None:
+            raise FileNotFoundError(errno.ENOENT, "not installed; make test installs it", program)
         with (self.work_dir / f"{program}.log").open("ab") as log:
             self._processes.append(
                 subprocess.Popen(

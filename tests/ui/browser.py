@@ -132,7 +132,7 @@ class BrowserTab:
 def launch_browser(*flags: str) -> Iterator[BrowserTab]:
     """Run Chromium with an empty temporary profile and yield its tab."""
     program = shutil.which("chromium")
-    assert program, "make install brings chromium"
+    assert program, "chromium is missing: make test installs it"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         process = subprocess.Popen(
             [

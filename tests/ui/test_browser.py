@@ -29,7 +29,7 @@ from tests.ui.conftest import XSS_PAYLOAD, record_failed_deploy, start_concurren
 from tests.ui.sample_pipeline import SamplePipeline
 from tests.ui.test_release_gates import FIRST, GATES, SECOND, add_source, hold_at_gates
 
-pytestmark = pytest.mark.containers  # Needs Chromium, which `make install` installs.
+pytestmark = pytest.mark.browser
 
 PATHS = (
     "/",

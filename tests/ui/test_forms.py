@@ -96,7 +96,7 @@ async def check_form(
         assert (after == before, world.node.sources.synced) == (True, [])
 
 
-@pytest.mark.containers  # Needs Chromium.
+@pytest.mark.browser
 @MODULE_EVENT_LOOP
 async def test_every_form_on_every_page_acts_or_is_refused_for_each_role_fresh_and_stale(
     admission_cluster: AdmissionCluster,  # noqa: F811

@@ -10,7 +10,7 @@ import pytest
 from reconciler.util.processes import CGROUP_ROOT, pids_in_cgroup
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="cgroups need root")
+@pytest.mark.containers
 def test_processes_in_child_cgroups_belong_to_the_container():
     name = f"mill-test-nested-{os.getpid()}"
     is_v2 = (CGROUP_ROOT / "cgroup.controllers").exists()

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.requirements import privilege_skip_reason
+
 ROOT = Path(__file__).resolve().parents[2]
 BOOT_SCRIPT = Path(__file__).with_name("boot.sh")
 REBOOT_EXIT_CODE = -signal.SIGHUP
@@ -26,8 +28,8 @@ TIMEOUT_S = 120.0
 
 def box_skip_reason() -> str:
     """Return the reason boxes cannot start on this host, or "" if they can."""
-    if os.geteuid() != 0:
-        return "boxes need root"
+    if reason := privilege_skip_reason():
+        return reason
     if not Path("/lib/systemd/systemd").exists():
         return "systemd is not installed: apt-get install systemd"
     if not Path("/lib").is_symlink():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 
 import dns.message
 import dns.rrset
@@ -11,7 +10,7 @@ import pytest
 
 from reconciler.edge.dns.forwarder import ExternalResolver
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="name servers listen on port 53")
+pytestmark = pytest.mark.containers
 RECURSOR, SECOND_SERVER, UNRESPONSIVE_SERVER = "127.53.0.1", "127.53.0.2", "127.53.0.3"
 NAME, ALIAS = "_acme-challenge.example.com.", "_acme-challenge.example.org."
 ZONE = {

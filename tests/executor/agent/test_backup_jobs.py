@@ -34,6 +34,7 @@ from tests.executor.agent.backup_node import (
     PASSWORD_TEXT,
     BackupTestNode,
 )
+from tests.support.requirements import require_privileges
 
 
 @pytest.fixture
@@ -183,8 +184,7 @@ async def test_backup_interrupted_by_agent_restart_creates_one_snapshot(
 @pytest.fixture
 def small(node: BackupTestNode, request: pytest.FixtureRequest) -> Iterator[Path]:
     """The store, or another directory of the node, on a 3 MB disk."""
-    if os.geteuid() != 0:
-        pytest.skip("a disk of its own needs root")
+    require_privileges()
     directory = getattr(node, getattr(request, "param", "store"))
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", directory], check=True)
     if directory == node.store:
@@ -206,8 +206,7 @@ async def test_full_store_during_backup_keeps_earlier_snapshot(
 
 
 async def test_unreadable_file_fails_backup_and_creates_no_snapshot(node: BackupTestNode) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("a file that a disk does not give needs root")
+    require_privileges()
     populate_volume(node.volumes / "db.1")
     good = await node.back_up("one")
     damaged = node.volumes / "db.1/damaged"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import time
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ from reconciler.language.backups import parse_backup_location
 from tests.executor.stores import init_repository
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="sshd needs root")
+pytestmark = pytest.mark.containers
 
 
 @pytest.fixture

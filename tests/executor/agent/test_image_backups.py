@@ -26,7 +26,6 @@ from tests.images.build import BuiltTestImage, LayerFile, build_image, build_lay
 
 pytestmark = [
     pytest.mark.containers,
-    pytest.mark.skipif(os.geteuid() != 0, reason="containerd needs root"),
 ]
 SHARED_LAYER_DATA = os.urandom(4 << 20)
 TWO_DAYS_MS = 2 * 86_400_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import uuid
 
 import pytest
@@ -11,7 +10,7 @@ from reconciler.executor.builds.sandbox import _write_limits
 from reconciler.util.processes import CGROUP_ROOT
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.containers
 def test_limit_that_the_kernel_lacks_is_skipped() -> None:
     parent = CGROUP_ROOT / "pids" if (CGROUP_ROOT / "pids").is_dir() else CGROUP_ROOT
     directory = parent / f"mill-test-{uuid.uuid4().hex}"

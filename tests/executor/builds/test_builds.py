@@ -59,6 +59,7 @@ from tests.images.build import (
     build_layer,
     push_image,
 )
+from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
@@ -89,7 +90,7 @@ async def cluster(daemon_dirs: list[Path]) -> AsyncIterator[ImageCluster]:
 
 def make_base_image(arch: str = HOST_ARCH) -> BuiltTestImage:
     """Return a minimal base image that has a shell and almost no metadata."""
-    busybox = Path("/bin/busybox").read_bytes()
+    busybox = find_busybox().read_bytes()
     return build_image(
         [
             build_layer(

@@ -18,14 +18,14 @@ from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec
 from reconciler.executor.containerd.pull import PulledImage
 from tests.images.build import BuiltTestImage, push_image, server_image, shell_image
 from tests.images.registry import local_registry
+from tests.support.requirements import require_privileges
 
 TEST_CGROUP = f"/mill-containerd-test-{os.getpid()}"
 
 
 @pytest.fixture(scope="session")
 def paths(tmp_path_factory: pytest.TempPathFactory) -> Iterator[daemon.DaemonPaths]:
-    if os.geteuid() != 0:
-        pytest.skip("containerd needs root")
+    require_privileges()
     directory = tmp_path_factory.mktemp("containerd")
     try:
         daemon.start_daemon(directory)

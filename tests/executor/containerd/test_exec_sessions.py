@@ -48,6 +48,7 @@ from reconciler.executor.rpc.messages import (
 from reconciler.util.processes import iter_command_lines
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
+from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
 from tests.support.wait import wait_until
 
@@ -106,7 +107,7 @@ class FakeExecClient:
 @cache
 def minimal_shell_image() -> BuiltTestImage:
     """Return an image with a shell and little else."""
-    program = Path("/bin/busybox").read_bytes()
+    program = find_busybox().read_bytes()
     return build_image(
         [
             build_layer(

@@ -17,7 +17,7 @@ import pytest
 from reconciler.executor.containerd.cgroups import freeze_cgroups, host_cgroup_version
 from reconciler.util.processes import CGROUP_ROOT
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="cgroups need root")
+pytestmark = pytest.mark.containers
 TIMEOUT_S = 60.0
 
 

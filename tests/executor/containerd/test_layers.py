@@ -14,6 +14,7 @@ from reconciler.executor.containerd.rootfs import (
     prepare_anonymous_volumes,
     resolve_user,
 )
+from tests.support.requirements import require_privileges
 
 
 @pytest.fixture
@@ -105,8 +106,7 @@ def test_symlinks_cannot_escape_the_image(layers: SnapshotLayers, tmp_path: Path
 def test_whiteout_and_opaque_directory_hide_lower_files(
     layers: SnapshotLayers, tmp_path: Path
 ) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("a whiteout is a device")
+    require_privileges()
     (tmp_path / "middle/etc/passwd").unlink()
     os.mknod(tmp_path / "middle/etc/passwd", 0o020000, os.makedev(0, 0))
     assert layers.read_text("/etc/passwd", 99) == ""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
+pytestmark = pytest.mark.containers
 
 OFFLINE_RESOLVE_SCRIPT = """\
 import asyncio, json, socket, sys, threading

@@ -26,6 +26,7 @@ from reconciler.executor.containerd.oci_runtime_spec import (
 from reconciler.executor.containerd.rootfs import SnapshotLayers, initialize_volume
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress
 from tests.images.build import LayerFile, build_image, build_layer
+from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
 
 APP_USER = ContainerUser(1000, 1000, (1000,))
@@ -89,7 +90,7 @@ async def test_non_root_user_writes_to_all_storage_also_after_a_restart(
     owned_by_root = ("vol", "vol/sub", "eph", "eph/sub", "mem", "run", "var")
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         *(LayerFile(name, is_directory=True, mode=0o755) for name in owned_by_root),
         LayerFile("root", is_directory=True, mode=0o700),
         LayerFile("vol/seed", b"seeded"),
@@ -167,7 +168,7 @@ async def test_volume_outlives_its_containers_and_scratch_space_does_not(
 ) -> None:
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         LayerFile("data", is_directory=True, mode=0o750, owner=1000),
         LayerFile("data/seed", b"seeded", owner=1000),
     ]
@@ -205,7 +206,7 @@ async def test_fresh_root_restores_the_image_and_keeps_all_volumes(
 ) -> None:
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         LayerFile("var/data", is_directory=True, mode=0o755),
         LayerFile("var/config", b"image"),
     ]
@@ -247,7 +248,7 @@ async def test_anonymous_volume_data_is_preserved_after_container_removal(
     """
     files = [
         LayerFile("bin", is_directory=True, mode=0o755),
-        LayerFile("bin/busybox", Path("/bin/busybox").read_bytes(), mode=0o755),
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
         LayerFile("data/sub", is_directory=True, mode=0o755),
         LayerFile("data/seed", b"seeded", owner=1000),
         LayerFile("data/sub/seed", b"too"),

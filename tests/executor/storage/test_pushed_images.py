@@ -67,7 +67,6 @@ from tests.images.compile import HOST_ARCH
 
 pytestmark = [
     pytest.mark.containers,
-    pytest.mark.skipif(os.geteuid() != 0, reason="containerd needs root"),
 ]
 
 

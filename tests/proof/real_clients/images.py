@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
+from tests.images.busybox import find_busybox
 from tests.proof.postgres_upgrade import (
     DEBIAN_BIN_DIR,
     DEBIAN_SHARE_DIR,
@@ -64,7 +65,7 @@ def build_postgres_image() -> BuiltTestImage:
 def build_mariadb_image() -> BuiltTestImage:
     share = Path("/usr/share/mysql")
     files = _copy_with_libraries([MARIADB, *share.glob("mysql_*.sql"), *share.glob("english/*")])
-    busybox = Path("/bin/busybox").read_bytes()
+    busybox = find_busybox().read_bytes()
     files += [LayerFile(f"bin/{name}", busybox, 0o755) for name in ("sh", "cat", "mkdir")]
     files += [LayerFile("entrypoint", MARIADB_ENTRYPOINT.encode())]
     config = {"Entrypoint": ["sh", "/entrypoint"], "Env": ["PATH=/bin:/usr/sbin"]}

@@ -14,6 +14,7 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from tests.edge.companions import companion_pids
 from tests.executor.agent.logs.test_logs import ALLOC, TIMEOUT_S, read_texts, wait_until_logged
+from tests.images.busybox import find_busybox
 from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers
@@ -48,7 +49,7 @@ class ContainerdHarness:
         self.directory = directory
         self.root = directory / "rootfs"
         (self.root / "bin").mkdir(parents=True)
-        shutil.copy(shutil.which("busybox") or "", self.root / "bin")
+        shutil.copy(find_busybox(), self.root / "bin")
         config = directory / "config.toml"
         config.write_text(CONTAINERD_CONFIG.format(directory))
         with (directory / "log").open("w") as log:
