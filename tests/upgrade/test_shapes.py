@@ -26,6 +26,7 @@ RELEASES = {
     "0.9.0": 9,
     "0.10.0": 10,
     "0.11.0": 11,
+    "0.12.0": 12,
 }
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
