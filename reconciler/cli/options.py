@@ -353,3 +353,10 @@ def check_project_name(
 project_filter_option = click.option(
     "--project", metavar="NAME", callback=check_project_name, help="List only this project"
 )
+
+
+strategy_option = click.option(
+    "--strategy",
+    type=click.Choice(["auto", "surge", "rolling", "recreate"]),
+    help="Rollout strategy for all services, overriding the manifests",
+)

@@ -255,7 +255,7 @@ def make_deploy_plan(
     volume_handovers = find_volume_transfers_between_services(
         after, pre_deploy_tasks(task_diffs), state
     )
-    placement = _place_services(diffs, live, state, strategy, volume_handovers)
+    placement = _place_services(diffs, live, state, strategy, volume_handovers, owner)
     slots = placement.slots
     choices = {
         change_diff.service: finalize_rollout_strategy(
@@ -355,6 +355,7 @@ def _place_services(
     state: State,
     strategy: Strategy | None,
     volume_handovers: Sequence[VolumeTransferBetweenServices],
+    owner: str,
 ) -> PlacementResult:
     starting = [
         change_diff.spec
@@ -431,7 +432,7 @@ def _place_services(
     if placement.shortages:
         _check_node_availability(placement.shortages, {spec.name: spec for spec in starting}, state)
         raise InsufficientCapacityError(
-            placement.shortages, _capacity_hint(requests, placement.shortages, state)
+            placement.shortages, _capacity_hint(requests, placement.shortages, state, owner)
         )
     return placement
 
@@ -534,7 +535,10 @@ def _place_task_runs(diffs: Sequence[TaskDiff], state: State) -> dict[str, str]:
 
 
 def _capacity_hint(
-    requests: Sequence[PlacementRequest], shortages: tuple[CapacityShortage, ...], state: State
+    requests: Sequence[PlacementRequest],
+    shortages: tuple[CapacityShortage, ...],
+    state: State,
+    owner: str = MANUAL_OWNER,
 ) -> str:
     """Return a hint on how to free capacity. The usual surprise is that old and new containers run
     at the same time.
@@ -542,15 +546,17 @@ def _capacity_hint(
     names = {shortage.service for shortage in shortages}
     unplaced = [request for request in requests if request.service in names and request.old]
     hint = "reduce replicas, cpu or memory, remove a service, or add a node"
+    # A commit has no command line.
+    choose = "use --strategy {}" if owner == MANUAL_OWNER else 'commit strategy = "{}"'
     if any(request.strategies == ("surge",) and not request.existing for request in unplaced):
         hint = (
-            "the surge strategy needs capacity for the old and new containers at once; use "
-            f"--strategy auto to replace them in batches if needed. Or {hint}"
+            "the surge strategy needs capacity for the old and new containers at once; "
+            f"{choose.format('auto')} to replace them in batches if needed. Or {hint}"
         )
     elif any("rolling" in request.strategies for request in unplaced):
         hint = (
-            "there is no capacity for even one extra container; use --strategy recreate to stop "
-            f"the old ones first, which causes downtime. Or {hint}"
+            f"there is no capacity for even one extra container; {choose.format('recreate')} to "
+            f"stop the old ones first, which causes downtime. Or {hint}"
         )
     stopping = sum(alloc.status == "stopping" for alloc in state.allocations.values())
     if stopping:

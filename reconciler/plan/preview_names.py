@@ -42,7 +42,7 @@ class NameOwners(NamedTuple):
 def list_name_owners(state: State) -> NameOwners:
     """Return who has which name. A volume or secret counts for a workload that refers to it."""
     owners = NameOwners({}, {})
-    for spec, owner in _iter_owned_specs(state):
+    for spec, owner in iter_owned_specs(state):
         if owner in state.preview_sources:
             owners.previews.update(dict.fromkeys(_iter_claims(spec), owner))
         else:
@@ -58,7 +58,8 @@ def list_name_owners(state: State) -> NameOwners:
     return owners
 
 
-def _iter_owned_specs(state: State) -> Iterator[tuple[Workload, str]]:
+def iter_owned_specs(state: State) -> Iterator[tuple[Workload, str]]:
+    """Yield each service and task that runs or is being deployed, with its owner."""
     specs: list[tuple[Workload | None, str]] = [
         *((state.live_spec(name), service.owner) for name, service in state.services.items()),
         *((state.task_specs.get(task.spec_hash), task.owner) for task in state.tasks.values()),

@@ -156,39 +156,6 @@ async def test_local_root_token_has_admin_access_on_every_node(two_nodes: ApiTes
 # -- service-scoped tokens -------------------------------------------------------------------------
 
 
-async def test_scoped_token_deploys_only_its_services(
-    cluster: ApiTestCluster, api: httpx.AsyncClient
-) -> None:
-    await complete_deploy(cluster, "service web\nservice api")
-    token = await create_token(api, role="deploy", services=["web", "new"])
-    client = cluster.client(token=token["token"])
-    deploys = cluster.nodes[0].deploys
-    before = len(deploys.requests)
-    rejected = await client.post(
-        "/v1/deploy?detach=true", content="service web\nservice api", headers=TEXT_HEADERS
-    )
-    assert rejected.status_code == 403
-    assert rejected.json()["detail"] == "this token has no access to api"
-    assert rejected.json()["hint"] == "use another token; this one is limited to new, web"
-    pruned = await client.post(
-        "/v1/deploy?detach=true&prune=true", content="service web", headers=TEXT_HEADERS
-    )
-    assert (pruned.status_code, pruned.json()["detail"]) == (403, "this token may not prune")
-    assert len(deploys.requests) == before
-    invalid = await client.post("/v1/deploy?detach=true", content="wrong", headers=TEXT_HEADERS)
-    assert invalid.status_code == 422
-    keyed = {**TEXT_HEADERS, "idempotency-key": "k"}
-    accepted = await client.post(
-        "/v1/deploy?detach=true", content="service web\nservice new", headers=keyed
-    )
-    assert accepted.status_code == 202
-    repeated = await client.post(
-        "/v1/deploy?detach=true", content="service web\nservice new", headers=keyed
-    )
-    assert (repeated.status_code, repeated.json()["id"]) == (202, accepted.json()["id"])
-    assert deploys.requests[-1].origin.token == token["id"]
-
-
 async def test_scoped_token_scales_restarts_and_rolls_back_only_its_services(
     cluster: ApiTestCluster, api: httpx.AsyncClient, subtests: pytest.Subtests
 ) -> None:

@@ -151,6 +151,7 @@ class RestartServices(DeployCall, frozen=True):
     route = _make_deploy_route("POST", "/v1/services/{name}/restart")
     name: str
     also: _Also = ()
+    strategy: StrategyParam = ""
 
 
 class RestartServicesAlias(DeployCall, frozen=True):
@@ -159,6 +160,7 @@ class RestartServicesAlias(DeployCall, frozen=True):
     route = _make_deploy_route("POST", "/v1/restart/{name}")
     name: str
     also: _Also = ()
+    strategy: StrategyParam = ""
 
 
 class RollbackServices(DeployCall, frozen=True):
@@ -168,6 +170,7 @@ class RollbackServices(DeployCall, frozen=True):
     name: str
     body: RollbackServiceRequest
     also: _Also = ()
+    strategy: StrategyParam = ""
 
 
 class RollbackSource(DeployCall, frozen=True):
@@ -176,6 +179,7 @@ class RollbackSource(DeployCall, frozen=True):
     route = _make_deploy_route("POST", "/v1/sources/{name}/rollback")
     name: str
     body: RollbackSourceRequest
+    strategy: StrategyParam = ""
 
 
 class ScaleService(DeployCall, frozen=True):

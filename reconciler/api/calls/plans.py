@@ -40,6 +40,7 @@ class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
     name: str
     to: Annotated[str, Query("Commit or release to go to instead of the previous release")] = ""
     keep_secrets: Annotated[bool, Query("Keep the current values of declared secrets")] = False
+    strategy: StrategyParam = ""
 
 
 class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
@@ -50,6 +51,7 @@ class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
     also: Annotated[tuple[str, ...], Query("Another service to roll back in the same deploy")] = ()
     to: Annotated[int | None, Query("Revision to go to instead of the previous one")] = None
     hold: Annotated[bool, Query("Plan to hold the services' source")] = False
+    strategy: StrategyParam = ""
 
 
 class PlanSourceResume(Call[SourceResumePlanResponse], frozen=True):

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from reconciler.api.calls.deploys import RollbackServices, ShowDeploy
+from reconciler.api.calls.deploys import RestartServices, RollbackServices, ShowDeploy
 from reconciler.api.calls.plans import PlanDeploy, PlanServiceRollback, PlanSourceCommit
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices
@@ -33,6 +33,7 @@ from reconciler.cli.options import (
     F,
     MillCommand,
     pass_settings,
+    strategy_option,
     warn_of_unused_options,
 )
 from reconciler.cli.output import (
@@ -70,11 +71,7 @@ def _manifest_options(command: F) -> F:
             click.option(
                 "--prune", is_flag=True, help="Remove services that are not in the manifests"
             ),
-            click.option(
-                "--strategy",
-                type=click.Choice(["auto", "surge", "rolling", "recreate"]),
-                help="Rollout strategy for all services, overriding the manifests",
-            ),
+            strategy_option,
             click.option(
                 "--timeout", metavar="DURATION", help="Time limit for image pulls, such as 5m"
             ),
@@ -308,6 +305,7 @@ def rehearse_deploy(
     metavar="TEXT",
     help="With --hold: the reason for pausing the git source, shown in its status",
 )
+@strategy_option
 @confirmation_options
 @pass_settings
 @accept_short_names("workload", "changes", "service", "also")
@@ -318,6 +316,7 @@ def roll_back_services(
     to: int | None,
     hold: bool | None,
     reason: str,
+    strategy: str | None,
     dry_run: bool,
     yes: bool,
 ) -> int:
@@ -344,17 +343,17 @@ def roll_back_services(
         hold = _offer_hold(settings, (service, *also))
     body = RollbackServiceRequest(to, hold or UNSET, reason or UNSET)
     if dry_run or asks:
-        plan, raw = send_call(settings, PlanServiceRollback(service, also, to, bool(hold)))
+        plan, raw = send_call(
+            settings, PlanServiceRollback(service, also, to, bool(hold), strategy or "")
+        )
         lines = [f"  {sanitize_line(plan.summary)}", *format_plan(plan)]
         if dry_run:
             print_result(settings, raw, lambda: lines)
             return 0
         confirm_plan(lines, sanitize_line(f"Roll back {', '.join((service, *also))}?"))
         body = replace(body, expected_to=plan.revision)
-    return follow_deploy_stream(
-        settings,
-        lambda client: client.start_deploy(RollbackServices(service, body, also=also, wait=True)),
-    )
+    call = RollbackServices(service, body, also=also, strategy=strategy or "", wait=True)
+    return follow_deploy_stream(settings, lambda client: client.start_deploy(call))
 
 
 def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
@@ -370,9 +369,12 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
 @click.command("restart", cls=MillCommand)
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
+@strategy_option
 @pass_settings
 @accept_short_names("workload", "changes", "service", "also")
-def restart_services(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
+def restart_services(
+    settings: CliSettings, service: str, also: tuple[str, ...], strategy: str | None
+) -> int:
     """Replace the containers of services.
 
     Restarts all named services in one deploy, for example to pick up a changed secret. Each follows
@@ -386,7 +388,8 @@ def restart_services(settings: CliSettings, service: str, also: tuple[str, ...])
       mill restart web
       mill restart web worker
     """
-    return follow_deploy_stream(settings, lambda client: client.restart(service, *also))
+    call = RestartServices(service, also=also, strategy=strategy or "", wait=True)
+    return follow_deploy_stream(settings, lambda client: client.start_deploy(call))
 
 
 @click.command("scale", cls=MillCommand)

@@ -17,7 +17,7 @@ from reconciler.api.calls.sources import ShowSource
 from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
-from reconciler.cli.options import MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings, strategy_option
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_plan,
@@ -74,6 +74,7 @@ def _validate_target_option(
     is_flag=True,
     help="Keep the current values of declared secrets, such as a key that was rotated since",
 )
+@strategy_option
 @confirmation_options
 @pass_settings
 def rollback_source(
@@ -82,6 +83,7 @@ def rollback_source(
     to: str,
     reason: str,
     keep_secrets: bool,
+    strategy: str | None,
     dry_run: bool,
     yes: bool,
 ) -> int:
@@ -105,16 +107,18 @@ def rollback_source(
 
     body = RollbackSourceRequest(to=to, reason=reason, keep_secrets=keep_secrets or UNSET)
     if dry_run or (can_ask(settings) and not yes):
-        plan, raw = send_call(settings, PlanSourceRollback(name, to=to, keep_secrets=keep_secrets))
+        plan, raw = send_call(
+            settings,
+            PlanSourceRollback(name, to=to, keep_secrets=keep_secrets, strategy=strategy or ""),
+        )
         if dry_run:
             print_result(settings, raw, lambda: _format_rollback_plan(plan))
             return 0
         target = plan.target.commit[:SHORT_COMMIT_CHARS]
         confirm_plan(_format_rollback_plan(plan), sanitize_line(f"Roll {name} back to {target}?"))
         body = replace(body, to=plan.target.id, expected_release=plan.release or UNSET)
-    return follow_deploy_stream(
-        settings, lambda client: client.start_deploy(RollbackSource(name, body, wait=True))
-    )
+    call = RollbackSource(name, body, strategy=strategy or "", wait=True)
+    return follow_deploy_stream(settings, lambda client: client.start_deploy(call))
 
 
 def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:

@@ -22,7 +22,7 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
     check_git_commit_is_deployable,
 )
 from reconciler.executor.leader.admission.log_exports import (
-    check_log_export_changes,
+    check_log_export_secrets,
     find_invalid_log_exports,
 )
 from reconciler.executor.leader.admission.manifest_checks import (
@@ -83,7 +83,7 @@ def authorize_changes(planned: PlannedDeploy, before: State, *, is_dry_run: bool
     plan, state = planned.plan, planned.state
     if manifest := planned.intent.manifest:
         request, reading = manifest.request, manifest.reading
-        check_log_export_changes(plan.log_exports, reading, state, request)
+        check_log_export_secrets(reading, state, request)
         if not request.privileged:
             check_privileged_host_access_allowed(reading, plan, request.owner)
         if request.origin.kind == "git" and not request.is_untrusted:

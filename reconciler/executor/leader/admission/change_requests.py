@@ -8,9 +8,18 @@ import msgspec
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state_records import DeployTrigger
+from reconciler.language.spec import Strategy
 
 
-class ScaleRequest(msgspec.Struct, frozen=True):
+class ChangeOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields that these requests share with `DeployRequest`."""
+
+    strategy: Strategy | None = None
+    allowed_services: tuple[str, ...] = ()
+    allowed_project: str = ""
+
+
+class ScaleRequest(ChangeOptions, frozen=True):
     """A request to change a service's replica count without moving replicas."""
 
     name: str
@@ -19,7 +28,7 @@ class ScaleRequest(msgspec.Struct, frozen=True):
     key: str = ""
 
 
-class RestartRequest(msgspec.Struct, frozen=True):
+class RestartRequest(ChangeOptions, frozen=True):
     """A request to run the live specs and images in new containers, with the newest secrets."""
 
     names: Sequence[str]
@@ -27,7 +36,7 @@ class RestartRequest(msgspec.Struct, frozen=True):
     key: str = ""
 
 
-class RollbackRequest(msgspec.Struct, frozen=True):
+class RollbackRequest(ChangeOptions, frozen=True):
     """A request to roll services back to earlier revisions.
 
     `hold` also pauses their git source. `expected_to` is the target that the user has reviewed.
@@ -43,7 +52,7 @@ class RollbackRequest(msgspec.Struct, frozen=True):
     expected_to: int | None = None
 
 
-class SourceRollbackRequest(msgspec.Struct, frozen=True):
+class SourceRollbackRequest(ChangeOptions, frozen=True):
     """A request to roll a git source back to a commit or a release ("" is the previous one), and to
     pause its deploys. `expected_release` is the live release that the user has reviewed.
     `keep_secrets` leaves the source's declared secrets at their current values.
@@ -58,7 +67,7 @@ class SourceRollbackRequest(msgspec.Struct, frozen=True):
     keep_secrets: bool = False
 
 
-class RemovalRequest(msgspec.Struct, frozen=True):
+class RemovalRequest(ChangeOptions, frozen=True):
     """A request to remove services, tasks, alarms and log exports."""
 
     names: Sequence[str]

@@ -35,6 +35,7 @@ from reconciler.executor.leader.admission.read_stage import (
 from reconciler.executor.leader.admission.resolve_stage import resolve
 from reconciler.executor.leader.admission.source_protection import is_started_by_admin
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
+from reconciler.executor.leader.admission.token_scope import TokenScope
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
@@ -62,9 +63,12 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         intent = await read(request, state, self)
         intent = replace(intent, warnings=(*describe_evictions(before, previews), *intent.warnings))
         authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)
+        scope = TokenScope(request, before, is_dry_run=is_dry_run)
+        scope.check_intent(intent, previews)
         resolved = await resolve(authorized, self, built_digests, inspect_images=purpose == "plan")
-        planned = plan(resolved)
+        planned = plan(resolved, request.strategy)
         # Only the plan tells which of the requested workloads change.
+        scope.check_plan(planned.plan)
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
         if previews and not is_dry_run:
             raise PreviewsInTheWayError(before, previews)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
 from reconciler.errors import Conflict, MillError, NotFound
@@ -10,7 +10,7 @@ from reconciler.executor.leader.admission.authorization import ManifestForbidden
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, LogExportChange
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import LOG_EXPORT_PREFIX, LogExportSpec, Manifest
@@ -61,19 +61,13 @@ def _name_field(spec: LogExportSpec, header: str) -> str:
     return "auth" if spec.auth and header == "authorization" else f"headers.{header}"
 
 
-def check_log_export_changes(
-    changes: Collection[LogExportChange],
-    reading: ManifestReadResult,
-    state: State,
-    request: DeployRequest,
+def check_log_export_secrets(
+    reading: ManifestReadResult, state: State, request: DeployRequest
 ) -> None:
-    """Raise a 403 error if a limited token would prune a log export, or if a manual deploy by a
-    non-admin would send a secret to a new URL.
+    """Raise a 403 error if a manual deploy by a non-admin would send a secret to a new URL.
 
     A git source may send it, because only an admin can add one that is not limited to services.
     """
-    if changes and (request.allowed_services or request.allowed_project):
-        raise LogExportForbiddenError(min(change.name for change in changes))
     if request.privileged or request.owner in state.sources:
         return
     # The header counts too, because a receiver or a proxy may log other headers.

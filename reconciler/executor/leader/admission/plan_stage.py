@@ -11,16 +11,20 @@ from reconciler.executor.leader.admission.stage_types import (
     ResolvedDeploy,
     SubmittedManifest,
 )
+from reconciler.language.spec import Strategy
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
 
 
-def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
+def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
     """Plan a deploy. Raises Conflict (409) if a name, a route or the capacity is taken."""
     intent, state = deploy.intent, deploy.state
-    planned = _plan_manifest(deploy, intent.manifest) if intent.manifest else _plan_change(deploy)
+    if intent.manifest:
+        planned = _plan_manifest(deploy, intent.manifest)
+    else:
+        planned = _plan_change(deploy, strategy)
     planned = add_secrets_to_plan(planned, intent.secrets, state)
     changed = [diff for diff in planned.diffs if diff.action != "unchanged"]
     if intent.error_if_unchanged is not None and not has_rollback_effect(state, planned):
@@ -62,12 +66,17 @@ def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> Deplo
     )
 
 
-def _plan_change(deploy: ResolvedDeploy) -> DeployPlan:
+def _plan_change(deploy: ResolvedDeploy, strategy: Strategy | None) -> DeployPlan:
     state, remove, warnings = deploy.state, deploy.intent.remove, deploy.warnings
     replaced = {desired.spec.name for desired in deploy.services}
     for name, needed in dependents_of_removed_services(set(remove), state) if remove else ():
         if name not in replaced:
             warnings += (f"{name} still needs {needed}, which this rollback removes",)
     return make_deploy_plan(
-        deploy.services, state, tasks=deploy.tasks, remove=remove, warnings=warnings
+        deploy.services,
+        state,
+        tasks=deploy.tasks,
+        remove=remove,
+        warnings=warnings,
+        strategy=strategy,
     )

@@ -195,7 +195,7 @@ def _read_scale(request: ScaleRequest, state: State) -> DeployIntent:
             f"cannot scale {request.name} to {replicas} replicas",
             hint=f"use a replica count from 0 to {MAX_REPLICAS}",
         )
-    _, live, spec = require_live_service(state, request.name)
+    service, live, spec = require_live_service(state, request.name)
     if spec.per_node:
         raise Unprocessable(
             f"cannot scale {spec.name}: it runs one replica on every node",
@@ -214,7 +214,11 @@ def _read_scale(request: ScaleRequest, state: State) -> DeployIntent:
             hint="remove `hostname` from the manifest, so that each replica gets its own",
         )
     desired = DesiredService(replace(spec, replicas=replicas), live.digest)
-    return DeployIntent(request.origin, services=[desired])
+    release = f"release of {service.owner} that changes {spec.name}"
+    if service.owner == MANUAL_OWNER:
+        release = f"release of {spec.name} by mill deploy"
+    warning = f"the next {release} undoes this, unless its manifest has replicas = {replicas}"
+    return DeployIntent(request.origin, services=[desired], warnings=(warning,))
 
 
 def _read_restart(request: RestartRequest, state: State) -> DeployIntent:

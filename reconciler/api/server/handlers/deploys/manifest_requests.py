@@ -25,7 +25,7 @@ ManifestCall = StartDeploy | PlanDeploy | RehearseDeploy
 MAX_VARIABLES = 1_000
 MAX_DIRECTORY_CHARS = 255
 
-_STRATEGIES: dict[str, Strategy] = {
+STRATEGIES: dict[str, Strategy] = {
     "auto": "auto",
     "surge": "surge",
     "rolling": "rolling",
@@ -42,7 +42,7 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         variables=dict(source.variables if source else ()) | _parse_variables(call.var),
         environment_source=source.name if source else "",
         prune=call.prune,
-        strategy=_STRATEGIES[call.strategy] if call.strategy else None,
+        strategy=STRATEGIES.get(call.strategy),
         pull_budget_ms=parse_bounded_duration_ms(call.timeout) or DEFAULT_PULL_BUDGET_MS,
         origin=replace(ctx.build_deploy_trigger("manual"), no_cache=call.no_cache),
         key=deploy_idempotency_key(ctx, files),

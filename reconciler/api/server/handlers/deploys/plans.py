@@ -21,6 +21,7 @@ from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.handlers.deploys.manifest_requests import (
+    STRATEGIES,
     ManifestCall,
     parse_deploy_request,
 )
@@ -188,7 +189,11 @@ async def plan_source_rollback(
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
         state,
         SourceRollbackRequest(
-            name, to, ctx.build_deploy_trigger("rollback"), keep_secrets=call.keep_secrets
+            name,
+            to,
+            ctx.build_deploy_trigger("rollback"),
+            keep_secrets=call.keep_secrets,
+            strategy=STRATEGIES.get(call.strategy),
         ),
     )
     target, live = (
@@ -212,7 +217,15 @@ async def plan_service_rollback(
     """Return the changes of a rollback of services, without starting it."""
     state, origin = await ctx.read_cluster_state(), ctx.build_deploy_trigger("rollback")
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
-        state, RollbackRequest(call.name, call.to, origin, also=call.also, hold=call.hold)
+        state,
+        RollbackRequest(
+            call.name,
+            call.to,
+            origin,
+            also=call.also,
+            hold=call.hold,
+            strategy=STRATEGIES.get(call.strategy),
+        ),
     )
     target, _ = find_service_rollback_target(state, state.services[call.name], call.to)
     return ServiceRollbackPlanResponse(

@@ -6,6 +6,7 @@ import re
 from functools import partial
 
 from msgspec import UNSET
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls import deploys as calls
@@ -15,7 +16,10 @@ from reconciler.api.server.endpoint_definitions import (
     cancel_on_disconnect,
     deploy_idempotency_key,
 )
-from reconciler.api.server.handlers.deploys.manifest_requests import parse_deploy_request
+from reconciler.api.server.handlers.deploys.manifest_requests import (
+    STRATEGIES,
+    parse_deploy_request,
+)
 from reconciler.api.server.handlers.deploys.stream import start_and_respond
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.request_bodies import validate_pause_reason
@@ -34,8 +38,6 @@ from reconciler.executor.leader.admission.change_requests import (
     ScaleRequest,
     SourceRollbackRequest,
 )
-from reconciler.executor.leader.admission.deploy_operations import find_deploy_by_idempotency_key
-from reconciler.executor.requests import DeployRequest
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 
 
@@ -48,8 +50,8 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
     await cancel_on_disconnect(
         ctx.request, ctx.server_dependencies.deploys.warm_manifest_parse_cache(request)
     )
-    if services_allowed_for_token(ctx):
-        await _check_deploy_scope(ctx, request)
+    if request.prune and not request.allowed_project:
+        reject_service_scoped_token(ctx, "prune")
     wait = call.wait
     return await start_and_respond(
         ctx,
@@ -62,29 +64,14 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
     )
 
 
-async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> None:
-    """Raise a 403 error if a deploy affects anything outside the token's service scope."""
-    if request.allowed_project:
-        return  # admission keeps the manifest, and its pruning, inside that project
-    if request.prune:  # pruning removes services that the manifest does not name
-        reject_service_scoped_token(ctx, "prune")
-    if find_deploy_by_idempotency_key(ctx.local_cluster_state, request.key) is not None:
-        return  # a retry of the caller's own deploy, which may still be running
-    # The plan lists everything that the manifest names, including unchanged services.
-    deploy_plan = await ctx.server_dependencies.deploys.plan(request)
-    check_services_in_token_scope(
-        ctx,
-        [
-            *(service.name for service in deploy_plan.services),
-            *(task.name for task in deploy_plan.tasks),
-            *(alarm.name for alarm in deploy_plan.alarms or ()),
-        ],
-    )
-
-
 async def _start_change(
     ctx: RequestContext, call: calls.DeployCall, request: ChangeRequest
 ) -> Response:
+    request = replace(
+        request,
+        allowed_services=services_allowed_for_token(ctx),
+        allowed_project=ctx.token.project if ctx.token else "",
+    )
     return await start_and_respond(
         ctx, call, partial(ctx.server_dependencies.deploys.start, request)
     )
@@ -99,7 +86,9 @@ async def restart_services(
         [require_accessible_service(ctx, name) for name in names],
         deploy_idempotency_key(ctx),
     )
-    request = RestartRequest(services, ctx.build_deploy_trigger("restart"), key)
+    request = RestartRequest(
+        services, ctx.build_deploy_trigger("restart"), key, strategy=STRATEGIES.get(call.strategy)
+    )
     return await _start_change(ctx, call, request)
 
 
@@ -118,6 +107,7 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
         ctx.build_deploy_trigger("rollback"),
         key,
         also=also,
+        strategy=STRATEGIES.get(call.strategy),
         hold=bool(body.hold),
         reason=reason,
         expected_to=None if body.expected_to is UNSET else body.expected_to,
@@ -140,6 +130,7 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
         reason=reason,
         expected_release=body.expected_release or "",
         keep_secrets=bool(body.keep_secrets),
+        strategy=STRATEGIES.get(call.strategy),
     )
     return await _start_change(ctx, call, request)
 

@@ -1,0 +1,135 @@
+"""Keep every deploy of a token that is limited to services or to a project in its scope. Pure.
+
+The checks apply to the effects of a deploy, whichever request causes them. `authorization.py`
+checks the references of a manifest, because its errors have positions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from reconciler.errors import MillError
+from reconciler.executor.leader.admission.authorization import (
+    describe_resource,
+    find_reclaimed_resources,
+    list_secret_names,
+)
+from reconciler.executor.leader.admission.change_requests import AnyDeployRequest
+from reconciler.executor.leader.admission.log_exports import LogExportForbiddenError
+from reconciler.executor.leader.admission.stage_types import DeployIntent
+from reconciler.fsm.state import State
+from reconciler.language.spec import Workload, referenced_resources
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.preview_names import NameClaim, describe_preview, iter_owned_specs
+
+MAX_NAMES_IN_ERROR = 3
+
+
+class OutsideTokenScopeError(MillError):
+    """A deploy would affect something outside the scope of its token (403)."""
+
+    problem_type = "forbidden"
+    status = 403
+
+
+class TokenScope:
+    """The limits of a request's token. `state` still has the previews that the deploy evicts."""
+
+    def __init__(self, request: AnyDeployRequest, state: State, *, is_dry_run: bool) -> None:
+        self._services, self._project = request.allowed_services, request.allowed_project
+        self._state = state
+        self._is_limited = bool(self._services or self._project)
+        # A token for some services may read the plan of their whole manifest.
+        self._may_list_others = is_dry_run and not self._project
+
+    def check_intent(self, intent: DeployIntent, evictions: Mapping[str, NameClaim]) -> None:
+        """Raise a 403 error for the effects that are known before the plan.
+
+        A plan that does not fit preempts previews, which a forbidden request must not cause.
+        """
+        if not self._is_limited:
+            return
+        self._check_workloads(intent.specs)
+        for preview, claim in sorted(evictions.items()):
+            self._check_eviction(preview, claim)
+        if intent.manifest is None:
+            for resource, user in find_reclaimed_resources(
+                intent.specs, self._state, self._services
+            ):
+                raise OutsideTokenScopeError(
+                    f"this token is not allowed to use {describe_resource(resource)}, which now "
+                    f"belongs to {user}",
+                    hint="choose another version with --to, or ask an admin to roll back",
+                )
+
+    def check_plan(self, plan: DeployPlan) -> None:
+        """Raise a 403 error if a plan changes or removes anything outside the scope."""
+        if not self._is_limited:
+            return
+        if plan.log_exports:
+            raise LogExportForbiddenError(min(change.name for change in plan.log_exports))
+        if plan.alarms and not self._may_list_others:
+            alarm = plan.alarms[0]
+            raise OutsideTokenScopeError(
+                f"cannot {alarm.action} alarm {alarm.alarm}: it covers services outside the scope "
+                "of this token",
+                hint="ask an admin to remove it; to keep it, deploy without --prune",
+            )
+        names = {*(diff.service for diff in plan.diffs), *(diff.task for diff in plan.task_diffs)}
+        self._check_workloads(
+            spec for spec, _ in iter_owned_specs(self._state) if spec.name in names
+        )
+        for change in plan.secrets:
+            if change.changes_value and (users := self._list_outside_users(change.name)):
+                raise OutsideTokenScopeError(
+                    f"this token may not change secret {change.name}, which {min(users)} uses too",
+                    hint="roll back with --keep-secrets, or ask an admin",
+                )
+
+    def _covers(self, spec: Workload) -> bool:
+        if self._project:
+            return spec.project_name == self._project
+        return spec.name in self._services
+
+    def _check_workloads(self, specs: Iterable[Workload]) -> None:
+        outside = sorted({spec.name for spec in specs if not self._covers(spec)})
+        if not outside or self._may_list_others:
+            return
+        names, omitted = ", ".join(outside[:MAX_NAMES_IN_ERROR]), outside[MAX_NAMES_IN_ERROR:]
+        more = f" and {len(omitted)} more" if omitted else ""
+        raise OutsideTokenScopeError(
+            f"this token has no access to {names}{more}",
+            hint=f"use another token; this one is limited to {', '.join(self._services)}",
+        )
+
+    def _check_eviction(self, preview: str, claim: NameClaim) -> None:
+        """Raise a 403 error unless the scope covers a preview and the source that it belongs to."""
+        owners = preview, self._state.preview_sources[preview].parent_source
+        specs = [spec for spec, owner in iter_owned_specs(self._state) if owner in owners]
+        if not specs or not all(map(self._covers, specs)):
+            raise OutsideTokenScopeError(
+                f"this token may not remove {describe_preview(self._state, preview)}, which has "
+                f"{claim}",
+                hint=f"use another {claim.kind}, or ask an admin to deploy this",
+            )
+
+    def _list_outside_users(self, secret: str) -> list[str]:
+        """List a secret's users outside the scope. A preview only borrows its source's secrets."""
+        state = self._state
+        users = [
+            spec.name
+            for spec, owner in iter_owned_specs(state)
+            if owner not in state.preview_sources
+            and not self._covers(spec)
+            and any(secret in list_secret_names(item) for item in referenced_resources(spec))
+        ]
+        users += [
+            f"alarm {name}"
+            for name, alarm in state.alarms.items()
+            if secret in alarm.spec.secret_names_by_attribute.values()
+        ]
+        return users + [
+            f"log export {name}"
+            for name, export in state.log_exports.items()
+            if secret in export.spec.secret_names
+        ]
