@@ -11,6 +11,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import LOG_EXPORT_PREFIX
+from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
 from reconciler.plan.releases.next_step import describe_undone_rollback
 from reconciler.plan.releases.watch_results import describe_interruption, list_interrupted_watches
 from reconciler.plan.rollback import list_lasting_effects
@@ -62,7 +63,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
-                    who="none: the previous version is still running"
+                    who=describe_impact_of_failed_deploys([deploy])
                     if deploy.outcome == "rolled_back"
                     else "",
                     hint="fix the cause and deploy again",

@@ -8,6 +8,10 @@ from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.releases.migrations import (
+    list_migration_warnings,
+    list_unreleased_migration_deploys,
+)
 from reconciler.util.containment import contain
 
 
@@ -42,10 +46,17 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
                 ),
                 who=f"clients of {format_name_list(hosts)}",
                 hint=f"check its logs{', and the services that it waits for' * episode.has_hangs}; "
-                "if the last change caused the errors, roll it back",
+                + _advise_on_last_change(state, name),
                 line=f"mill logs {name}",
                 headline=f"{name} is failing {share} of its requests",
             )
+
+
+def _advise_on_last_change(state: State, service: str) -> str:
+    failed = list_unreleased_migration_deploys(state, state.services[service].owner)
+    if warnings := list_migration_warnings(failed):
+        return f"{'; '.join(warnings)}: if that caused the errors, only a fix helps"
+    return "if the last change caused the errors, roll it back"
 
 
 def _was_reverted(state: State, service: str, episode: HttpErrorEpisode) -> bool:

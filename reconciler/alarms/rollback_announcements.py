@@ -23,6 +23,11 @@ from reconciler.plan.releases.history import (
     is_commit_deploy,
     list_deploys_of_source,
 )
+from reconciler.plan.releases.migrations import (
+    describe_impact_of_failed_deploys,
+    list_migration_warnings,
+    list_unreleased_migration_deploys,
+)
 from reconciler.plan.releases.next_step import describe_undone_rollback, find_next_step_for_source
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.rollback import list_lasting_effects
@@ -96,7 +101,7 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         return None
     if source.hold is not None and (step := find_next_step_for_source(state, source)):
         hint, line = step.advice, step.command
-    if effects := list_lasting_effects(deploy):
+    if effects := [text for text in list_lasting_effects(deploy) if text not in who]:
         who = "; ".join((who.removeprefix("none: "), *effects))
     kind, subject = AlarmKind.SOURCE, name
     if failed is not None and failed.origin.kind == "rollback" and failed.hold is None:
@@ -117,8 +122,10 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
 
 def describe_impact_of_failure(state: State, source: Source) -> str:
     """Return the impact of a commit that is not deployed."""
-    has_run = find_live_commit(state, source) or has_workloads(state, source.name)
-    return "none: the previous version is still running" if has_run else "nothing is running yet"
+    failed = list_unreleased_migration_deploys(state, source.name)
+    if find_live_commit(state, source) or has_workloads(state, source.name):
+        return describe_impact_of_failed_deploys(failed)
+    return "; ".join(("nothing is running yet", *list_migration_warnings(failed)))
 
 
 def _has_failed_before_switch(deploy: Deploy) -> bool:

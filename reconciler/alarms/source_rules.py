@@ -65,7 +65,7 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     for name, source in sorted(state.sources.items()):
         with contain("source", name):
             if source.status == "gated" and not source.is_suspended:
-                yield from _forge_alarms(source, now_ms)
+                yield from _forge_alarms(state, source, now_ms)
                 yield from _approval_alarms(source)
             if alarm := _find_source_alarm(state, source, now_ms):
                 yield alarm
@@ -144,7 +144,7 @@ def _summarize_reason(stored: str) -> str:
     return f"{first} (and {count} more)" if count else first
 
 
-def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
+def _forge_alarms(state: State, source: Source, now_ms: int) -> Iterator[Alarm]:
     """Yield an alarm if a source's checks have been unreadable for an hour. Any other wait at a
     gate is intended.
     """
@@ -152,14 +152,14 @@ def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
     if verdict is None or not verdict.forge_error_since_ms:
         return
     if now_ms - verdict.forge_error_since_ms >= FORGE_GRACE_MS:
-        detail = next(state.detail for state in verdict.states if state.gate == "checks")
+        detail = next(gate.detail for gate in verdict.states if gate.gate == "checks")
         yield make_alarm(
             AlarmKind.SOURCE,
             source.name,
             "failed",
             f"source {source.name} is gated: {detail}",
             since_ms=verdict.forge_error_since_ms,
-            who="none: the previous version is still running",
+            who=describe_impact_of_failure(state, source),
             line=f"mill git show {source.name}",
             hint="check the forge and the source's forge token; to deploy without checks, run: "
             f"mill git sync {source.name} --now",

@@ -36,12 +36,15 @@ class DeployProgressFormatter:
         self.interrupt_message = ""
         self.actions: Mapping[str, str] = {}
         self._stopped_old_instances = False
+        self._started_tasks: set[str] = set()
         self._early_build_s = 0.0
         self._build_lines: deque[str] = deque(maxlen=_MAX_REMEMBERED_BUILD_LINES)
 
     def format_event(self, event: DeployEvent) -> list[str]:
         """Return the transcript lines for one event."""
         step = event.step
+        if step.phase == "task":
+            self._started_tasks.add(step.task)
         match event.event:
             case "done":
                 return self._format_done(step)
@@ -134,6 +137,9 @@ class DeployProgressFormatter:
             ]
         lines.append("  rolling back...")
         remains = ["previous revisions restored"] if self._stopped_old_instances else []
+        remains += [
+            f"any changes by {sanitize_line(task)} remain" for task in sorted(self._started_tasks)
+        ]
         if step.volumes:
             remains.append(f"new volumes remain: {sanitize_line(', '.join(step.volumes))}")
         final_state = "; ".join(remains) or "nothing changed"

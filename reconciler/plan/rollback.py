@@ -37,9 +37,9 @@ from reconciler.plan.releases.history import (
     has_taken_effect,
     list_deploys_of_source,
 )
+from reconciler.plan.releases.migrations import list_migration_warnings
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import (
-    MAX_LISTED_COMMITS,
     find_source_rollback_target,
     list_rolled_back_services,
 )
@@ -319,19 +319,6 @@ def _format_keep_secrets_hint(state: State, name: str) -> str:
     return f"; to keep the current value, use: mill git rollback {secret.source} --keep-secrets"
 
 
-def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
-    """Return a warning for each task that these deploys ran."""
-    ran: dict[str, list[str]] = {}
-    for deploy in undone:
-        for task in deploy.tasks:
-            if task.run:
-                ran.setdefault(task.task, []).append(deploy.origin.commit[:7] or deploy.id)
-    return [
-        f"the migration {name} ran for {', '.join(commits[-MAX_LISTED_COMMITS:])} and is not undone"
-        for name, commits in sorted(ran.items())
-    ]
-
-
 def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]:
     """Return a warning for each scheduled task that a rollback of single services leaves as these
     deploys changed it.
@@ -340,7 +327,9 @@ def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]
         change.task
         for deploy in undone
         for change in deploy.tasks
-        if change.action in ("create", "update") and not deploy.reverted_by
+        if change.action in ("create", "update")
+        and has_taken_effect(deploy)
+        and not deploy.reverted_by
     }
     return [
         f"the task {name} is not rolled back"
@@ -370,6 +359,7 @@ def list_deploys_after(
     """Return the deploys that a rollback to `deploy_id` goes back past, oldest first.
 
     For a source, these are all of its later deploys. Otherwise, they are those of `services`.
+    Failed deploys are included, because they may have run a migration.
     """
     deploys = (
         list_deploys_of_source(state, owner)
@@ -377,10 +367,7 @@ def list_deploys_after(
         else [d for d in state.deploys.values() if any(map(d.find_service_change, services))]
     )
     first = deploy_number(deploy_id)
-    return sorted(
-        (d for d in deploys if deploy_number(d.id) > first and has_taken_effect(d)),
-        key=deploy_order,
-    )
+    return sorted((d for d in deploys if deploy_number(d.id) > first), key=deploy_order)
 
 
 def list_warnings_of_revert(

@@ -29,6 +29,7 @@ from reconciler.fsm.state_records import (
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
 from reconciler.language.spec import referenced_resources
 from reconciler.plan.releases.history import WorkloadVersion, get_version, has_taken_effect
+from reconciler.plan.releases.migrations import list_migrations_run_by
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.util.clock import format_rfc3339
 
@@ -63,6 +64,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     - `detail`: the reason for a failure.
     - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
     - `is_reverted`: the deploy failed only after it had received traffic.
+    - `has_migrated`: the deploy failed before its switch, but after it had run a migration.
     - `effect_ms`: the earliest time at which a deploy can have caused anything; None if it has not
       changed what runs.
     """
@@ -82,6 +84,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     approved_by: str = ""
     gates_bypassed_by: str = ""
     is_reverted: bool = False
+    has_migrated: bool = False
     effect_ms: int | None = 0
 
     @property
@@ -152,8 +155,12 @@ def find_last_change_before_alarm(
             # Containers keep their version of a secret until a deploy, which is then the change.
             is_cause = _is_read_without_deploy(state, subject, change.subject)
         else:
-            is_cause = (change.status != "failed" or change.is_reverted) and (
+            is_cause = (
+                change.status != "failed" or change.is_reverted or change.has_migrated
+            ) and (
                 not stacks
+                # A migration that the failed deploy would have added is not among the tasks.
+                or (change.has_migrated and any(owner == change.source for owner, _ in stacks))
                 or bool(related & set(change.services))
                 or (change.kind == "secret" and subject not in workloads)
             )
@@ -313,6 +320,12 @@ def _change_from_deploy(
     kind, summary = _describe_deploy(
         origin, _format_names(names or secrets + exports), removal, preview
     )
+    migrations = [] if has_taken_effect(deploy) else list_migrations_run_by(deploy)
+    if migrations:
+        summary += f" (failed, but ran {_format_names(migrations)})"
+    status: ChangeStatus = "running"
+    if deploy.is_finished:
+        status = "done" if deploy.outcome == "deployed" and not deploy.reverted_by else "failed"
     return ClusterChange(
         index=max(deploy_order(deploy), 0) if deploy.id in state.deploys else state.index,
         at_ms=deploy.started_ms,
@@ -322,11 +335,8 @@ def _change_from_deploy(
         services=names,
         source=origin.source or _find_common_source(state, names),
         commits=commits,
-        status="running"
-        if not deploy.is_finished
-        else "done"
-        if deploy.outcome == "deployed" and not deploy.reverted_by
-        else "failed",
+        status=status,
+        has_migrated=bool(migrations),
         is_reverted=bool(deploy.reverted_by),
         by="" if origin.kind == "watch" else origin.author or origin.token,
         preview=preview,

@@ -28,7 +28,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.first_starts import list_warnings_about_rollback
-from reconciler.plan.rollback import list_migration_warnings
+from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
 
@@ -160,11 +160,14 @@ class DeployPipeline(msgspec.Struct, frozen=True):
     async def _warn_about_lasting_effects(self) -> None:
         """Name the tasks that a failed deploy has run, and the volumes it leaves unfinished."""
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        # A run that has failed or is being stopped may have done part of its work.
         ran = {
-            run.name for run in state.runs.values() if run.deploy == deploy.id and run.has_succeeded
+            run.name
+            for run in state.runs.values()
+            if run.deploy == deploy.id
+            and (run.started_ms or run.exit_code is not None or run.status != "failed")
         }
-        tasks = tuple(change for change in deploy.tasks if change.task in ran)
-        migrations = list_migration_warnings([replace(deploy, tasks=tasks)])
+        migrations = [describe_migration(task, [deploy]) for task in sorted(ran)]
         for text in (*migrations, *list_warnings_about_rollback(state, deploy)):
             if text not in deploy.warnings:  # a previous leader may have recorded it
                 await self.ctx.try_propose_command(

@@ -1,0 +1,55 @@
+"""Name the migrations that stay applied after a rollback or a failed deploy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
+from reconciler.plan.releases.history import has_taken_effect, list_deploys_of_source
+
+MAX_LISTED_DEPLOYS = 5
+
+
+def describe_migration(task: str, deploys: list[Deploy]) -> str:
+    """Return the warning about a task that deploys have run. It is stored: do not reword it."""
+    names = [deploy.origin.commit[:7] or deploy.id for deploy in deploys[-MAX_LISTED_DEPLOYS:]]
+    return f"the migration {task} ran for {', '.join(names)} and is not undone"
+
+
+def list_migrations_run_by(deploy: Deploy) -> list[str]:
+    """Return the tasks that a deploy has run. A failed deploy records them in its warnings, which
+    outlive the records of the runs.
+    """
+    planned = [change.task for change in deploy.tasks if change.run]
+    if has_taken_effect(deploy):
+        return planned
+    return [task for task in planned if describe_migration(task, [deploy]) in deploy.warnings]
+
+
+def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
+    """Return a warning for each task that these deploys ran."""
+    deploys_by_task: dict[str, list[Deploy]] = {}
+    for deploy in undone:
+        for task in list_migrations_run_by(deploy):
+            deploys_by_task.setdefault(task, []).append(deploy)
+    return [describe_migration(task, deploys) for task, deploys in sorted(deploys_by_task.items())]
+
+
+def list_unreleased_migration_deploys(state: State, source: str) -> list[Deploy]:
+    """Return a source's failed deploys that ran a migration since its last successful commit."""
+    failed: list[Deploy] = []
+    for deploy in reversed(list_deploys_of_source(state, source)):
+        if has_taken_effect(deploy) and not deploy.reverted_by:
+            if deploy.origin.kind == "git":
+                break
+        elif list_migrations_run_by(deploy):
+            failed.append(deploy)
+    return failed[::-1]
+
+
+def describe_impact_of_failed_deploys(failed: Iterable[Deploy]) -> str:
+    """Return an alarm's impact for deploys that have left the previous version running."""
+    if warnings := list_migration_warnings(failed):
+        return "; ".join(("the previous version is still running", *warnings))
+    return "none: the previous version is still running"
