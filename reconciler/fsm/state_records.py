@@ -666,6 +666,8 @@ class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
     secret_entries: tuple[tuple[str, str], ...] = ()
     declared_variables: tuple[str, ...] | None = added_in_format(12, None)
     """The names that the commit's manifests declare, or None if they were not recorded."""
+    discarded: tuple[str, ...] = added_in_format(13, ())
+    """The services and tasks whose hotfix a user has asked this deploy to discard."""
 
 
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):
@@ -720,6 +722,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     watch_ended_early: bool = added_in_format(10, False)
     watch_interruption: str = added_in_format(12, "")
     """Why the watch ended early; "" if it did not, or an older format could not record it."""
+    excess_errors: str = added_in_format(13, "")
+    """A description of the errors above `watch_errors` because of which the watch cannot pass."""
 
     @property
     def watch_period_ms(self) -> int:

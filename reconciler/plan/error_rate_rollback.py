@@ -77,6 +77,15 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
     )
 
 
+def is_above_error_limit(counts: ResponseCounts, limit_percent: int) -> bool:
+    """Return whether the error rate exceeds `limit_percent`, with enough errors and clients."""
+    return (
+        counts.errors >= MIN_ERRORS
+        and len(counts.clients) >= MIN_CLIENTS
+        and 100 * counts.errors > limit_percent * counts.requests
+    )
+
+
 def exceeds_error_limit(new: ResponseCounts, old: ResponseCounts, limit_percent: int) -> bool:
     """Return whether the new version's HTTP error rate exceeds `limit_percent`, and is clearly
     higher than the old version's.
@@ -84,9 +93,7 @@ def exceeds_error_limit(new: ResponseCounts, old: ResponseCounts, limit_percent:
     An old version without traffic counts as having had no errors.
     """
     return (
-        new.errors >= MIN_ERRORS
-        and len(new.clients) >= MIN_CLIENTS
-        and 100 * new.errors > limit_percent * new.requests
+        is_above_error_limit(new, limit_percent)
         and new.errors * max(1, old.requests) > BASELINE_FACTOR * old.errors * new.requests
     )
 

@@ -173,3 +173,32 @@ def test_slowly_failing_commit_leaves_one_alarm_that_names_it(
         world.cluster.wait(10)
         assert kinds in (None, [alarm["kind"] for alarm in list_alarms()])
     assert commit[:7] in list_alarms()[0]["what"]
+
+
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_version_that_fails_like_the_one_before_stays_but_opens_no_gate(
+    world: StoryWorld, monkeypatch: pytest.MonkeyPatch, changes_leader: bool
+) -> None:
+    stage(world, "v2-500")
+    world.settle()
+    world.cluster.has_traffic = True
+    world.cluster.wait(5)
+    monkeypatch.setattr(forge, "WATCH_S", 90 if changes_leader else WATCH_S)
+    commit = stage(world, "v3-500")
+    if changes_leader:  # once the errors have left the last minute
+        world.cluster.wait(5)
+        world.cluster.has_traffic = False
+        world.cluster.wait(70)
+        world.cluster.loop.run(world.cluster.kill_leader(0))
+        world.cluster.wait(2)
+    waited = world.ada.run("mill git wait staging --watch")
+    assert waited.code
+    assert "above watch_errors = 5" in waited.stderr
+    world.ada.run(f"mill git approve prod --commit {commit}")
+    world.cluster.wait(10)
+    assert world.running_version("web-staging").tag == "v3-500"
+    assert world.running_version("web").tag == "v1"
+    assert world.forge.statuses[commit, "mill/staging"]["state"] == "error"
+    if not changes_leader:
+        stage(world, "v4")
+        world.ada.read("mill git wait staging --watch")

@@ -7,12 +7,14 @@ The counts are not in the Raft log, so a new leader asks the nodes again.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 
 import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
+from reconciler.fsm.commands import RecordWatchErrors
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
@@ -21,11 +23,13 @@ from reconciler.plan.error_rate_rollback import (
     ResponseCounts,
     describe_error_rate_rollback,
     exceeds_error_limit,
+    is_above_error_limit,
     merge_response_counts,
 )
 
 log = structlog.get_logger()
 
+EXCESS_ERRORS_FORMAT = 13
 POLL_INTERVAL_S = 1.0
 QUERY_TIMEOUT_S = 2.0
 """An unresponsive node delays each decision by this long."""
@@ -63,6 +67,9 @@ def _find_switch_time_ms(state: State, watched: Deploy) -> int:
 class DeployErrorRateMonitor:
     """Polls all nodes for the HTTP request and error counts of a deploy's services, to detect a
     faulty new version. It polls until `failure` has a result, or `stop` is called.
+
+    `excess_errors` describes errors that were above the limit but caused no rollback, because the
+    old version was about as bad.
     """
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
@@ -72,6 +79,7 @@ class DeployErrorRateMonitor:
         # By service and node, and kept while a node is unresponsive or has restarted.
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
+        self._deploy_id, self.excess_errors = deploy.id, deploy.excess_errors
         self.failure = asyncio.create_task(self._wait_for_failure())
 
     async def stop(self) -> None:
@@ -89,29 +97,41 @@ class DeployErrorRateMonitor:
         """
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            failures = await asyncio.gather(
-                *(self._check(change, limit) for change, limit in self._limits)
-            )
-            for failure in failures:
-                if failure is not None:
-                    return failure
+            if failure := await self.poll():
+                return failure
+
+    async def poll(self) -> DeployFailure | None:
+        """Check each service once, and return a failure if the deploy must be rolled back."""
+        failures = await asyncio.gather(
+            *(self._check(change, limit) for change, limit in self._limits)
+        )
+        state = self._ledger.state
+        deploy = state.deploys.get(self._deploy_id)
+        is_unrecorded = deploy is not None and self.excess_errors and not deploy.excess_errors
+        if is_unrecorded and state.all_nodes_support_format(EXCESS_ERRORS_FORMAT):
+            with contextlib.suppress(MillError):  # the next poll tries again
+                await self._ledger.propose_command(
+                    RecordWatchErrors(self._deploy_id, self.excess_errors)
+                )
+        return next(filter(None, failures), None)
 
     async def _check(self, change: ServiceChange, limit_percent: int) -> DeployFailure | None:
         state = self._ledger.state
         nodes = {name for name, node in state.nodes.items() if node.status != "down"}
         reports = await self._collect(change, nodes)
         new, old = self._merge(change.service, reports)
-        if reports.keys() != nodes and exceeds_error_limit(new, old, limit_percent):
+        if reports.keys() != nodes and is_above_error_limit(new, limit_percent):
             # A node failed and is not marked as down yet. The other edges count the requests
             # that died with it, so count again without its allocations.
             reports = await self._collect(change, set(reports))
             new, old = self._merge(change.service, reports)
-        if not exceeds_error_limit(new, old, limit_percent):
+        if not is_above_error_limit(new, limit_percent):
             return None
-        return DeployFailure(
-            reason=describe_error_rate_rollback(change.service, new, old, limit_percent),
-            service=change.service,
-        )
+        reason = describe_error_rate_rollback(change.service, new, old, limit_percent)
+        if exceeds_error_limit(new, old, limit_percent):
+            return DeployFailure(reason=reason, service=change.service)
+        self.excess_errors = reason
+        return None
 
     def _merge(
         self, service: str, reports: dict[str, ResponseCountsReport]

@@ -126,9 +126,7 @@ class PostDeployWatchController(msgspec.Struct):
         ):
             await self.ledger.propose_command(make_standby_stop(standby))
         elif end_ms is not None and end_ms <= now_ms:
-            await self._end_watch(
-                c.EndDeployWatch(deploy.id, "the watch period has elapsed"), errors
-            )
+            await self._conclude(deploy, errors)
         elif left_ms <= 0:
             await self._interrupt(deploy, "no replica stayed healthy for the whole period", errors)
         elif (
@@ -153,6 +151,17 @@ class PostDeployWatchController(msgspec.Struct):
 
             if failure := await self._wait(timeout_s, needs_action, errors):
                 await self._revert(deploy, failure, errors)
+
+    async def _conclude(self, deploy: Deploy, errors: DeployErrorRateMonitor | None) -> None:
+        """End a watch whose period has elapsed. A new leader may not have counted errors yet."""
+        if errors and (failure := await errors.poll()):
+            await self._revert(deploy, failure, errors)
+        elif errors and errors.excess_errors:
+            await self._interrupt(deploy, errors.excess_errors, errors)
+        else:
+            await self._end_watch(
+                c.EndDeployWatch(deploy.id, "the watch period has elapsed"), errors
+            )
 
     def _confirm_health(self, watching_since_ms: int, alloc: Allocation) -> int | None:
         """Return since when a replica has been healthy, or None if its agent does not confirm that.
