@@ -13,6 +13,7 @@ from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.alarm_kinds import ALARM_PRIORITIES, AlarmKind, AlarmPriority
 from reconciler.language.spec import Workload
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.util.sentences import capitalize_unless_name
 
 MAX_HEADLINE_CHARS = 90
 _PRIORITY_BY_SEVERITY: dict[str, AlarmPriority] = {
@@ -122,11 +123,9 @@ def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
     return newest if newest and (newest.outcome == "rolled_back" or newest.reverted_by) else None
 
 
-def _format_sentence(text: str, names: Iterable[str]) -> str:
+def _format_sentence(text: str, names: list[str]) -> str:
     """Format text as a sentence. A name at its start keeps its case."""
-    text = text.removesuffix(".")
-    keeps_case = re.split(r"[ :,]", text, maxsplit=1)[0] in names
-    return f"{text if keeps_case else text[:1].upper() + text[1:]}."
+    return capitalize_unless_name(text.removesuffix("."), names) + "."
 
 
 class _Environments:

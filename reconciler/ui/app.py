@@ -55,7 +55,7 @@ from reconciler.ui.form_actions import (
 )
 from reconciler.ui.form_results import FormResult, build_acceptance, build_refusal
 from reconciler.ui.form_targets import check_form_target, needs_target_check
-from reconciler.ui.formatting import capitalize_and_add_period
+from reconciler.ui.formatting import CLUSTER_NAMES, capitalize_and_add_period
 from reconciler.ui.log_search import follow_logs
 from reconciler.ui.page import VIEW_OPTIONS, PageRequest
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
@@ -161,6 +161,8 @@ class WebUiApp:
     async def handle_request(self, request: Request) -> Response:
         """Serve a page or a static file, or process a submitted form."""
         path, host = request.scope["path"], request.headers.get("host", "")
+        state = self._backend.ledger.state
+        CLUSTER_NAMES.set((state.services, state.tasks, state.sources, state.volumes, state.nodes))
         if not self._is_allowed_host(
             host
         ):  # Prevents DNS rebinding: a foreign site could read the pages.

@@ -54,6 +54,7 @@ templates.tests["allowed"] = lambda button, may_make: may_make(button.call)
 templates.filters.update(
     badges=pipelines.list_badges,
     repository_name=formatting.repository_name,
+    capitalized=formatting.capitalize,
     sentence=formatting.capitalize_and_add_period,
     tag=formatting.image_tag,
     size=formatting.format_size,
