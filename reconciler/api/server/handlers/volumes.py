@@ -34,6 +34,7 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
 from reconciler.plan.backup_verification import find_verification_problem
+from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
@@ -232,7 +233,7 @@ def _volume_status(
     node = state.nodes.get(record.node)
     if node is None or node.status == "down":
         return "waiting"
-    return "used" if services else "unused"
+    return "used" if services or is_volume_in_deploy(state, record.name) else "unused"
 
 
 def _volume_operations(ctx: RequestContext) -> VolumeOperations:
