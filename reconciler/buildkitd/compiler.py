@@ -1,7 +1,6 @@
 """Compiles BuildKit's programs, once for each version, into a cache outside of the installation.
 
 `go.mod` and `go.sum` in this directory pin every module, so Go accepts nothing else from a proxy.
-Imports no third-party package: `make install` runs it before any is installed.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +28,9 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 HOST_ARCHITECTURE = ARCHITECTURES.get(platform.machine(), "")
 MIN_GO_WITH_TOOLCHAIN_SWITCHING = (1, 21)
 """From this version on, Go itself downloads the newer toolchain that a `go.mod` requires."""
+STEPS_PER_DOT = 50
+_GO_STEP_RE = re.compile(r"go: downloading .*|[\w./~-]+")
+"""A line of `go build -v` that reports a download or a compiled package."""
 
 
 class BuildKitCompileError(MillError):
@@ -49,8 +52,11 @@ def ensure_compiled(name: str, architecture: str = HOST_ARCHITECTURE) -> Path:
     if not program.exists():
         with _compile_lock(program):
             if not program.exists():
-                sys.stderr.write(f"compiling {program.name}: some minutes, once\n")
-                _compile(program)
+                _show_progress(f"compiling {name} {buildkit_version()} (some minutes, once) ")
+                try:
+                    _compile(program)
+                finally:
+                    _show_progress("\n")
     return program
 
 
@@ -110,6 +116,7 @@ def _compile(program: Path) -> None:
             [
                 find_go(env),
                 "build",
+                "-v",
                 "-o",
                 output_path,
                 "-ldflags",
@@ -161,8 +168,24 @@ def find_go(env: dict[str, str]) -> str:
     return str(toolchain_dir / "bin/go")
 
 
+def _show_progress(text: str) -> None:
+    sys.stderr.write(text)
+    sys.stderr.flush()
+
+
 def _run_go_build(argv: list[str], env: dict[str, str]) -> None:
-    if subprocess.run(["nice", *argv], cwd=PACKAGE_DIR, env=env, check=False).returncode:
+    """Run the compiler, and show its steps as dots. Its other output explains a failure."""
+    errors = deque[str](maxlen=20)
+    with subprocess.Popen(
+        ["nice", *argv], cwd=PACKAGE_DIR, env=env, stderr=subprocess.PIPE, errors="replace"
+    ) as go:
+        for number, line in enumerate(go.stderr or ()):
+            if not _GO_STEP_RE.fullmatch(line.rstrip()):
+                errors.append(line)
+            elif number % STEPS_PER_DOT == 0:
+                _show_progress(".")
+    if go.returncode:
+        _show_progress("\n" + "".join(errors).rstrip())
         raise BuildKitCompileError(
             "cannot compile BuildKit: go build failed", hint="its output above has the reason"
         )

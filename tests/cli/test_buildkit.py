@@ -52,6 +52,24 @@ def test_build_error_shared_by_several_nodes_is_reported_once() -> None:
     )
 
 
+@pytest.mark.usefixtures("pip_installation")
+@pytest.mark.parametrize("fails", [False, True])
+def test_compiling_shows_one_line_and_only_the_compilers_errors(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], fails: bool
+) -> None:
+    (tmp_path / "bin/nice").symlink_to("/usr/bin/nice")
+    (tmp_path / "bin/go").write_text(
+        "#!/bin/bash\n[ $1 = build ] || exit 0\n"
+        "printf 'go: downloading a.test/m v%s\\na.test/m/cmd\\n' {1..200} >&2\n"
+        + ("echo 'write a: no space left' >&2; exit 1" if fails else ">$4")
+    )
+    (tmp_path / "bin/go").chmod(0o755)
+    assert run_command_line(["buildkit", "install"]) == fails
+    progress, *others = capfd.readouterr().err.splitlines()
+    assert progress.endswith("once) ........")
+    assert others[:1] == (["write a: no space left"] if fails else [])
+
+
 def test_wheel_includes_the_go_module() -> None:
     project = tomllib.loads((compiler.PACKAGE_DIR.parents[1] / "pyproject.toml").read_text())
     assert set(project["tool"]["setuptools"]["package-data"]["reconciler.buildkitd"]) == {
