@@ -19,6 +19,7 @@ from reconciler.version import VERSION
 ROOT = Path(__file__).resolve().parents[1]
 START_MARKER = "<!-- `make bench` writes from here -->"
 END_MARKER = "<!-- to here -->"
+README_ROWS = 5
 _GENERATED_RE = re.compile(f"{re.escape(START_MARKER)}.*?{re.escape(END_MARKER)}", re.DOTALL)
 
 
@@ -40,8 +41,8 @@ def write_tables(root: Path, commit: str, results: Sequence[BenchmarkResults]) -
     )
     _replace_generated_part(root / "docs/internals/benchmarks.md", "\n\n".join(sections))
     table = _format_table(
-        "| what | mill | compared with |\n|---|--:|---|",
-        (_format_readme_row(summary) for _, summary in headlines),
+        "| what | mill | compared with | ratio |\n|---|--:|---|--:|",
+        _format_readme_rows([summary for _, summary in headlines]),
     )
     cores = len(os.sched_getaffinity(0))
     _replace_generated_part(
@@ -86,10 +87,22 @@ def _format_rows(name: str, summary: Summary) -> Iterator[Sequence[str]]:
         first_cells, last_cell, targets = ("", ""), "", []
 
 
-def _format_readme_row(summary: Summary) -> Sequence[str]:
-    """Format a figure with its first baseline."""
-    baselines = (_format_baseline(item, summary.figure.unit) for item in summary.comparisons)
-    return summary.figure.what, _format_measured(summary), next(baselines, "")
+def _format_readme_rows(headlines: Sequence[Summary]) -> Iterator[Sequence[str]]:
+    """Yield every figure in which mill is behind its first baseline, and fill up with others."""
+    compared = [
+        (summary, comparison, comparison.ratio.value)
+        for summary in headlines
+        for comparison in summary.comparisons[:1]
+        if comparison.ratio
+    ]
+    spare_rows = README_ROWS - sum(ratio > 1 for _, _, ratio in compared)
+    for summary, comparison, ratio in compared:
+        if ratio <= 1:
+            if spare_rows <= 0:
+                continue
+            spare_rows -= 1
+        baseline = _format_baseline(comparison, summary.figure.unit)
+        yield summary.figure.what, _format_measured(summary), baseline, _format_number(ratio)
 
 
 def _format_measured(summary: Summary) -> str:

@@ -58,7 +58,7 @@ def test_readme_repeats_figures_of_the_benchmark_page():
     assert headlines
     for row in headlines:
         assert f"| {row['what']} | {row['mill']} " in page
-        assert f"| {row['compared with']}" in page
+        assert f"| {row['compared with']} | {row['ratio']} " in page
 
 
 def test_benchmarks_import_and_have_ten_headlines_without_mills_own_terms():
@@ -203,7 +203,7 @@ def test_pages_give_each_figure_once_and_keep_their_other_text(checkout, monkeyp
     assert "| failed requests | 0 of 3,000 | | | 0: met | 6 | `one` |" in page
     assert "1 met, 1 missed, 0 undecided" in page
     readme, before = ((root / "README.md").read_text() for root in (checkout, ROOT))
-    assert f"-|\n| a deploy | 400 ms | Swarm: 2.00 s |\n\n{tables.END_MARKER}" in readme
+    assert f":|\n| a deploy | 400 ms | Swarm: 2.00 s | 0.20 |\n\n{tables.END_MARKER}" in readme
     assert readme.partition(tables.START_MARKER)[0] == before.partition(tables.START_MARKER)[0]
     assert readme.partition(tables.END_MARKER)[2] == before.partition(tables.END_MARKER)[2]
 
