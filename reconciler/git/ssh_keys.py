@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from reconciler.errors import Unprocessable
 from reconciler.git.repository_url import GitLocation, InvalidGitCredentialsError
+from reconciler.util.disposable_processes import start_disposable_process
 
 PUBLISHED_HOST_KEYS = {
     "github.com": "AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",
@@ -90,7 +91,7 @@ def _is_in_known_hosts(name: str, known_hosts: str) -> bool:
 async def scan_host_keys(location: GitLocation) -> list[SshHostKey]:
     """Return the server's host keys from ssh-keyscan(1), or [] if it does not respond."""
     port = str(urlsplit(location.origin).port or 22)
-    scan = await asyncio.create_subprocess_exec(
+    scan = await start_disposable_process(
         "ssh-keyscan",
         "-T",
         str(KEYSCAN_TIMEOUT_S),

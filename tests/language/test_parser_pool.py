@@ -15,6 +15,7 @@ from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.language.read import read_manifest
 from reconciler.language.source_text_and_errors import MAX_MANIFEST_BYTES
 from tests.language.manifests import SAMPLE_MANIFEST
+from tests.support.wait import wait_until
 
 SMALL_MANIFEST = {"app.mill": SAMPLE_MANIFEST.encode()}
 EXPENSIVE_MANIFEST = {
@@ -182,3 +183,15 @@ async def test_child_exits_when_parent_closes_pipe(reader):
     assert child is not None
     child.stdin.close()
     assert await asyncio.wait_for(child.wait(), 60) == 0
+
+
+async def test_idle_parser_stops_and_the_next_manifest_starts_another():
+    pool = ParserPool(idle_s=0.01)
+    try:
+        for files in (SMALL_MANIFEST, {"a.mill": b"a ="}):
+            assert await pool.parse_manifest(files) == read_manifest(files)
+            process = Path(f"/proc/{pool.child_pid}")
+            assert (process / "oom_score_adj").read_text() == "1000\n"
+            await wait_until(lambda process=process: not process.exists(), "the parser exits")
+    finally:
+        await pool.close()

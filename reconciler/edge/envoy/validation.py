@@ -24,6 +24,7 @@ from reconciler.edge.envoy.routes import (
 )
 from reconciler.edge.routing_table import HostRoutes, PathRoute
 from reconciler.pki.pem import HostCertificate
+from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.linux_syscalls import memfd_create
 
 T = TypeVar("T")
@@ -102,7 +103,7 @@ async def _validate_chains(chains: list[dict[str, Any]]) -> str:
 
 
 async def _run_envoy(config_fd: int) -> tuple[int | None, str]:
-    process = await asyncio.create_subprocess_exec(
+    process = await start_disposable_process(
         str(get_envoy_path()),
         *("--mode", "validate", "--log-level", "critical", "--log-format", "%v"),
         *("-c", f"/dev/fd/{config_fd}"),

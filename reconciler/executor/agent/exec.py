@@ -62,6 +62,7 @@ from reconciler.executor.rpc.messages import (
     ExecSessionRequest,
     PortForwardRequest,
 )
+from reconciler.util.disposable_processes import start_disposable_process
 
 log = structlog.get_logger()
 
@@ -488,7 +489,7 @@ async def copy_from_container(
 async def _spawn_tar_worker(
     direction: Literal["give", "take"], target: ContainerCopyTarget, path: str
 ) -> AsyncIterator[Process]:
-    process = await asyncio.create_subprocess_exec(
+    process = await start_disposable_process(
         sys.executable,
         "-m",
         _TAR_WORKER_MODULE,

@@ -21,6 +21,7 @@ from reconciler.language.host_paths import (
     folder_path_error,
     is_within_directory,
 )
+from reconciler.util.disposable_processes import start_disposable_process
 
 CHECK_TIMEOUT_S = 10.0
 """Long enough for a sleeping disk to spin up, or for an automount."""
@@ -79,7 +80,7 @@ class HostDirectoryChecker:
         }
         if mount.source in self._timed_out:
             raise _unusable(mount, unresponsive)
-        child = await asyncio.create_subprocess_exec(
+        child = await start_disposable_process(
             *(sys.executable, "-I", "-S", host_directory_inspector.__file__),
             *(mount.source, mount.mount, mount.parent),
             stdin=asyncio.subprocess.DEVNULL,

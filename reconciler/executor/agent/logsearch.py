@@ -24,6 +24,7 @@ from reconciler.executor.agent.log_regex_worker import (
     remove_styles,
 )
 from reconciler.executor.agent.logfile import GAP_STREAM, TIMESTAMP_BYTES
+from reconciler.util.disposable_processes import mark_disposable
 from reconciler.util.terminal_styles import STYLE_PATTERN
 
 MAX_PATTERN_CHARS = 500
@@ -72,6 +73,7 @@ class _GrepProcess:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
             )
+            mark_disposable(self._child.pid)
         requests, responses = self._child.stdin, self._child.stdout
         assert requests is not None, "opened as a pipe"
         assert responses is not None, "opened as a pipe"

@@ -80,6 +80,7 @@ from reconciler.oci.registry import (
     RegistryClient,
 )
 from reconciler.oci.registry_session import ImagePullError
+from reconciler.util.disposable_processes import start_disposable_process
 
 CHUNK_BYTES = 1 << 20
 MAX_LINE_CHARS = 1_000
@@ -556,7 +557,7 @@ async def single_chunk_stream(message: bytes) -> MessageStream:
 
 async def _start_ssh_agent(path: Path, keys: list[str], stack: contextlib.AsyncExitStack) -> None:
     """Run ssh-agent with these keys at `path` until `stack` is closed."""
-    process = await asyncio.create_subprocess_exec(
+    process = await start_disposable_process(
         "setpriv",
         "--pdeathsig=KILL",
         "ssh-agent",
@@ -577,7 +578,7 @@ async def _start_ssh_agent(path: Path, keys: list[str], stack: contextlib.AsyncE
         while not os.path.exists(path):  # noqa: ASYNC110, ASYNC240  # no event signals this
             await asyncio.sleep(0.01)
     for key in keys:
-        ssh_add = await asyncio.create_subprocess_exec(
+        ssh_add = await start_disposable_process(
             "ssh-add",
             "-q",
             "-",

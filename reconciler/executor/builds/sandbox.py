@@ -42,6 +42,7 @@ from reconciler.net.netns import (
     run_network_command,
 )
 from reconciler.net.socket_handover import create_ipv4_socket_in_netns
+from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
 
@@ -284,7 +285,7 @@ class BuildSandbox:
             limits.container_parent, await asyncio.to_thread(HOST_APPARMOR.ensure_profile_loaded)
         )
         with (self._work_dir / _OUTPUT_FILE).open("wb") as output:
-            process = await asyncio.create_subprocess_exec(
+            process = await start_disposable_process(
                 "sh",
                 "-c",
                 _ENTER_CGROUPS_SCRIPT,
@@ -517,7 +518,7 @@ class BuildDisk:
         temp_path = self.file.with_suffix(".new")
         with temp_path.open("wb") as file:
             file.truncate(min(self._size_bytes, usable_bytes))
-        mkfs = await asyncio.create_subprocess_exec(
+        mkfs = await start_disposable_process(
             "mkfs.ext4",
             "-q",
             "-F",
@@ -684,7 +685,7 @@ async def _start_name_server(path: Path) -> asyncio.subprocess.Process:
         tcp.bind((DNS_SERVER, 53))
         tcp.listen()
         fds = udp.fileno(), tcp.fileno()
-        return await asyncio.create_subprocess_exec(
+        return await start_disposable_process(
             *("setpriv", "--pdeathsig=KILL", sys.executable, "-m", "reconciler.companion"),
             *("reconciler.edge.dns.build_resolver", *map(str, fds)),
             env=build_companion_environment(),
@@ -698,7 +699,7 @@ async def _start_slirp4netns(path: Path) -> asyncio.subprocess.Process:
     """Start slirp4netns for the namespace. It is killed when this process exits."""
     read_fd, write_fd = os.pipe()
     try:
-        process = await asyncio.create_subprocess_exec(
+        process = await start_disposable_process(
             # As for the uplink of `mill dev`: its sandbox would unmount file systems that others
             # need.
             "setpriv",

@@ -21,6 +21,7 @@ import msgspec
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.fsm.state_records import HostedRepository, RefUpdate
+from reconciler.util.disposable_processes import start_disposable_process
 
 PACK_CHUNK_BYTES = 256 << 10
 MAX_PACK_BYTES = 2 << 30
@@ -318,7 +319,7 @@ async def spawn_git(
     """
     config_args = [arg for setting in (*_GIT_CONFIG, *settings) for arg in ("-c", setting)]
     try:
-        process = await asyncio.create_subprocess_exec(
+        process = await start_disposable_process(
             "git",
             f"--git-dir={git_dir}",
             *config_args,

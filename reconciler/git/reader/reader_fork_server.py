@@ -35,6 +35,7 @@ from reconciler.git.reader.reader_messages import (
     encode_frame,
 )
 from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
+from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.optional_imports import TERMINAL_LIBRARIES, hide_modules
 
 IDLE_TIMEOUT_S = 600.0
@@ -160,7 +161,7 @@ class GitForkServer:
         # One arena a core, as malloc likes it, would eat the address space that the limit allows.
         env |= {"LC_ALL": "C.UTF-8", "HOME": "/nonexistent", "MALLOC_ARENA_MAX": "2"}
         with child_end:
-            self._server_process = await asyncio.create_subprocess_exec(
+            self._server_process = await start_disposable_process(
                 sys.executable,
                 "-I",
                 "-c",
@@ -190,9 +191,6 @@ def serve(control_fd: int) -> None:
     ):
         # A child reports import errors.
         from reconciler.git.reader import reader_process  # noqa: F401
-        from reconciler.language.read import warm_parser_cache
-
-        warm_parser_cache()
     gc.freeze()  # so that forked children share this memory
     gc.enable()  # disabled by `_BOOTSTRAP_CODE`, since imports create little garbage
     control = socket.socket(fileno=control_fd)

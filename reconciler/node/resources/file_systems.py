@@ -19,6 +19,7 @@ from reconciler.executor.rpc.resource_usage import (
     FileSystemUsage,
     ResourceUser,
 )
+from reconciler.util.disposable_processes import start_disposable_process
 
 MAX_REPORTED_USERS = 3
 MAX_REPORTED_PATH_CHARS = 200
@@ -119,7 +120,7 @@ async def _find_large_file(directory: str, directory_bytes: int) -> str:
 
 async def _run_listing(*command: str) -> list[tuple[int, str]]:
     """Run a command at low priority, and parse its NUL-terminated rows of a number and a path."""
-    process = await asyncio.create_subprocess_exec(
+    process = await start_disposable_process(
         "nice", *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
     )
     try:

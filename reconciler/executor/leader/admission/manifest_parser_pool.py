@@ -34,28 +34,36 @@ from reconciler.language.source_text_and_errors import (
 from reconciler.language.spec import Manifest
 from reconciler.language.top_level_blocks import SyntaxTreeCache
 from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
+from reconciler.util.disposable_processes import start_disposable_process
 
 _Result = TypeVar("_Result")
 
 MAX_CPU_S = 10.0  # CPU time, not wall time, so that a busy machine rejects nothing
 SMALL_MANIFEST_BYTES = 32 * 1024  # a hundred ordinary services
 MAX_SMALL_MANIFEST_CPU_S = 4.0  # typical manifests take 0.1 s
-IDLE_TIMEOUT_S = 30.0  # for the small-manifest process, which most nodes never need
+IDLE_TIMEOUT_S = 30.0  # an idle parser holds 36 MB, and a new one starts in 0.3 s
 MAX_MEMORY_BYTES = 1024**3
 _MAX_CACHED_RESULTS = 64  # one per source, plus a few manual deploys
 
 
 class ParserPool:
-    """Parses manifests in long-lived child processes, and caches the results by content hash."""
+    """Parses manifests in child processes, and caches the results by content hash."""
 
-    def __init__(self, *, cpu_s: float = MAX_CPU_S, memory_bytes: int = MAX_MEMORY_BYTES) -> None:
+    def __init__(
+        self,
+        *,
+        cpu_s: float = MAX_CPU_S,
+        memory_bytes: int = MAX_MEMORY_BYTES,
+        idle_s: float = IDLE_TIMEOUT_S,
+    ) -> None:
         self._cpu_s = cpu_s
         self._memory_bytes = memory_bytes
         lanes = (MAX_MANIFEST_BYTES, SMALL_MANIFEST_BYTES)
         self._parsers = {lane: ParserProcess(memory_bytes) for lane in lanes}
         self._scheduler = ParserScheduler(self._parsers)
         self._cache: OrderedDict[bytes, ManifestReadResult] = OrderedDict()
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_s = idle_s
+        self._idle_timers: dict[int, asyncio.TimerHandle] = {}
         self._closed = False
 
     @property
@@ -114,7 +122,8 @@ class ParserPool:
     async def close(self) -> None:
         """Stop the parser processes. The pool cannot be used afterwards."""
         self._closed = True
-        self._cancel_idle_timer()
+        for timer in self._idle_timers.values():
+            timer.cancel()
         for parser in self._parsers.values():
             await parser.stop()
 
@@ -158,20 +167,18 @@ class ParserPool:
         return reading
 
     def _reset_idle_timer(self, lane: int) -> None:
-        """Restart the timer that stops the small-manifest process when it is idle."""
-        if lane == SMALL_MANIFEST_BYTES:
-            self._cancel_idle_timer()
-            self._idle_timer = asyncio.get_running_loop().call_later(
-                IDLE_TIMEOUT_S, self._stop_idle_parser
-            )
+        """Restart the timer that stops a lane's process when it is idle."""
+        if timer := self._idle_timers.get(lane):
+            timer.cancel()
+        self._idle_timers[lane] = asyncio.get_running_loop().call_later(
+            self._idle_s, self._stop_idle_parser, lane
+        )
 
-    def _stop_idle_parser(self) -> None:
-        if self._scheduler.is_parser_process_free(SMALL_MANIFEST_BYTES):
-            self._parsers[SMALL_MANIFEST_BYTES].close_stdin_to_exit()
-
-    def _cancel_idle_timer(self) -> None:
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+    def _stop_idle_parser(self, lane: int) -> None:
+        if self._scheduler.is_parser_process_free(lane):
+            self._parsers[lane].close_stdin_to_exit()
+        else:
+            self._reset_idle_timer(lane)
 
 
 def _limit_exceeded_result(files: Mapping[str, bytes], message: str) -> ManifestReadResult:
@@ -349,13 +356,19 @@ class ParserProcess:
                     hint="try again",
                 ) from None
             except (asyncio.IncompleteReadError, OSError):
-                if await self.stop() == -signal.SIGPROF:
+                code = await self.stop()
+                if code == -signal.SIGPROF:
                     raise ParserCpuLimitError from None
                 continue
             except BaseException:
                 self._kill()  # a partial response would be mistaken for the next one
                 raise
             return msgspec.msgpack.decode(response, type=result_type)
+        if code == -signal.SIGKILL:  # not its own limit, so this says nothing about the manifest
+            raise Unavailable(
+                "the manifest parser was killed, probably because the node is out of memory",
+                hint="check the nodes' memory with: mill nodes; then try again",
+            )
         raise ParserMemoryLimitError
 
     async def start(self) -> None:
@@ -393,7 +406,7 @@ class ParserProcess:
             return self._child
         await self.stop()
         path = os.pathsep.join(filter(None, [IMPORT_ROOT, os.environ.get("PYTHONPATH", "")]))
-        child = self._child = await asyncio.create_subprocess_exec(
+        child = self._child = await start_disposable_process(
             sys.executable,
             "-m",
             "reconciler.executor.leader.admission.manifest_parser_pool",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import sys
 import tempfile
-from asyncio import create_subprocess_exec
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path
@@ -25,6 +24,7 @@ from reconciler.executor.leader.rehearsal.simulation_report import RehearsalRepo
 from reconciler.fsm.codec import LogEntry, encode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import EncryptedText, SecretChange
+from reconciler.util.disposable_processes import start_disposable_process
 
 MAX_LINE_BYTES = 16 << 20
 PLACEHOLDER_DIGEST = "sha256:" + "0" * 64
@@ -84,7 +84,7 @@ async def run_rehearsal(
             now_ms,
             work_dir,
         )
-        child = await create_subprocess_exec(
+        child = await start_disposable_process(
             sys.executable,
             "-m",
             "reconciler.executor.leader.rehearsal.simulation_process",
