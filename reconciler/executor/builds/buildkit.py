@@ -106,6 +106,11 @@ _GRPC_OPTIONS = [
     ("grpc.absolute_max_metadata_size", 4 << 20),
     ("grpc.use_local_subchannel_pool", 1),
 ]
+_CONTEXT_RECORD_FILTERS = (
+    'description~="^http url http://buildkit-session/"',  # the archive
+    'description=="copy /context /"',  # its unpacked files
+)
+_PRUNE_TIMEOUT_S = 120.0
 _SSH_AGENT_TIMEOUT_S = 10.0
 _HEALTH_SERVING_RESPONSE = b"\x08\x01"
 _POLICY_DENY, _POLICY_CONVERT = 1, 2
@@ -187,6 +192,22 @@ async def build_image(
                         [arg.value for arg in job.build.args],
                     ) from error
                 await job.bases.resolve(denied[1])
+
+
+async def prune_build_contexts(address: str) -> None:
+    """Delete BuildKit's copies of the contexts that no build is using.
+
+    No later commit can reuse them. The steps' cache stays valid, because its keys are the contents
+    of the copied files. After an error, the next call deletes what remains.
+    """
+    request = pb.PruneRequest(filter=_CONTEXT_RECORD_FILTERS, all=True)
+    async with grpc.aio.insecure_channel(address, options=_GRPC_OPTIONS) as control:
+        prune: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = control.unary_stream(
+            f"{_CONTROL_SERVICE}/Prune"
+        )
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            async for _ in prune(request.SerializeToString(), timeout=_PRUNE_TIMEOUT_S):
+                pass
 
 
 def _used_commit(job: BuildJob) -> str:

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -64,6 +64,7 @@ from tests.images.fake_registry import serve_fake_registry
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
 from tests.support.ports import free_base_port
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers
 module_event_loop = pytest.mark.asyncio(loop_scope="module")
@@ -902,3 +903,25 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
     assert results[0].inputs == BuildInputs(
         bases=(BaseImage("images.mill/base:v1", base_digest),), commit="c0ffee"
     )
+
+
+@module_event_loop
+async def test_context_leaves_the_build_disk_and_steps_stay_cached(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    def measure_used_bytes() -> int:
+        for pid in pids_in_cgroup(builder.sandbox.cgroup):
+            with suppress(OSError):
+                disk = os.statvfs(f"/proc/{pid}/root/build/mnt")
+                return (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        raise AssertionError("BuildKit is not running")
+
+    dockerfile = "FROM images.mill/base:v1\nCOPY kept /\nRUN cat /kept\n"
+    await build_dockerfile(builder, tmp_path, dockerfile, kept="same")
+    limit = measure_used_bytes() + (4 << 20)
+    for letter in "ab":
+        step, output = await build_dockerfile(
+            builder, tmp_path, dockerfile, unused=letter * (8 << 20)
+        )
+        assert (step.error, "RUN cat /kept (cached)" in output) == ("", True), output
+        await wait_until(lambda: measure_used_bytes() < limit, "the context is deleted", 30)

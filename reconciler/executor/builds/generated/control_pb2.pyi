@@ -163,3 +163,11 @@ class GetSecretRequest(_message.Message):
     ID_FIELD_NUMBER: _ClassVar[int]
     ID: str
     def __init__(self, ID: _Optional[str] = ...) -> None: ...
+
+class PruneRequest(_message.Message):
+    __slots__ = ("filter", "all")
+    FILTER_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    filter: _containers.RepeatedScalarFieldContainer[str]
+    all: bool
+    def __init__(self, filter: _Optional[_Iterable[str]] = ..., all: _Optional[bool] = ...) -> None: ...
