@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import NamedTuple
 
+from reconciler.language.env_lines import EnvLine, split_env_lines
 from reconciler.language.scanner import REFERENCE_PATTERN
 from reconciler.language.shared_limits_and_parsers import RESERVED_ENV_VARS
 from reconciler.language.source_text_and_errors import (
@@ -34,13 +35,7 @@ from reconciler.language.value_parsers import (
 
 MAX_ENV_FILES = 100
 
-_ASSIGNMENT_RE = re.compile(
-    r"[ \t]*(?:export[ \t]+)?([A-Za-z_][\w.-]{0,255})[ \t]*=[ \t]*", re.ASCII
-)
-_BLANK_OR_COMMENT_RE = re.compile(r"[ \t]*(?:#[^\n]*)?(?=\n|\Z)")
-_SINGLE_QUOTED_RE = re.compile(r"'((?:[^'\\]|\\.)*)'", re.S)
-_DOUBLE_QUOTED_RE = re.compile(r'"((?:[^"\\]|\\.)*)"', re.S)
-_INLINE_COMMENT_RE = re.compile(r"(?:\A|[ \t])#")
+_NAME_RE = re.compile(r"[A-Za-z_][\w.-]{0,255}", re.ASCII)
 _SUBSTITUTION_RE = re.compile(
     rf"(?P<escape>\\.)|(?P<ref>{REFERENCE_PATTERN})|(?P<name>\$[A-Za-z_]\w*)|(?P<two>\$\$)",
     re.S | re.ASCII,
@@ -67,96 +62,64 @@ def read_env_files(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[EnvV
     return tuple(variables[key] for key in sorted(variables))
 
 
+def _check_line(line: EnvLine) -> None:
+    """Raise DiagnosticError for a malformed line, without quoting it: it may be a password."""
+    name = line.name
+    if name and not (line.separator or line.value):
+        subject = quote_for_message(name) if re.fullmatch(r"[A-Z_]+", name) else "this variable"
+        raise DiagnosticError(
+            line.start,
+            f"{subject} has no value",
+            "write NAME=VALUE; values are not inherited from the host environment",
+        )
+    if line.separator != "=" or not _NAME_RE.fullmatch(name):
+        advice = ", with `=`" if line.separator == ":" else "; put a multi-line value in quotes"
+        raise DiagnosticError(
+            line.start, "this line is not a variable assignment", f"write NAME=VALUE{advice}"
+        )
+    if name in RESERVED_ENV_VARS:
+        raise DiagnosticError(
+            line.name_start,
+            f"environment variable `{name}` is reserved by mill",
+            "use a different name",
+        )
+    if not line.quote and (quote := line.value[:1]) in ("'", '"'):
+        raise DiagnosticError(
+            line.value_start, f"the quote `{quote}` is not closed", f"add the closing {quote}"
+        )
+    if line.trailing:
+        raise DiagnosticError(
+            line.value_start + len(line.value) + 1,
+            "unexpected text after the closing quote",
+            "put the whole value in quotes",
+        )
+
+
 class _EnvFileParser:
     """A parser for one env file. It reports each invalid line and continues."""
 
     def __init__(self, cursor: ManifestReadCursor) -> None:
         self._cursor = cursor._replace(prefix="")
-        self._text = cursor.source.text
         self._variables: dict[str, EnvVar] = {}
 
     def parse(self) -> dict[str, EnvVar]:
-        offset = 0
-        while offset < len(self._text):
-            if empty := _BLANK_OR_COMMENT_RE.match(self._text, offset):
-                offset = empty.end() + 1
-                continue
+        for line in split_env_lines(self._cursor.source.text):
             try:
-                offset = self._parse_assignment(offset)
+                _check_line(line)
+                self._assign(line)
             except DiagnosticError as diagnostic:
                 self._cursor.report_error(diagnostic)
-                offset = self._line_end(max(offset, diagnostic.offset)) + 1
         return self._variables
 
-    def _parse_assignment(self, offset: int) -> int:
-        """Parse the assignment at `offset` and return the offset of the next line."""
-        assignment = _ASSIGNMENT_RE.match(self._text, offset)
-        if assignment is None:
-            raise self._diagnose_malformed_line(offset)
-        key, start = assignment[1], assignment.end()
-        if key in RESERVED_ENV_VARS:
-            raise DiagnosticError(
-                assignment.start(1),
-                f"environment variable `{key}` is reserved by mill",
-                "use a different name",
-            )
-        quote = self._text[start : start + 1]
-        if quote in ("'", '"') and quote:
-            quoted_match = (_SINGLE_QUOTED_RE if quote == "'" else _DOUBLE_QUOTED_RE).match(
-                self._text, start
-            )
-            if quoted_match is None:
-                raise DiagnosticError(
-                    start, f"the quote `{quote}` is not closed", f"add the closing {quote}"
-                )
-            rest = _BLANK_OR_COMMENT_RE.match(self._text, quoted_match.end())
-            if rest is None:
-                raise DiagnosticError(
-                    quoted_match.end(),
-                    "unexpected text after the closing quote",
-                    "put the whole value in quotes",
-                )
-            raw, end = quoted_match[1], rest.end()
-        else:
-            end = self._line_end(start)
-            raw = self._text[start:end]
-            comment = _INLINE_COMMENT_RE.search(raw)
-            raw = (raw[: comment.start()] if comment else raw).rstrip()
-        self._cursor.record_field_position(f"env.{key}", assignment.start(1))
-        child_cursor = self._cursor.enter_block(f"env.{key}")
+    def _assign(self, line: EnvLine) -> None:
+        self._cursor.record_field_position(f"env.{line.name}", line.name_start)
+        cursor = self._cursor.enter_block(f"env.{line.name}")
         parts = (
-            (LiteralTextPart(raw.replace("\\'", "'")),)
-            if quote == "'"
-            else self._expand_value(child_cursor, raw, start + (quote == '"'), escapes=quote == '"')
+            (LiteralTextPart(line.value.replace("\\'", "'")),)
+            if line.quote == "'"
+            else self._expand_value(cursor, line.value, line.value_start, escapes=bool(line.quote))
         )
-        self._variables[key] = EnvVar(key, normalize_string_template(parts))
-        return end + 1
-
-    def _diagnose_malformed_line(self, offset: int) -> DiagnosticError:
-        """Describe a malformed line without quoting it: it may be a password, or part of a key."""
-        line = self._text[offset : self._line_end(offset)]
-        start = offset + len(line) - len(line.lstrip())
-        name = line.strip()
-        if re.fullmatch(r"(?:export[ \t]+)?[\w.-]+", name):
-            subject = quote_for_message(name) if re.fullmatch(r"[A-Z_]+", name) else "this variable"
-            return DiagnosticError(
-                start,
-                f"{subject} has no value",
-                "write NAME=VALUE; values are not inherited from the host environment",
-            )
-        if re.match(r"[\w.-]+[ \t]*:", name):
-            return DiagnosticError(
-                start, "this line is not a variable assignment", "write NAME=VALUE, with `=`"
-            )
-        return DiagnosticError(
-            start,
-            "this line is not a variable assignment",
-            "write NAME=VALUE; put a multi-line value in quotes",
-        )
-
-    def _line_end(self, offset: int) -> int:
-        newline = self._text.find("\n", offset)
-        return len(self._text) if newline < 0 else newline
+        self._variables[line.name] = EnvVar(line.name, normalize_string_template(parts))
 
     def _expand_value(
         self, cursor: ManifestReadCursor, raw: str, start: int, *, escapes: bool

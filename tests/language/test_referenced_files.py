@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.importers.compose.container_settings import parse_dotenv
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.source_text_and_errors import Problem
@@ -180,7 +181,10 @@ def read_env_file_values(text: str, body: str = "", **extra_files: str) -> dict[
         ("A=b=c", "b=c"),
         ("A=b # note", "b"),
         ("A=b#c", "b#c"),
-        ("A=#fff", ""),
+        ("A=#fff", "#fff"),
+        ("export A=#a#b # note", "#a#b"),
+        ("A=b\t# note", "b"),
+        ("# it's='\nA='b'#note", "b"),
         ("A='#fff'", "#fff"),
         ("A= # note", ""),
         ('A="b # c" # note', "b # c"),
@@ -198,6 +202,7 @@ def read_env_file_values(text: str, body: str = "", **extra_files: str) -> dict[
 def test_env_file_line_is_parsed_like_compose(line: str, value: str) -> None:
     for text in (line, f"# head\n\n{line}\n", "\ufeff" + line.replace("\n", "\r\n") + "\r\n"):
         assert read_env_file_values(text)["A"].replace("\r", "") == value
+        assert parse_dotenv(text)["A"] == value
 
 
 def test_env_block_overrides_env_files_and_later_file_wins() -> None:

@@ -42,6 +42,7 @@ from reconciler.importers.yaml_loader import (
     as_mapping,
 )
 from reconciler.language.build_block import is_image_reference
+from reconciler.language.env_lines import split_env_lines
 from reconciler.language.shared_limits_and_parsers import RESERVED_ENV_VARS
 from reconciler.language.sysctls import is_namespaced_sysctl
 
@@ -199,7 +200,12 @@ def _read_environment(service: ImportedService) -> dict[str, _EnvValue]:
 
 def _find_aliases(text: str) -> dict[str, str]:
     """Return the lines of an env file that only repeat another variable, as in `A=${B}`."""
-    return dict(re.findall(r'(?m)^(?:export )?(\w+)="?\$\{?(\w+)\}?"?\s*$', text))
+    return {
+        line.name: alias[1]
+        for line in split_env_lines(text)
+        if line.separator and line.quote != "'"
+        if (alias := re.fullmatch(r"\$\{?(\w+)\}?", line.value))
+    }
 
 
 def _parse_raw_env_file(text: str) -> dict[str, str]:
@@ -786,10 +792,6 @@ def _expand_braced_variable(
     return on_unset(name[0])
 
 
-_DOTENV_KEY_RE = re.compile(
-    r"\s*(?:export[^\S\n]+)?([\w.\[\]-]+)[^\S\n]*(?:([=:])[^\S\n]*|(?=\n|$))"
-)
-_QUOTED_VALUE_RE = re.compile(r"""(["'])((?:\\.|(?!\1)[^\\])*)\1""", re.DOTALL)
 _ESCAPE_RE = re.compile(r"\\(?:([abcfnrtv$\"\\])|0([0-7]{1,3}))")
 _ESCAPES = {
     "a": "\a",
@@ -820,32 +822,17 @@ def parse_dotenv(
         value = external(name)
         return variables.get(name, fallback(name)) if value is None else value
 
-    text = text.removeprefix("\ufeff").replace("\r\n", "\n")
-    offset = 0
-    while offset < len(text):
-        end = text.find("\n", offset)
-        end = len(text) if end < 0 else end
-        key = _DOTENV_KEY_RE.match(text, offset)
-        if key is None or text[offset:end].lstrip().startswith("#"):
-            offset = end + 1
-        elif key[2] is None:
-            if (value := external(key[1])) is not None:
-                variables[key[1]] = value
-            offset = key.end() + 1
-        elif quoted := _QUOTED_VALUE_RE.match(text, key.end()):
-            inner = quoted[2].replace(f"\\{quoted[1]}", quoted[1])
-            if quoted[1] == '"':
-                inner = interpolate_variables(
-                    _ESCAPE_RE.sub(_decode_escape, inner), lookup, lambda _: ""
-                )
-            variables[key[1]] = inner
-            offset = quoted.end()
-        else:
-            end = text.find("\n", key.end())
-            end = len(text) if end < 0 else end
-            unquoted = text[key.end() : end].split(" #")[0].rstrip()
-            variables[key[1]] = interpolate_variables(unquoted, lookup, lambda _: "")
-            offset = end + 1
+    for line in split_env_lines(text.removeprefix("\ufeff").replace("\r\n", "\n")):
+        if not line.separator:
+            if not line.value and (inherited := external(line.name)) is not None:
+                variables[line.name] = inherited
+            continue
+        value = line.value.replace(f"\\{line.quote}", line.quote) if line.quote else line.value
+        if line.quote == '"':
+            value = _ESCAPE_RE.sub(_decode_escape, value)
+        if line.quote != "'":
+            value = interpolate_variables(value, lookup, lambda _: "")
+        variables[line.name] = value
     return variables
 
 

@@ -37,6 +37,7 @@ from reconciler.importers.yaml_loader import (
     as_mapping,
     scalar_text,
 )
+from reconciler.language.env_lines import split_env_lines
 
 DEFAULT_VOLUME_SIZE = "10Gi"
 MAX_FILES_PER_DIRECTORY = 30
@@ -675,8 +676,9 @@ def _add_file_block(service: ImportedService, path: str, target: str, mount: Com
 
 def _is_env_file_with_secrets(name: str, text: str) -> bool:
     return (name.startswith(".env") or name.endswith(".env")) and any(
-        looks_like_secret_variable(*pair)
-        for pair in re.findall(r"(?m)^(?:export )?(\w+)=(.*)", text)
+        looks_like_secret_variable(line.name, line.value)
+        for line in split_env_lines(text)
+        if line.separator
     )
 
 

@@ -13,12 +13,10 @@ from reconciler.importers.project.directory import (
     read_code,
     read_json_object,
 )
+from reconciler.language.env_lines import split_env_lines
 
 _ENV_EXAMPLE_RE = re.compile(
     r"\.?env(\.\w+)?[.-](example|sample|template|dist)|(example|sample)\.env"
-)
-_ENV_LINE_RE = re.compile(
-    r"""(?m)^[ \t]*(?:export[ \t]+)?([A-Za-z_]\w*)[ \t]*=[ \t]*["']?([^\s"']*)"""
 )
 VARIABLE_READ_PATTERN = (
     r"(?:\b(?:(?:environ|ENV|env)(?:\.\w+)?|[gG]et[eE]nv|LookupEnv|config)"
@@ -62,8 +60,10 @@ def find_declared_variables(
     """
     variables: dict[str, DeclaredVariable] = {}
     for file in (*filter(_ENV_EXAMPLE_RE.fullmatch, list_project_root(directory)), ".env"):
-        for name, value in _ENV_LINE_RE.findall(read_code(directory, file)):
-            variables.setdefault(name, DeclaredVariable(file, "" if file == ".env" else value))
+        for line in split_env_lines(read_code(directory, file)):
+            if line.separator == "=" and re.fullmatch(r"[A-Za-z_]\w*", line.name):
+                example = "" if file == ".env" else line.value
+                variables.setdefault(line.name, DeclaredVariable(file, example))
     for name in get_section(read_json_object(directory, "app.json"), "env"):
         if re.fullmatch(r"[A-Za-z_]\w*", name):
             variables.setdefault(name, DeclaredVariable("app.json"))
