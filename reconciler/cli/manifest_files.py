@@ -25,7 +25,7 @@ def read_manifest_files(paths: Sequence[str]) -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     for path in paths:
         for file in _list_manifest_files(Path(path)):
-            files[str(file)] = _read_manifest_file(file)
+            files[str(file)] = read_manifest_file(file)
     return files
 
 
@@ -37,7 +37,7 @@ def _list_manifest_files(path: Path) -> list[Path]:
                 hint=f"convert a Compose file with: mill import {path} -o {path.stem}.mill",
             )
         return [path]
-    files = sorted(file for file in path.glob("*.mill") if _is_manifest_file(file))
+    files = sorted(file for file in path.glob("*.mill") if is_manifest_file(file))
     if not files:
         location = "in the current directory" if str(path) == "." else f"in {path}"
         compose_file = next((name for name in COMPOSE_FILE_NAMES if (path / name).is_file()), None)
@@ -50,14 +50,14 @@ def _list_manifest_files(path: Path) -> list[Path]:
     return files
 
 
-def _is_manifest_file(path: Path) -> bool:
+def is_manifest_file(path: Path) -> bool:
     return path.is_file() and not (
         has_jvm_build_file_name(path.name)
-        and is_jvm_build_file(path.name, _read_manifest_file(path))
+        and is_jvm_build_file(path.name, read_manifest_file(path))
     )
 
 
-def _read_manifest_file(path: Path) -> bytes:
+def read_manifest_file(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             return transcode_to_utf8(file.read(MAX_MANIFEST_BYTES + 1))

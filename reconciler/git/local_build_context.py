@@ -49,7 +49,7 @@ class BuildContextListing:
         self._root = os.path.realpath(directory)
         self._dockerfiles = frozenset(dockerfiles)
         self._ignored = CombinedDockerignore(self._dockerfiles, self._read_ignore_file)
-        self._gitignore, self._repo_prefix, self._tracked = _load_git_ignore_state(self._root)
+        self._gitignore, self._repo_prefix, self._tracked = load_git_ignore_state(self._root)
 
     def file_change_fingerprints(self) -> list[str]:
         """Return a fingerprint line for each file in the build context, which changes whenever the
@@ -230,7 +230,7 @@ def _open_repository(directory: str) -> tuple[Repo, IgnoreFilterManager, str] | 
     return None
 
 
-def _load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:
+def load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:
     """Return git's ignore rules, the directory's prefix in its repository, and its tracked paths.
 
     Git ignores no tracked file, so a commit has such files whatever `.gitignore` says.

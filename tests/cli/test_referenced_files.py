@@ -28,7 +28,7 @@ def test_referenced_files_resolve_relative_to_the_manifest(offline: CliRunner) -
         ):
             (offline.work_dir / directory / name).parent.mkdir(parents=True, exist_ok=True)
             offline.write(directory + name, text)
-    assert offline("validate").out == "  valid: 1 service in 1 file\n"
+    assert offline("validate").out == "  valid: 2 services in 2 files\n"
     assert offline("validate", "deploy").out == "  valid: 1 service in 1 file\n"
     hashes = [
         json.loads(offline("validate", path, "--json").out)["services"]

@@ -450,6 +450,7 @@ def _build_deploy_request(
     # The cluster adds an environment's variables, and they may select files: `${var.env}.yaml`.
     defaults = _fetch_environment_variables(settings, environment) if environment else {}
     files = manifests.load_files_for_deploy_request(paths, defaults | variables)
+    manifests.warn_of_omitted_manifests(settings, paths, files)
     first_file = next(iter(files), "")  # the manifests precede the files that they refer to
     directory = os.path.basename(os.path.dirname(os.path.abspath(first_file)))
     return files, DeployOptions(

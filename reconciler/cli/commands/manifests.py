@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.manifest_files import read_manifest_files
+from reconciler.cli.manifest_files import is_manifest_file, read_manifest_files
+from reconciler.cli.manifest_tree import read_manifest_tree
 from reconciler.cli.options import F, MillCommand, pass_settings
 from reconciler.cli.output import (
     EXIT_INVALID,
@@ -24,6 +25,7 @@ from reconciler.cli.output import (
     print_error,
     print_json,
     sanitize_line,
+    warn,
 )
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, Unprocessable
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from reconciler.plan.cluster_file.read import ClusterFileReadResult
 
 
+MAX_OMITTED_MANIFESTS = 20
 _CLUSTER_BLOCK_RE = re.compile(rb"\bcluster\s*[{/]")
 
 
@@ -77,8 +80,8 @@ def validate_manifests(
 ) -> int:
     """Check manifests for errors.
 
-    Reports all errors at once, each with its file and line, also those of a cluster file. Needs no
-    cluster.
+    Reports all errors at once, each with its file and line, also those of a cluster file. Reads
+    subdirectories too, as a git source does. Needs no cluster.
 
     Arguments:
       PATH: Manifest file or directory (default: mill.mill, or else every *.mill file here)
@@ -87,50 +90,115 @@ def validate_manifests(
       mill validate
       mill validate deploy/ --var tag=v2
     """
-    from msgspec.structs import replace
-
-    from reconciler.language.read import read_manifest
+    from reconciler.cli.tree_validation import validate_tree
+    from reconciler.language.read import ManifestReadResult, read_manifest
     from reconciler.language.spec import ServiceSpec, spec_hash
 
-    collected, values = read_manifest_files((*given, *paths)), parse_manifest_variables(pairs)
-    cluster_files = _read_cluster_files(collected)
-    manifests = {name: data for name, data in collected.items() if name not in cluster_files}
-    files, lacks = read_referenced_files(manifests, values)
-    reading = read_manifest(files, values, lacks=lacks)
-    for result in cluster_files.values():
-        reading = replace(
-            reading,
-            problems=(*reading.problems, *result.problems),
-            omitted=reading.omitted + result.omitted,
+    named, nested, links = _read_files_to_validate((*given, *paths))
+    texts, values = named | nested, parse_manifest_variables(pairs)
+    file_count, cluster_files = len(texts), _read_cluster_files(texts)
+    for name in cluster_files:
+        (named if name in named else nested).pop(name)
+
+    def read(manifests: Mapping[str, bytes], variables: Mapping[str, str]) -> ManifestReadResult:
+        files, lacks = read_referenced_files(manifests, variables)
+        texts.update(files)
+        return read_manifest(files, variables, lacks=lacks)
+
+    readings, conflicts = validate_tree(named, nested, values, read)
+    results: list[ManifestReadResult | ClusterFileReadResult] = [*readings, *cluster_files.values()]
+    problems = tuple(problem for result in results for problem in result.problems)
+    for link in (*links, *_list_linked_ignore_files(named | nested, values)):
+        warn(f"{link} is a symlink, which a git source does not follow; commit a copy", settings)
+    for conflict in conflicts:
+        warn(
+            f"if one source reads all directories: {conflict.location}: {conflict.message}",
+            settings,
         )
     if settings.json:
         rows = [
             (isinstance(spec, ServiceSpec), {"name": spec.name, "hash": spec_hash(spec)})
+            for reading in readings
             for spec in reading.specs_in_source_order()
         ]
         print_json(
             {
-                "errors": reading.problems,
+                "errors": problems,
                 "services": [row for service, row in rows if service],
                 "tasks": [row for service, row in rows if not service],
             }
         )
-        return EXIT_INVALID if reading.problems else 0
-    if reading.problems:
-        raise ManifestRejectedError(
-            reading.problems, _decode_files(collected | files), reading.omitted
-        )
+        return EXIT_INVALID if problems else 0
+    if problems:
+        omitted = sum(result.omitted for result in results)
+        raise ManifestRejectedError(problems, _decode_files(texts), omitted)
     if not settings.quiet:
-        manifest = reading.manifest
-        counts = [format_count(len(manifest.services), "service")] if manifests else []
-        counts += [format_count(len(manifest.tasks), "task")] if manifest.tasks else []
-        counts += [format_count(len(manifest.alarms), "alarm")] if manifest.alarms else []
-        if manifest.log_exports:
-            counts.append(format_count(len(manifest.log_exports), "log export"))
-        counts += [format_count(len(reading.secrets), "secret")] if reading.secrets else []
+        totals = {
+            "service": sum(len(reading.manifest.services) for reading in readings),
+            "task": sum(len(reading.manifest.tasks) for reading in readings),
+            "alarm": sum(len(reading.manifest.alarms) for reading in readings),
+            "log export": sum(len(reading.manifest.log_exports) for reading in readings),
+            "secret": sum(len(reading.secrets) for reading in readings),
+        }
+        counts = [
+            format_count(total, noun)
+            for noun, total in totals.items()
+            if total or (noun == "service" and (named or nested))
+        ]
         counts += ["the cluster's settings"] if cluster_files else []
-        click.echo(f"  valid: {', '.join(counts)} in {format_count(len(collected), 'file')}")
+        click.echo(f"  valid: {', '.join(counts)} in {format_count(file_count, 'file')}")
     return 0
+
+
+def _read_files_to_validate(
+    paths: Sequence[str],
+) -> tuple[dict[str, bytes], dict[str, bytes], list[str]]:
+    """Return the files that `mill deploy` reads, those in subdirectories, and the links."""
+    named: dict[str, bytes] = {}
+    for arguments in [[path] for path in paths] or [[]]:
+        # A directory may have all of its manifests in subdirectories.
+        has_own = any(map(is_manifest_file, Path(*arguments).glob("*.mill")))
+        if has_own or not read_manifest_tree(arguments, ()).files:
+            named |= read_manifest_files(arguments)
+    files, links = read_manifest_tree(paths, named)
+    return named, {name: data for name, data in files.items() if os.path.dirname(name)}, links
+
+
+def _list_linked_ignore_files(
+    files: Mapping[str, bytes], variables: Mapping[str, str]
+) -> list[str]:
+    if not any(map(may_manifest_reference_other_files, files.values())):
+        return []
+    from reconciler.language.top_level_blocks import find_referenced_files
+    from reconciler.oci.build_context import DOCKERIGNORE, dockerfile_ignore_path
+
+    paths = {
+        os.path.normpath(os.path.join(build.path, name))
+        for build in find_referenced_files(files, variables)
+        if build.dockerfile
+        for name in (DOCKERIGNORE, dockerfile_ignore_path(build.dockerfile))
+    }
+    return sorted(filter(os.path.islink, paths))
+
+
+def warn_of_omitted_manifests(
+    settings: CliSettings, paths: Sequence[str], sent: Collection[str]
+) -> None:
+    """Name the manifests that a git source of the same directories would read as well."""
+    try:
+        files = read_manifest_tree(paths, sent).files
+    except (Malformed, OSError) as error:  # a file that is not deployed must not stop the deploy
+        warn(f"cannot list the manifests that are left out: {error}", settings)
+        return
+    names = sorted(files.keys() - _read_cluster_files(files).keys())
+    if len(names) > MAX_OMITTED_MANIFESTS:
+        names[MAX_OMITTED_MANIFESTS:] = [f"and {len(names) - MAX_OMITTED_MANIFESTS} more"]
+    if names:
+        warn(
+            f"this leaves out {', '.join(names)}, which a git source of this directory reads; "
+            "to include a file, add its path to the command",
+            settings,
+        )
 
 
 def _read_cluster_files(files: Mapping[str, bytes]) -> dict[str, ClusterFileReadResult]:

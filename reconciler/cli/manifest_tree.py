@@ -1,0 +1,78 @@
+"""Find the manifests that a git source reads below a directory, but `mill deploy` does not."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from reconciler.cli.manifest_files import is_manifest_file, read_manifest_file
+
+if TYPE_CHECKING:
+    from dulwich.ignore import IgnoreFilterManager
+
+MAX_DIRECTORIES = 50_000
+"""A source refuses a larger tree. The limit also ends the search in a home directory."""
+
+
+class ManifestTree(NamedTuple):
+    """The further manifests by path, and the links to manifests, which no source follows."""
+
+    files: dict[str, bytes]
+    links: list[str]
+
+
+def read_manifest_tree(paths: Sequence[str], known: Collection[str]) -> ManifestTree:
+    """Search those of `paths` that are directories, or else the current one, for manifests other
+    than the `known` ones.
+    """
+    tree, seen = ManifestTree({}, []), set(map(os.path.abspath, known))
+    for root in map(Path, paths or ["."]):
+        for path in _walk_committable(root):
+            if path.is_symlink():
+                if path.suffix == ".mill" or any(map(is_manifest_file, path.glob("*.mill"))):
+                    tree.links.append(str(path))
+            elif os.path.abspath(path) not in seen and is_manifest_file(path):
+                seen.add(os.path.abspath(path))
+                tree.files[str(path)] = read_manifest_file(path)
+    return tree
+
+
+def _walk_committable(root: Path) -> Iterator[Path]:
+    """Yield the `*.mill` files and the linked directories that a commit of `root` would have."""
+    if not root.is_dir():
+        return
+    is_ignored = _GitIgnoreCheck(root)
+    for parent, directories, files in islice(os.walk(root), MAX_DIRECTORIES):
+        directories[:] = [
+            name
+            for name in sorted(directories)
+            if name != ".git"
+            and not os.path.lexists(Path(parent, name, ".git"))  # a submodule
+            and not is_ignored(Path(parent, name))
+        ]
+        yield from filter(os.path.islink, (Path(parent, name) for name in directories))
+        for path in (Path(parent, name) for name in sorted(files) if name.endswith(".mill")):
+            if path.parent == root or not is_ignored(path):
+                yield path
+
+
+class _GitIgnoreCheck:
+    """Tells whether git ignores a path. The git library is slow to import, so that waits."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._state: tuple[IgnoreFilterManager, str, set[str]] | None = None
+
+    def __call__(self, path: Path) -> bool:
+        from reconciler.git.local_build_context import load_git_ignore_state
+
+        self._state = self._state or load_git_ignore_state(os.path.realpath(self._root))
+        rules, prefix, tracked = self._state
+        name, slash = path.relative_to(self._root).as_posix(), "/" if os.path.isdir(path) else ""
+        try:
+            return name not in tracked and bool(rules.is_ignored(f"{prefix}{name}{slash}"))
+        except OSError:  # git cannot read that directory either
+            return True
