@@ -387,6 +387,7 @@ class TaskRunResponse(TaskRunRow, frozen=True, kw_only=True):
     """The API response that describes one run of a task or one-off command."""
 
     index: int
+    warnings: tuple[str, ...] | UnsetType = UNSET
 
 
 class SchedulePauseRow(msgspec.Struct, frozen=True):
