@@ -104,8 +104,16 @@ async def test_ctrl_c_during_startup_imports_exits_silently() -> None:
         assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
+def test_help_starts_with_common_commands_and_names_the_others(offline: CliRunner) -> None:
+    commands = offline("--help").out.partition("Options:")[0]
+    described = [name for name, entry in COMMANDS.items() if entry[2] in commands]
+    assert "git" in described
+    assert len(described) == 15
+    assert set(COMMANDS) <= set(commands.replace(",", "").split())
+
+
 def test_help_lists_every_command(offline: CliRunner) -> None:
-    result = offline("--help")
+    result = offline("help", "--all")
     assert result.code == 0
     listed = {line.split()[0] for line in result.lines if line.startswith("  ") and line.split()}
     assert set(COMMANDS) <= listed

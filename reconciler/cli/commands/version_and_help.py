@@ -45,18 +45,20 @@ def show_versions(settings: CliSettings, client_only: bool) -> None:
 
 @click.command("help", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[COMMAND]...")
+@click.option("--all", "describes_all", is_flag=True, help="Describe all commands")
 @click.pass_context
-def show_help(context: click.Context, names: tuple[str, ...]) -> None:
+def show_help(context: click.Context, names: tuple[str, ...], describes_all: bool) -> None:
     """Show help for a command.
 
     Arguments:
-      COMMAND: Command and subcommand (default: list all commands)
+      COMMAND: Command and subcommand
 
     Examples:
-      mill help deploy
+      mill help --all
       mill help volume restore
     """
     current = context.find_root()
+    current.meta["describes_all_commands"] = describes_all
     for name in names:
         command = None
         if isinstance(current.command, click.Group):
