@@ -45,3 +45,12 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new file in memory, which child processes do not inherit."""
     return _check(_load_libc().memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
+def syncfs(directory: os.PathLike[str]) -> None:
+    """Write all pending changes of a directory's file system to its disk."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        _check(_load_libc().syncfs(descriptor))
+    finally:
+        os.close(descriptor)

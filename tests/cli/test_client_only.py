@@ -19,7 +19,7 @@ from tests.cli.conftest import CliRunner
 
 GUARDED_MODULES = {
     f"reconciler.cli.commands.{name}"
-    for name in ("node_setup", "dev", "doctor", "firewall", "buildkit")
+    for name in ("node_setup", "dev", "doctor", "firewall", "buildkit", "image_repair")
 } | {"reconciler.cli.local_agent"}
 """Modules whose functions import node code, after checking the operating system."""
 NODE_COMMANDS = [
@@ -30,6 +30,7 @@ NODE_COMMANDS = [
     "dev",
     "dev kill node-1",
     "buildkit install",
+    "images repair",
 ]
 CLIENT_COMMANDS = [
     "validate web.mill", "fmt web.mill", "import compose.yaml -o imported.mill", "status", "nodes",

@@ -25,6 +25,7 @@ import msgspec
 
 from reconciler.api.calls.images import ListImages, PruneImages
 from reconciler.cli.api_requests import run_with_client, send_call, send_call_with, split_raw_list
+from reconciler.cli.commands.image_repair import repair_local_images
 from reconciler.cli.options import MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
     format_age,
@@ -81,6 +82,9 @@ def list_images(context: click.Context) -> None:
         optional_columns=("DIGEST", "BY"),
         empty="no images yet: upload one with mill push web:v1",
     )
+
+
+list_images.add_command(repair_local_images)
 
 
 @list_images.command("prune")

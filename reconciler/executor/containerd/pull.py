@@ -13,6 +13,7 @@ import hashlib
 import secrets
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 
 import msgspec
 
@@ -52,6 +53,7 @@ from reconciler.oci.registry import (
     RegistryClient,
 )
 from reconciler.oci.registry_session import ImagePullError, PullNoticeCallback
+from reconciler.util.linux_syscalls import syncfs
 
 ClusterImageOpener = Callable[[str], AbstractAsyncContextManager[ImageSource]]
 """A function that opens an image in the cluster's own storage, given its digest."""
@@ -509,37 +511,74 @@ async def _lease_snapshot(client: ContainerdClient, lease: str, key: str) -> boo
     return await has_snapshot(client, key)  # it may have been collected before it was leased
 
 
+async def list_image_layers(client: ContainerdClient, record: ImageRecord) -> list[ImageLayer]:
+    """Return the layers of an unpacked image, lowest first."""
+    request = images.GetImageRequest(name=_record_name(record.image, record.digest))
+    config = (await client.call(grpc_methods.IMAGE_GET, request)).image.labels[_CONFIG_LABEL]
+    manifests = [record.digest]
+    while manifests:  # an index may lead to the manifests of several platforms
+        labels = await get_blob_labels(client, manifests.pop())
+        if labels.get(f"{_GC_CONTENT_LABEL}.config") == config:
+            break
+        manifests += [labels[key] for key in labels if key.startswith(f"{_GC_CONTENT_LABEL}.m.")]
+    else:
+        raise RuntimeNotFoundError("the image's manifest is missing", at=record.digest)
+    layers = []
+    for index, diff_id in enumerate(parse_image_config(await read_blob(client, config)).diff_ids):
+        digest = labels[f"{_GC_CONTENT_LABEL}.l.{index}"]
+        layers.append(ImageLayer(digest, await get_blob_size(client, digest) or 0, diff_id))
+    return layers
+
+
+@contextlib.asynccontextmanager
+async def temporary_snapshot(
+    client: ContainerdClient, lease: str, parent: str
+) -> AsyncGenerator[tuple[str, Sequence[types_pb2.Mount]], None]:
+    """Yield the key and mounts of a new snapshot, and remove it unless it was committed."""
+    key = f"{EXTRACT_PREFIX}{secrets.token_hex(6)}"
+    prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)
+    try:
+        response = await client.call_ignoring_cancellation(
+            grpc_methods.SNAPSHOT_PREPARE, prepare, lease=lease
+        )
+        yield key, response.mounts
+    finally:
+        await remove_snapshot(client, key)
+
+
+async def extract_layer(
+    client: ContainerdClient, lease: str, layer: ImageLayer, mounts: Sequence[types_pb2.Mount]
+) -> Path:
+    """Extract and verify a layer, and return the directory that holds its files."""
+    blob = types_pb2.Descriptor(media_type=_LAYER_MEDIA_TYPE, digest=layer.digest, size=layer.size)
+    apply = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
+    applied = await client.call(
+        grpc_methods.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S
+    )
+    if applied.applied.digest != layer.diff_id:
+        message = f"unpacked layer has digest {applied.applied.digest}, expected {layer.diff_id}"
+        raise LayerMismatchError(message, at=layer.digest)
+    options = dict(option.partition("=")[::2] for option in mounts[0].options)
+    return Path(options.get("upperdir", mounts[0].source))  # the lowest layer is a bind mount
+
+
 async def _unpack_layer(
     client: ContainerdClient, lease: str, layer: ImageLayer, parent: str, chain_id: str
 ) -> None:
-    key = f"{EXTRACT_PREFIX}{secrets.token_hex(6)} {chain_id}"
-    prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)
-    committed = False
-    try:
-        mounts = (
-            await client.call_ignoring_cancellation(
-                grpc_methods.SNAPSHOT_PREPARE, prepare, lease=lease
-            )
-        ).mounts
-        blob = types_pb2.Descriptor(
-            media_type=_LAYER_MEDIA_TYPE, digest=layer.digest, size=layer.size
-        )
-        apply = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
-        applied = await client.call(
-            grpc_methods.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S
-        )
-        if applied.applied.digest != layer.diff_id:
-            message = (
-                f"unpacked layer has digest {applied.applied.digest}, expected {layer.diff_id}"
-            )
-            raise LayerMismatchError(message, at=layer.digest)
+    async with temporary_snapshot(client, lease, parent) as (key, mounts):
+        directory = await extract_layer(client, lease, layer, mounts)
+        # containerd syncs the commit but not the files, which a power cut would leave empty.
+        try:
+            await asyncio.to_thread(syncfs, directory)
+        except OSError as error:
+            raise ContainerRuntimeError(
+                f"cannot write the unpacked layer to disk: {error.strerror}",
+                at=layer.digest,
+                hint="check the node's disk for I/O errors and free space",
+            ) from error
         commit = pb.CommitSnapshotRequest(snapshotter=client.snapshotter, name=chain_id, key=key)
         with contextlib.suppress(RuntimeAlreadyExistsError):
             # Another pull committed this layer first.
             await client.call_ignoring_cancellation(
                 grpc_methods.SNAPSHOT_COMMIT, commit, lease=lease
             )
-            committed = True
-    finally:
-        if not committed:
-            await remove_snapshot(client, key)

@@ -22,6 +22,8 @@ from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.fsm.state_records import HostedRepository, RefUpdate
 from reconciler.util.disposable_processes import start_disposable_process
+from reconciler.util.files import sync_directory
+from reconciler.util.linux_syscalls import syncfs
 
 PACK_CHUNK_BYTES = 256 << 10
 MAX_PACK_BYTES = 2 << 30
@@ -84,6 +86,7 @@ class RepositoryStore(msgspec.Struct):
                     f"--initial-branch={repository.head}",
                     f"--object-format={repository.object_format}",
                 )
+                await asyncio.to_thread(syncfs, git_dir)
                 self._applied_records.pop(git_dir, None)
             yield git_dir
 
@@ -95,9 +98,16 @@ class RepositoryStore(msgspec.Struct):
         applied = self._applied_records.get(git_dir)
         return applied is not None and applied.refs == repository.refs and git_dir.exists()
 
-    def mark_objects_received(self, repository: HostedRepository, objects: Iterable[str]) -> None:
+    async def mark_objects_received(
+        self, repository: HostedRepository, objects: Iterable[str]
+    ) -> None:
         """Note that git has accepted a push of `objects`, so they and their history are stored."""
+        await self._sync_pack_names(repository)
         self._pushed_objects[self.git_dir(repository)] = frozenset(objects)
+
+    async def _sync_pack_names(self, repository: HostedRepository) -> None:
+        """Make new packs survive a power cut. git syncs only their content."""
+        await asyncio.to_thread(sync_directory, self.git_dir(repository) / "objects" / "pack")
 
     def has_all_ref_targets(self, repository: HostedRepository) -> bool:
         """Return True if every object that the repository's refs point to is known to be stored on
@@ -236,6 +246,7 @@ class RepositoryStore(msgspec.Struct):
             raise GitCommandError(
                 f"incomplete transfer of repository {repository.name}: {error.what}"
             ) from error
+        await self._sync_pack_names(repository)
 
     async def collect_garbage(self, repositories: Iterable[HostedRepository]) -> None:
         """Delete the local repositories that are not in `repositories`, and repack the others when
@@ -296,6 +307,7 @@ _GIT_CONFIG = (
     "pack.threads=1",
     "pack.windowMemory=64m",
     "gc.auto=0",
+    "core.fsync=all",  # by default, a power cut can leave a ref empty
 )
 
 

@@ -134,7 +134,7 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         Raises `PushRejectedError` if another push came first, or no other node accepts a replica.
         """
         new_tips = [move.new for move in moves if move.new]
-        self.store.mark_objects_received(repository, new_tips)
+        await self.store.mark_objects_received(repository, new_tips)
         nodes = await self._replicate(repository, new_tips) if new_tips else repository.nodes
         index = await self.rpc_client.record_push(repository, moves, nodes, actor)
         log.info(

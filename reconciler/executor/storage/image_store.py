@@ -43,6 +43,7 @@ from reconciler.oci.image import (
     detect_media_type,
 )
 from reconciler.oci.registry import ImageSource, RawManifest
+from reconciler.util.files import sync_directory
 
 PUSH_LEASE_TTL_S = 48 * 3_600
 SECONDS_PER_DAY = 86_400
@@ -443,6 +444,8 @@ class PushedImageStore:
         """Create the record that protects an image, or refresh its timestamp. Return True if it was
         created.
         """
+        # containerd syncs the content of a blob, but not its name.
+        await asyncio.to_thread(sync_directory, self._blobs_dir / "sha256")
         record = images_pb2.Image(
             name=f"{_RECORD_PREFIX}{manifest.digest}",
             labels={
