@@ -7,15 +7,49 @@ from collections.abc import Iterable, Iterator
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, persistent_volumes
 from reconciler.language.backups import find_dump_engine, list_dump_omissions
-from reconciler.language.spec import ServiceSpec, Volume
+from reconciler.language.dump_obstacles import find_dump_obstacle
+from reconciler.language.host_paths import is_within_directory
+from reconciler.language.spec import LiteralTextPart, ServiceSpec, Template, Volume
 from reconciler.plan.backups import find_backup_policy
 
 
 def warn_about_incomplete_dumps(specs: Iterable[ServiceSpec]) -> Iterator[str]:
-    """Yield a warning for each volume whose backup command is known to leave something out."""
+    """Yield a warning for each volume whose dump is known to be incomplete, or not to load."""
     for spec in specs:
         for volume in persistent_volumes(spec):
             yield from warn_about_incomplete_dump(volume)
+            yield from _warn_about_load(spec, volume)
+
+
+def _warn_about_load(spec: ServiceSpec, volume: Volume) -> Iterator[str]:
+    if volume.backup is None or not volume.backup.dump:
+        return
+    settings = (
+        *(spec.entrypoint or ()),
+        *(spec.command or ()),
+        *(f"{variable.key}={_join_text(variable.value)}" for variable in spec.env),
+        *(file.data.decode(errors="replace") or _join_text(file.content) for file in spec.files),
+    )
+    others = (
+        other.path for other in spec.volumes if not is_within_directory(volume.path, other.path)
+    )
+    obstacle = find_dump_obstacle(volume.backup.dump, "\n".join(settings), others)
+    if not obstacle and "timescaledb" in spec.image:
+        obstacle = "TimescaleDB loads it only into the same version of its extension"
+    if obstacle:
+        yield (
+            f"the dump of volume {volume.name} may not load: {obstacle}; remove `dump`, "
+            "so that its files are copied"
+        )
+    if volume.backup.overrides_load and not volume.backup.check:
+        yield (
+            f"`restore_command` replaces mill's load of the dumps of volume {volume.name}, so none "
+            "is verified; add a `check`"
+        )
+
+
+def _join_text(template: Template) -> str:
+    return "".join(part.text for part in template if isinstance(part, LiteralTextPart))
 
 
 def warn_about_incomplete_dump(volume: Volume) -> Iterator[str]:
@@ -31,8 +65,8 @@ def warn_about_incomplete_dump(volume: Volume) -> Iterator[str]:
 def restore_keeps_own_passwords(
     state: State, volume: str, snapshot: str = "", from_volume: str = ""
 ) -> bool:
-    """Return True if the accounts that a volume's manifest creates will have the manifest's current
-    passwords after a restore. `snapshot` is a prefix of a backup's id, or "" for the newest.
+    """Return True if a restore keeps the passwords that changed in the volume's manifest since the
+    backup. `snapshot` is a prefix of a backup's id, or "" for the newest.
 
     A pg_dump holds no accounts. Other commands' backups keep their passwords if mill cannot log in.
     """

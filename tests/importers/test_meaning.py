@@ -247,7 +247,7 @@ def test_every_volume_but_a_cache_gets_one_backup() -> None:
         for spec in by_name.values()
         for volume in spec.volumes
     } == {
-        "/var/lib/postgresql/data": "postgres",
+        "/var/lib/postgresql/data": "",
         "/up": None,
         "/srv/up": "",
         "/app/cache": None,

@@ -4,17 +4,41 @@ from __future__ import annotations
 
 import re
 
+from reconciler.importers.compose.image_server import read_server_settings
 from reconciler.importers.compose.mounts import persistent_volumes
-from reconciler.importers.known_images import image_base_name, image_data_dir
+from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock, OutputValue
+from reconciler.language.dump_obstacles import find_dump_obstacle
 
 NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
-_MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")
+_PROVEN_IMAGES = {
+    "postgres": "postgres",
+    "postgis/postgis": "postgres",
+    "pgvector/pgvector": "postgres",
+    "mariadb": "mariadb",
+    "mysql": "mysql",
+    "mongo": "mongodb",
+}
+"""The `dump` of each image that has a row in tests/proof/databases.py."""
+_REGISTRY_RE = re.compile(r"^(.*/)?library/|^([^/]*[.:][^/]*|localhost)/")
+_OLD_VERSION_RE = re.compile(r"(mariadb:(5|10\.[0-3])|mysql:5|mongo:[23]|postgres:[89])\b")
+_UNPROVEN_MODE_RE = re.compile(
+    r"(?im)^[^#\n]*(wsrep|group[-_]replication|_MASTER_HOST=|pg_basebackup|primary_conninfo"
+    r"|require(TLS|SSL)|skip[-_]grant[-_]tables|[-_ ]read[-_]only\b)"
+)
+_MONGODB_CONFIG_RE = re.compile(r"(^|\s)(--config|-f)\b")
+_DATABASE_PORTS = (5432, 3306, 27017)
 _MYSQL_ROOT_VARIABLES = (
     *("MARIADB_ROOT_PASSWORD", "MARIADB_ROOT_PASSWORD_FILE", "MARIADB_ALLOW_EMPTY_ROOT_PASSWORD"),
     *("MYSQL_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD_FILE", "MYSQL_ALLOW_EMPTY_PASSWORD"),
 )
-_DATABASE_DATA_DIRS = ("/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/home/postgres")
+_DATABASE_DATA_DIRS = (
+    "/var/lib/postgresql",
+    "/var/lib/mysql",
+    "/data/db",
+    "/home/postgres",
+    "/bitnami/",
+)
 _CACHE_PATH_RE = re.compile(
     r"/[._]?(\w+[-_])?(caches?|tmp|temp|node_modules)$|^/(var/)?(cache|run)(/|$)|/\.cache/"
 )
@@ -23,8 +47,8 @@ _CACHE_PATH_RE = re.compile(
 def add_backups(services: list[ImportedService]) -> None:
     """Add one `backup` block for each persistent volume that is not a cache.
 
-    A known database is dumped. Any other volume's files are copied, which is consistent because
-    mill pauses the containers for it.
+    A database is dumped if its image and mode are proven. Any other volume's files are copied,
+    which is consistent because mill pauses the containers for it.
     """
     mounts: dict[str, list[tuple[ImportedService, ManifestOutputBlock]]] = {}
     for service in services:
@@ -36,11 +60,11 @@ def add_backups(services: list[ImportedService]) -> None:
             key=lambda user: (
                 user[0].is_task,
                 "read_only" in user[1].attributes,
-                not _dump_settings(*user),
+                not _holds_database(*user),
             ),
         )
-        dump = _dump_settings(service, volume)
-        if not dump and _is_cache(service, volume):
+        is_database = _holds_database(service, volume)
+        if not is_database and _is_cache(service, volume):
             volume.add_comment("No backup, because this looks like a cache.")
             volume.attributes["backup"] = False
         elif service.is_task:
@@ -54,6 +78,7 @@ def add_backups(services: list[ImportedService]) -> None:
                 "schedule": NIGHTLY_BACKUP_SCHEDULE,
                 "keep": BACKUP_RETENTION_COUNT,
             }
+            dump = _choose_dump(service, volume) if is_database else {}
             volume.blocks.append(ManifestOutputBlock("backup", attributes=schedule | dump))
 
 
@@ -64,24 +89,37 @@ def _is_cache(service: ImportedService, volume: ManifestOutputBlock) -> bool:
     )
 
 
-def _dump_settings(service: ImportedService, volume: ManifestOutputBlock) -> dict[str, OutputValue]:
-    """Return the attributes that dump the database in a volume, or {} to copy its files."""
+def _holds_database(service: ImportedService, volume: ManifestOutputBlock) -> bool:
     env, path = service.env, f"{volume.attributes['path']}/"
-    image = image_base_name(service.base)
-    holds_data = (
-        f"{env['PGDATA']}/".startswith(path)
-        if env.get("PGDATA") and service.known.program == "postgres"
-        else path.startswith(_DATABASE_DATA_DIRS)
+    if service.runs_image_server == "no":
+        return False
+    if env.get("PGDATA") and service.known.program == "postgres":
+        return f"{env['PGDATA']}/".startswith(path)
+    is_server = service.known.port in _DATABASE_PORTS or "mongo" in image_base_name(service.base)
+    return is_server and path.startswith(_DATABASE_DATA_DIRS)
+
+
+def _choose_dump(service: ImportedService, volume: ManifestOutputBlock) -> dict[str, OutputValue]:
+    """Return the attributes that dump a database, or add a TODO about the copy of its files."""
+    image = _REGISTRY_RE.sub("", service.base)
+    engine = _PROVEN_IMAGES.get(re.split("[:@]", image)[0], "")
+    settings = read_server_settings(service)
+    others = (
+        str(item.attributes["path"]) for item in persistent_volumes(service) if item != volume
     )
-    if not holds_data or service.runs_image_server == "no":
-        return {}
-    if service.known.program == "postgres":
-        # Other images than the official ones may have other variables for the administrator.
-        is_known = image_data_dir(service.base) or any(key.startswith("POSTGRES_") for key in env)
-        return {"dump": "postgres"} if is_known else {}
-    has_known_password = any(env.get(name) for name in _MYSQL_ROOT_VARIABLES) and not any(
-        name.endswith("_RANDOM_ROOT_PASSWORD") for name in env
+    reason = find_dump_obstacle(engine, settings, others)
+    if not engine or _OLD_VERSION_RE.match(image) or service.get_yaml_node("build") is not None:
+        reason = reason or "`dump` is not tested with this image"
+    elif _UNPROVEN_MODE_RE.search(settings) or (
+        engine == "mongodb" and _MONGODB_CONFIG_RE.search(settings)
+    ):
+        reason = reason or "`dump` is not tested with these settings"
+    elif engine in ("mariadb", "mysql") and not any(map(service.env.get, _MYSQL_ROOT_VARIABLES)):
+        reason = reason or "mill cannot log in without the root password"
+    if not reason:
+        return {"dump": engine}
+    volume.add_todo(
+        f"this database is backed up as a copy of its files, because {reason}. Each backup pauses "
+        "it, and fails if the pause would exceed 30 seconds, so choose a quiet time."
     )
-    if _MYSQL_IMAGE_RE.fullmatch(image) and has_known_password:
-        return {"dump": "mariadb" if image == "mariadb" else "mysql"}
-    return {"dump": "mongodb"} if image == "mongo" else {}
+    return {}

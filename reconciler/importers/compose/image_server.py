@@ -162,6 +162,13 @@ def find_configured_ports(service: ImportedService) -> list[int]:
     return [int(text) for text in texts if text.isdecimal() and 0 < int(text) < 65536]
 
 
+def read_server_settings(service: ImportedService) -> str:
+    """Return the server's command, its variables as NAME=VALUE, and its configuration files."""
+    variables = (f"{name}={value}" for name, value in service.env.items())
+    files = filter(None, _read_config_files(service).values())
+    return "\n".join((_read_command(service), *variables, *files))
+
+
 def find_unreadable_config(service: ImportedService) -> str:
     """Return the path of a configuration file that may set the port but cannot be read, or ""."""
     return next(
