@@ -11,6 +11,9 @@ from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 
 Severity = Literal["now", "failed", "soon"]
 SEVERITY_RANK: dict[Severity, int] = {"now": 0, "failed": 1, "soon": 2}
+FaultScope = Literal["", "node", "traffic"]
+"""The workloads that a machine's fault can break: none, those on its node, or also any other that
+receives or sends requests."""
 
 
 class Alarm(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +38,14 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     line: str = ""
     part: str = ""
     headline: str = ""
+    scope: FaultScope = ""
+    suspect: str = ""
+    """A fault that may explain this alarm, but has ended or began long before it."""
+    failed_ms: int | None = None
+    """For an alarm that outlasts its failure: the time of the last failure, or 0 if the newest
+    evidence shows none."""
+    is_planned: bool = False
+    """The outage is the expected pause of a move or a drain."""
 
     @property
     def id(self) -> str:
@@ -54,6 +65,8 @@ def make_alarm(
     hint: str = "",
     line: str = "",
     headline: str = "",
+    scope: FaultScope = "",
+    failed_ms: int | None = None,
 ) -> Alarm:
     """Create an alarm whose summary is also its only line in `mill status`."""
     return Alarm(
@@ -68,6 +81,8 @@ def make_alarm(
         hint=hint,
         line=line,
         headline=headline,
+        scope=scope,
+        failed_ms=failed_ms,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
@@ -15,7 +16,9 @@ from reconciler.plan.releases.migrations import (
 from reconciler.util.containment import contain
 
 
-def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Iterator[Alarm]:
+def evaluate_http_error_alarms(
+    state: State, observed: AlarmEvaluationInputs, services: Collection[Alarm]
+) -> Iterator[Alarm]:
     """Yield an alarm for each recorded episode of HTTP errors.
 
     `services` are the alarms about services. An outage of the service or of a dependency explains
@@ -34,6 +37,7 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
             hosts = list(dict.fromkeys(route.host for route in spec.routes))
             share = f"{episode.errors / episode.requests:.0%}"
             paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
+            samples = observed.http_failed_ms
             yield make_alarm(
                 AlarmKind.ERRORS,
                 name,
@@ -45,18 +49,26 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
                     (down[other] for other in (name, *spec.depends_on) if other in down), ""
                 ),
                 who=f"clients of {format_name_list(hosts)}",
-                hint=f"check its logs{', and the services that it waits for' * episode.has_hangs}; "
-                + _advise_on_last_change(state, name),
+                hint=_advise(state, name, episode, (samples or {}).get(name) == 0),
+                failed_ms=None if samples is None else samples.get(name, 0),
                 line=f"mill logs {name}",
                 headline=f"{name} is failing {share} of its requests",
             )
 
 
-def _advise_on_last_change(state: State, service: str) -> str:
+def _advise(state: State, service: str, episode: HttpErrorEpisode, is_recovering: bool) -> str:
+    """Return the hint. It suggests a rollback only if the errors began after the last deploy."""
+    if is_recovering:
+        return "its latest requests succeeded; the alarm ends once enough have"
+    hint = f"check its logs{', and the services that it waits for' * episode.has_hangs}"
     failed = list_unreleased_migration_deploys(state, state.services[service].owner)
     if warnings := list_migration_warnings(failed):
-        return f"{'; '.join(warnings)}: if that caused the errors, only a fix helps"
-    return "if the last change caused the errors, roll it back"
+        return f"{hint}; {'; '.join(warnings)}: if that caused the errors, only a fix helps"
+    revision = state.live_revision(service)
+    deploy = state.deploys.get(revision.deploy) if revision else None
+    if deploy is None or deploy.started_ms > episode.since_ms:
+        return hint
+    return f"{hint}; if the last change caused the errors, roll it back"
 
 
 def _was_reverted(state: State, service: str, episode: HttpErrorEpisode) -> bool:

@@ -67,6 +67,8 @@ class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
     delivery_errors: Mapping[str, str] = {}
     separate_machines: bool = False
     leader: str = ""
+    http_failed_ms: Mapping[str, int] | None = None
+    """By service: the time of its newest sample of responses if that failed, and otherwise 0."""
 
 
 def collect_log_export_reports(

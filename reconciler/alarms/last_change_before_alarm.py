@@ -34,7 +34,7 @@ def find_last_change_before_each_alarm(
         alarm
         for alarm in alarms
         if alarm.since_ms
-        and not alarm.cause
+        and not (alarm.cause or alarm.suspect)
         and alarm.severity != "soon"
         and not get_alarm_traits(alarm.kind).names_change
     ][:MAX_ANNOTATED_ALARMS]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 
-from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.alarm import Alarm, FaultScope, format_name_list, make_alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
@@ -22,10 +22,11 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
     yield from _packet_size_alarms(observed)
     for name, health in sorted(observed.nodes.items()):
         with contain("node", name):
-            if health.lag is None or name not in state.nodes or health.log_error:
+            if health.lag is None or name not in state.nodes:
                 continue
             port = state.nodes[name].log.rpartition(":")[2]
             causes = (alarm.id for alarm in closed if alarm.subject == name and port in alarm.what)
+            cause = f"{AlarmKind.LOG}:{name}" if health.log_error else next(causes, "")
             yield make_alarm(
                 AlarmKind.LAG,
                 name,
@@ -33,7 +34,8 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
                 f"{name}: {health.lag.description}, so it may route requests to containers that "
                 "have stopped",
                 since_ms=health.lag.since_ms,
-                cause=next(causes, "") if health.lag.is_log else "",
+                cause=cause if health.lag.is_log else "",
+                scope="traffic",
                 hint=f"check that TCP {port} is open between {name} and the other nodes, and that "
                 "its disk responds"
                 if health.lag.is_log
@@ -93,14 +95,18 @@ def _packet_size_alarms(observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
         "lower the MTU on each of these machines, also in its network configuration; the tunnels "
         "adopt it within 30 s",
         line,
+        "traffic",
     )
 
 
-def _link_alarm(name: str, part: str, summary: str, hint: str, line: str = "") -> Alarm:
+def _link_alarm(
+    name: str, part: str, summary: str, hint: str, line: str = "", scope: FaultScope = ""
+) -> Alarm:
     return Alarm(
         kind=AlarmKind.LINK,
         subject=name,
         part=part,
+        scope=scope,
         severity="failed",
         what=summary,
         told=(f"{summary}; lower the MTU of these machines: {line}" if line else summary,),

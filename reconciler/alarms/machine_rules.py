@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.alarm import Alarm, FaultScope, format_name_list, make_alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.link_rules import list_nodes_that_reach
 from reconciler.alarms.resource_rules import evaluate_resource_alarms
+from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.events import ClusterEventData
@@ -21,6 +22,15 @@ from reconciler.util.containment import contain
 
 CLOCK_SKEW_THRESHOLD_MS = 10_000
 """The clock skew that raises an alarm. A smaller difference may only be a delayed heartbeat."""
+JOIN_GRACE_MS = 120_000
+"""How long the agent of a new node may take to start."""
+_SCOPES_BY_CHECK: dict[str, FaultScope] = {
+    "tunnel": "traffic",
+    "visitors": "",
+    "port": "",
+    "clock": "",
+}
+"""By the first word of a host check's name. Any other check affects the workloads of its node."""
 
 
 def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
@@ -38,6 +48,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     "failed",
                     f"{name}: cannot write its Raft log: {report.log_error}",
                     hint="repair the disk or free up space; the node then recovers automatically",
+                    scope="node",
                 )
             if report.runtime_error:
                 yield make_alarm(
@@ -48,6 +59,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     f"{report.runtime_error}",
                     since_ms=_fault_since_ms(state, name),
                     hint="check containerd on that node",
+                    scope="node",
                 )
             if report.faults:
                 lines = tuple(f"{name}: {fault}" for fault in report.faults)
@@ -55,6 +67,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     kind=AlarmKind.MACHINE,
                     subject=name,
                     severity="failed",
+                    scope="node",
                     what=lines[0],
                     told=lines,
                 )
@@ -113,7 +126,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
 def _is_fault_relevant(state: State, observed: AlarmEvaluationInputs, fault: MachineFault) -> bool:
     """Return whether a failed host check deserves an alarm.
 
-    A closed port may not matter: client traffic can be directed to other nodes on purpose.
+    Agents up to 0.12.0 report closed ingress ports as `visitors`, even if they were never used.
     """
     if fault.name == "peers":
         return len(state.nodes) > 1
@@ -133,6 +146,7 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
         kind=AlarmKind.MACHINE,
         subject=name,
         part=fault.name,
+        scope=_SCOPES_BY_CHECK.get(fault.name.partition("-")[0], "node"),
         severity="failed",
         what=summary,
         told=(f"{summary}: {fault.line}" if fault.line else summary,),
@@ -156,10 +170,14 @@ def version_skew_warnings(state: State) -> Iterator[str]:
         )
 
 
-def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+def evaluate_node_alarms(
+    state: State, observed: AlarmEvaluationInputs, now_ms: int
+) -> Iterator[Alarm]:
     for name in sorted(state.nodes):
         with contain("node", name):
             node = state.nodes[name]
+            if _is_joining(state, node, now_ms):
+                continue
             if node.status == "down":
                 connection_error = (
                     observed.nodes[name].connection_error if name in observed.nodes else ""
@@ -178,6 +196,7 @@ def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
                     "failed",
                     f"the edge of {name} cannot apply the routes: {error}",
                     cause=f"machine:{name}:{ports[0]}" if ports else "",
+                    scope="" if ports else "traffic",
                 )
     voters = [
         node
@@ -201,6 +220,15 @@ def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
         )
 
 
+def _is_joining(state: State, node: Node, now_ms: int) -> bool:
+    """Return True for a node that has just joined, and counts as down until its first heartbeat."""
+    if node.status != "down" or now_ms - node.since_ms >= JOIN_GRACE_MS:
+        return False
+    notes = list_recent_notes(state, node.since_ms)
+    kinds = {note.kind for _, note in notes if note.subject == node.name}
+    return "node_joined" in kinds and "node_down" not in kinds
+
+
 def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluationInputs) -> Alarm:
     """Create the alarm for a node that is down. It does not suggest removing the node while another
     node reaches its machine.
@@ -222,6 +250,7 @@ def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluatio
         )
     return Alarm(
         kind=AlarmKind.NODE,
+        scope="node",
         subject=name,
         severity="failed",
         since_ms=node.since_ms,

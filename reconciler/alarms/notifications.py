@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, group_by_root_cause
+from reconciler.alarms.incident_memory import INCIDENT_WINDOW_MS
 from reconciler.alarms.rollback_announcements import RollbackAnnouncement
 from reconciler.fsm.state_records import SentNotification
 from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
@@ -30,6 +31,8 @@ MIN_RECOVERY_S = 60.0
 """Limits the notifications about a flapping alarm. From its third outage, an outage is announced
 only if it, or the recovery before it, has lasted this long.
 """
+AFTERMATH_MS = 20_000
+"""A failure that is counted this soon after its cause has ended may have happened before that."""
 MAX_CAUSES, MAX_SYMPTOMS = 10, 5
 """Limits for one notification; further causes and symptoms are only counted."""
 MAX_RESOLVED = 100
@@ -96,9 +99,21 @@ class AlarmFirstAndLastSeen(msgspec.Struct):
     last_s: float
     first_ms: int = 0
     outage: ObservedOutage | None = None
+    alarm: Alarm | None = None
+    """The alarm as it last was. It has had that severity since `severity_s`."""
+    severity_s: float = -math.inf
+    explained_s: float = -math.inf
+    explained_ms: int = 0
+    """When it last was planned, or a symptom of the alarm `explained_by`."""
+    explained_by: str = ""
+    absent_s: float = 0.0
+    """How long it has been absent since then, or since `first_s`."""
+    is_absent: bool = False
 
-    def observe(self, alarm: Alarm | None, now_s: float, now_ms: int) -> None:
-        """Record the alarm as it is now, or None if it is absent."""
+    def observe(self, alarm: Alarm | None, now_s: float, now_ms: int, root: str = "") -> None:
+        """Record the alarm as it is now, or None if it is absent. `root` is its root cause."""
+        if alarm is not None and self.alarm is None and now_s - self.first_s < AFTERMATH_MS / 1000:
+            self.first_s = self.last_s = now_s  # A new leader has only now received the report.
         outage = self.outage
         if alarm is not None and _may_affect_users(alarm):
             if outage is None and self.first_s == now_s:
@@ -112,7 +127,15 @@ class AlarmFirstAndLastSeen(msgspec.Struct):
         elif outage is not None and outage.end_s is None:
             self.outage = outage._replace(end_s=now_s)
         if alarm is not None:
-            self.last_s = now_s
+            if self.is_absent:
+                self.absent_s += now_s - self.last_s
+            if self.alarm is None or self.alarm.severity != alarm.severity:
+                self.severity_s = now_s
+            if alarm.cause or alarm.is_planned:
+                self.explained_s, self.explained_ms, self.explained_by = now_s, now_ms, root
+                self.absent_s = 0.0
+            self.alarm, self.last_s = alarm, now_s
+        self.is_absent = alarm is None
 
 
 def build_due_notification(
@@ -132,7 +155,7 @@ def build_due_notification(
     """Return the notification of new and resolved alarms that should be sent to `receiver` now, or
     None.
 
-    An alarm is included only after it has lasted for `notify_delay_s`, so that its symptoms can be
+    An alarm is included only after `notify_delay_s` as a root cause, so that its symptoms can be
     reported in the same notification. Each of `rollbacks` is included once, in place of its alarm.
     """
     active_alarms, silences = list(active_alarms), frozenset(silenced)
@@ -163,11 +186,13 @@ def build_due_notification(
         root = group[0]
         previous = previous_records.get(root.id)
         if (
-            not _is_subscribed(root, spec)
+            not any(_is_subscribed(a, spec) for a in group if a is root or a.severity == "now")
             or any(item.alarm.id == root.id for item in unannounced)
             or is_alarm_silenced(root, silences)
             or root.id == f"message:{receiver}"
-            or now_s - observations[root.id].first_s < notify_delay_s
+            or not _has_lasted(group, observations[root.id], now_s, notify_delay_s)
+            or _only_outlasts_failure(group, observations[root.id], previous_records)
+            or _repeats_machine_fault(group, observations, previous_records, now_s, notify_delay_s)
         ):
             continue
         is_new_outage = previous is not None and _is_new_outage(
@@ -178,7 +203,10 @@ def build_due_notification(
             previous
             and not previous.resolved_ms
             and not is_new_outage
-            and SEVERITY_RANK[root.severity] >= SEVERITY_RANK[previous.severity]  # type: ignore[index]
+            and (
+                SEVERITY_RANK[root.severity] >= SEVERITY_RANK[previous.severity]  # type: ignore[index]
+                or now_s - observations[root.id].severity_s < notify_delay_s
+            )
         ):
             continue
         is_recurrence = is_new_outage or (
@@ -219,6 +247,68 @@ def build_due_notification(
         told=(*records, *resolved_records),
         occurrence=tuple(occurrence),
     )
+
+
+def _has_lasted(
+    group: Sequence[Alarm], seen: AlarmFirstAndLastSeen, now_s: float, delay_s: float
+) -> bool:
+    """Return True if the group's first alarm has been a root cause for `delay_s` in all.
+
+    The gaps of a flapping cause count too while requests fail, because it keeps the alarm about
+    those requests from being sent.
+    """
+    has_errors = any(alarm.kind == AlarmKind.ERRORS and alarm.failed_ms for alarm in group[1:])
+    absent_s = 0.0 if has_errors else seen.absent_s
+    return now_s - max(seen.first_s, seen.explained_s) - absent_s >= delay_s
+
+
+def _only_outlasts_failure(
+    group: Sequence[Alarm], seen: AlarmFirstAndLastSeen, records: Mapping[str, SentNotification]
+) -> bool:
+    """Return True if the group is recovering, or nothing has failed since its cause ended."""
+    times_ms = [alarm.failed_ms for alarm in group if alarm.failed_ms is not None]
+    if len(times_ms) < len(group):
+        return False
+    if group[0].kind not in (AlarmKind.ERRORS, AlarmKind.RESTARTS, AlarmKind.SOURCE):
+        # Work that was not done is worth a message, unless its cause has had one.
+        cause = records.get(seen.explained_by)
+        if cause is None or 0 < cause.resolved_ms < seen.explained_ms:
+            return False
+    return max(times_ms) <= seen.explained_ms + AFTERMATH_MS
+
+
+def _repeats_machine_fault(
+    group: Sequence[Alarm],
+    observations: Mapping[str, AlarmFirstAndLastSeen],
+    records: Mapping[str, SentNotification],
+    now_s: float,
+    delay_s: float,
+) -> bool:
+    """Return True if another alarm about the same fault was sent, with at least this severity.
+
+    A failing disk raises several alarms on one node, and a name server the same alarm on several
+    nodes, each after its own delay.
+    """
+    root = group[0]
+    if root.kind == AlarmKind.NODE or not get_alarm_traits(root.kind).in_doctor:
+        return False
+    for name, record in records.items():
+        seen = observations.get(name)
+        if name == root.id or record.resolved_ms or seen is None or seen.alarm is None:
+            continue
+        other = seen.alarm
+        is_same_node = (
+            other.subject == root.subject and other.scope and (root.scope or other in group)
+        )
+        is_same_check = root.scope and root.part and root.part == other.part
+        if (
+            (is_same_node or is_same_check)
+            and record.severity in (root.severity, "now")
+            and now_s - seen.last_s <= delay_s
+            and observations[root.id].severity_s - seen.severity_s <= INCIDENT_WINDOW_MS / 1000
+        ):
+            return True
+    return False
 
 
 def _may_affect_users(alarm: Alarm) -> bool:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from reconciler.alarms.alarm import Alarm, Severity, format_name_list
+from reconciler.alarms.alarm import Alarm, FaultScope, Severity, format_name_list
 from reconciler.executor.rpc import resource_usage as names
 from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.executor.rpc.resource_usage import (
@@ -109,7 +109,13 @@ def disk_alarm_part(file_system: FileSystemUsage) -> str:
 
 
 def _make_alarm(
-    kind: AlarmKind, node: str, part: str, severity: Severity, text: str, advice: _Advice
+    kind: AlarmKind,
+    node: str,
+    part: str,
+    severity: Severity,
+    text: str,
+    advice: _Advice,
+    scope: FaultScope = "",
 ) -> Alarm:
     summary = f"{node}: {text}"
     return Alarm(
@@ -121,6 +127,7 @@ def _make_alarm(
         told=(summary,),
         hint=advice.hint,
         line=advice.line,
+        scope=scope,
     )
 
 
@@ -255,6 +262,7 @@ def _limit_alarm(state: State, node: str, limit: KernelLimitUsage) -> Alarm:
         _Advice(f"restart the largest user, or raise the limit on {node}: {limit.line}", restart)
         if restart
         else _Advice(f"raise the limit on {node}", limit.line),
+        "node" if limit.is_reached and limit.name != "files-mill" else "",
     )
 
 

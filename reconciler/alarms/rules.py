@@ -1,4 +1,4 @@
-"""Derive the active alarms from the cluster's state and the agents' reports. Pure.
+"""Derive the active alarms from the cluster's state and the agents' reports.
 
 `mill status`, `/v1/alarms`, the web UI and notifications all use this one list.
 """
@@ -19,6 +19,7 @@ from reconciler.alarms.deploy_rules import (
 from reconciler.alarms.drift_rules import evaluate_drift_alarm
 from reconciler.alarms.expiry_rules import evaluate_clock_alarms, evaluate_expiry_alarms
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
+from reconciler.alarms.incident_memory import IncidentMemory
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
 from reconciler.alarms.link_rules import evaluate_link_alarms
@@ -58,10 +59,10 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "addresses": lambda c: evaluate_address_alarms(c.state),
     "clock": lambda c: evaluate_clock_alarms(c.state, c.now_ms),
     "links": lambda c: evaluate_link_alarms(c.state, c.observed),
-    "nodes": lambda c: evaluate_node_alarms(c.state, c.observed),
+    "nodes": lambda c: evaluate_node_alarms(c.state, c.observed, c.now_ms),
     "rollbacks": lambda c: evaluate_rollback_alarms(c.state, c.now_ms),
     "services": lambda c: evaluate_service_alarms(c.state, c.now_ms),
-    "errors": lambda c: evaluate_http_error_alarms(c.state, c.earlier),
+    "errors": lambda c: evaluate_http_error_alarms(c.state, c.observed, c.earlier),
     "tasks": lambda c: evaluate_task_alarms(c.state),
     "secrets": lambda c: evaluate_secret_alarms(c.state),
     "sources": lambda c: evaluate_git_source_alarms(c.state, c.now_ms),
@@ -83,11 +84,12 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
 
 
 def evaluate_alarms(
-    state: State, observed: AlarmEvaluationInputs, now_ms: int
+    state: State, observed: AlarmEvaluationInputs, now_ms: int, memory: IncidentMemory | None = None
 ) -> tuple[Alarm, ...]:
     """Return all active alarms, machine alarms first. A failing rule or item is one of them.
 
-    The ids are unique, and every `cause` refers to an alarm in the result.
+    The ids are unique, and every `cause` refers to an alarm in the result. `memory` is updated;
+    without it, all alarms count as having begun together.
     """
     alarms: list[Alarm] = []
     tracker = FailureTracker(FakeClock(0))  # one evaluation cannot tell when a failure began
@@ -95,7 +97,7 @@ def evaluate_alarms(
         with tracker.track(f"alarm rule {name}"), contain("", ""):
             alarms.extend(rule(RuleContext(state, observed, now_ms, tuple(alarms))))
     with tracker.track("alarm rule causes"), contain("", ""):
-        alarms = link_to_lower_causes(state, observed, alarms)
+        alarms = link_to_lower_causes(state, observed, alarms, memory or IncidentMemory(), now_ms)
     failures = [
         *((node, item) for node, health in observed.nodes.items() for item in health.failures),
         *(("", FailureReport(*item)) for item in tracker.list_failures(only_lasting=False)),

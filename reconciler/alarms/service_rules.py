@@ -9,7 +9,13 @@ import msgspec
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES, PLANNED_EXIT_REASON, Allocation, Service
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    PLANNED_EXIT_REASON,
+    Allocation,
+    Service,
+    persistent_volumes,
+)
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec
 from reconciler.language.value_formatting import format_approximate_size
@@ -52,6 +58,7 @@ class _FailureHistory(msgspec.Struct):
     process_limit_ms: int = 0
     alloc: str = ""
     restart_reason: str = ""
+    restarted_ms: int = 0
 
 
 def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
@@ -122,6 +129,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{name} keeps restarting: {history.restart_reason}",
                     since_ms=history.since_ms,
+                    failed_ms=history.restarted_ms,
                     cause=cause,
                     hint=_describe_healing(spec, live),
                     line=f"mill logs {history.alloc} --previous",
@@ -188,6 +196,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 hint=hint or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
+                is_planned=_is_relocating(state, spec, allocs, now_ms),
             )
 
 
@@ -268,6 +277,28 @@ def _count_planned_gaps(
     )
 
 
+def _is_relocating(state: State, spec: ServiceSpec, allocs: list[Allocation], now_ms: int) -> bool:
+    """Return True while a move or a drain pauses the service, and has not gone wrong.
+
+    A move that stalls fails by itself. The start on the new node gets the health deadline.
+    """
+    volumes = [state.volumes[v.name] for v in persistent_volumes(spec) if v.name in state.volumes]
+    if any(volume.move for volume in volumes):
+        return True
+    if any(alloc.restarts for alloc in allocs if alloc.status in ("starting", "running")):
+        return False
+    draining = {name for name, node in state.nodes.items() if node.status == "draining"}
+    left_ms = [
+        *(copy.since_ms for volume in volumes for copy in volume.copies if copy.reason == "moved"),
+        *(
+            alloc.ended_ms or now_ms
+            for alloc in allocs
+            if alloc.node in draining and alloc.status in ("stopping", "stopped")
+        ),
+    ]
+    return any(now_ms - at_ms < spec.health.deadline_ms for at_ms in left_ms)
+
+
 def _missing_replicas_alarm(
     name: str,
     spec: ServiceSpec,
@@ -280,6 +311,7 @@ def _missing_replicas_alarm(
     hint: str,
     unhealthy_reason: str,
     since_ms: int,
+    is_planned: bool,
 ) -> Alarm:
     """Create the alarm for a service that has too few healthy replicas.
 
@@ -300,6 +332,7 @@ def _missing_replicas_alarm(
         what=f"{summary}: {detail}" if detail else summary,
         told=(count_line, waiting_line) if waiting_line else (count_line,),
         since_ms=since_ms,
+        is_planned=is_planned,
         cause=cause,
         who="" if healthy else _describe_outage_impact(name, spec, state),
         hint=hint,
@@ -390,6 +423,7 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
             continue
         if not history.alloc:
             history.alloc, history.restart_reason = alloc.id, note.message
+            history.restarted_ms = at_ms
         if at_ms > now_ms - CRASH_LOOP_WINDOW_MS:
             history.restarts, history.since_ms = history.restarts + 1, at_ms
     return histories

@@ -112,6 +112,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         since_ms=since_ms,
         what=f"{summary}: {reason}",
         told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
+        failed_ms=0 if source.status == "deploying" else None,
         who=describe_impact_of_failure(state, source),
         headline=f"new commits of {name} are not being deployed",
         line=step.command if step else _suggest_command(state, source),

@@ -35,6 +35,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     subject=name,
                     severity="failed",
                     since_ms=failed.ended_ms,
+                    failed_ms=failed.ended_ms,
                     what=f"task {name} failed: {failed.reason}",
                     told=(
                         f"task {name} failed at {format_rfc3339(failed.ended_ms)}: {failed.reason}",
@@ -62,6 +63,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     f"task {name} was not started when it was due: "
                     f"{format_stored_reason_for_display(task.missed_reason)}",
                     since_ms=task.missed_ms,
+                    failed_ms=task.missed_ms,
                     hint="run it manually if it is still needed",
                     line=f"mill run {name}",
                 )

@@ -957,6 +957,9 @@ class NodeServer:
                 self.members.is_voter,
                 partial(list_failure_reports, self.failures),
             ),
+            get_http_failed_ms=lambda: (
+                self.leadership.agents.http_failed_ms if self.leadership.agents else None
+            ),
             nodes=NodeOperations(
                 self.ledger,
                 self.members.wait_until_not_member,

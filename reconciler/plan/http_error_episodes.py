@@ -95,15 +95,15 @@ def decide_episode(
 def _detect_episode(
     history: ResponseHistory, limit_percent: int, now_ms: int
 ) -> HttpErrorEpisode | None:
-    if not history.samples or not _exceeds(history.samples[-1].counts, limit_percent):
+    if not history.samples or not exceeds_limit(history.samples[-1].counts, limit_percent):
         return None
     for window_ms in WINDOWS_MS:
         samples = _select_recent(history.samples, now_ms - window_ms)
-        failing = [sample for sample in samples if _exceeds(sample.counts, limit_percent)]
+        failing = [sample for sample in samples if exceeds_limit(sample.counts, limit_percent)]
         if len(failing) < MIN_FAILING_SAMPLES:
             continue
         total = merge_response_counts(sample.counts for sample in samples)
-        if total.errors >= MIN_ERRORS and _exceeds(total, limit_percent):
+        if total.errors >= MIN_ERRORS and exceeds_limit(total, limit_percent):
             counts = merge_response_counts(
                 sample.counts for sample in samples if sample.at_ms >= failing[0].at_ms
             )
@@ -145,7 +145,7 @@ def _has_recovered(
     return requests >= needed and 2 * 100 * errors <= limit_percent * requests
 
 
-def _exceeds(counts: ResponseCounts, limit_percent: int) -> bool:
+def exceeds_limit(counts: ResponseCounts, limit_percent: int) -> bool:
     return 100 * counts.errors > limit_percent * counts.requests
 
 

@@ -6,10 +6,11 @@ first. They raise MillError subclasses, whose `status` becomes the response stat
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
+from reconciler.alarms.incident_memory import IncidentMemory
 from reconciler.alarms.notifier import AlarmNotifier
 from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.cluster_log_reader import ClusterLogReader
@@ -74,6 +75,8 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     repositories: HostedRepositories | None = None
     read_commit: ReadCommitCallback | None = None
     notifier: Callable[[], AlarmNotifier | None] = lambda: None
+    incidents: IncidentMemory = msgspec.field(default_factory=IncidentMemory)
+    get_http_failed_ms: Callable[[], Mapping[str, int] | None] = lambda: None
     peers: PeerClient | None = None
     audit: AuditLog | None = None
     failures: FailureTracker | None = None

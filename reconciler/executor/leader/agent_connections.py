@@ -238,6 +238,8 @@ class AgentPool:
         self._agents: dict[str, AgentConnection] = {}
         self._next_report = asyncio.Event()
         self.report_count = 0
+        self.http_failed_ms: dict[str, int] = {}
+        """The newest results of `HttpErrorRecorder`, for the alarm rules."""
         self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
 
     def __getitem__(self, node: str) -> AgentConnection:

@@ -149,7 +149,9 @@ class LeaderLoops(msgspec.Struct):
 
     async def _record_http_errors(self) -> None:
         if self.query_responses is not None:
-            await HttpErrorRecorder(self.ledger, self.query_responses).run()
+            await HttpErrorRecorder(
+                self.ledger, self.query_responses, self.agents.http_failed_ms
+            ).run()
 
     async def _trim_history(self) -> None:
         while True:

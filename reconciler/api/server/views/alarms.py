@@ -47,8 +47,10 @@ def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple
             leader=backend.ledger.leader or "",
             separate_machines=nodes_run_on_separate_machines(state),
             delivery_errors=notifier.delivery_errors if notifier else {},
+            http_failed_ms=backend.get_http_failed_ms(),
         ),
         backend.clock.wall_ms(),
+        backend.incidents,
     )
 
 

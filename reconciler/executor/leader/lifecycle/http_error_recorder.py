@@ -22,6 +22,7 @@ from reconciler.plan.error_rate_rollback import ResponseCounts, merge_response_c
 from reconciler.plan.http_error_episodes import (
     ResponseHistory,
     decide_episode,
+    exceeds_limit,
     extend_history,
     get_error_limit_percent,
 )
@@ -36,9 +37,16 @@ _QUERY = ResponseCountsQuery(new_allocs=(), old_allocs=(), switch_age_s=0, by_al
 
 
 class HttpErrorRecorder:
-    """Polls the nodes for the responses of all routed services, and records their episodes."""
+    """Polls the nodes for the responses of all routed services, and records their episodes.
 
-    def __init__(self, ledger: Ledger, query_node: QueryNode) -> None:
+    `failed_ms` is updated in place: for each service, the time of its newest sample if that failed,
+    and otherwise 0.
+    """
+
+    def __init__(
+        self, ledger: Ledger, query_node: QueryNode, failed_ms: dict[str, int] | None = None
+    ) -> None:
+        self.failed_ms = {} if failed_ms is None else failed_ms
         self._ledger, self._query_node = ledger, query_node
         self._reports: dict[str, dict[str, ResponseCounts]] = {}
         """Each node's previous report, by allocation."""
@@ -63,6 +71,8 @@ class HttpErrorRecorder:
         state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
         specs = _find_monitored_services(state)
         self._histories = {name: old for name, old in self._histories.items() if name in specs}
+        for name in self.failed_ms.keys() - specs.keys():
+            del self.failed_ms[name]
         for name in sorted(specs.keys() | state.http_errors.keys()):
             with contain("service", name):
                 before, after = state.http_errors.get(name), None
@@ -70,6 +80,8 @@ class HttpErrorRecorder:
                     self._histories[name] = self._extend_history(state, name, reports, now_ms)
                     limit_percent = get_error_limit_percent(specs[name])
                     after = decide_episode(before, self._histories[name], limit_percent, now_ms)
+                    for at_ms, counts in self._histories[name].samples[-1:]:
+                        self.failed_ms[name] = at_ms if exceeds_limit(counts, limit_percent) else 0
                 if after is not None and not state.all_nodes_support_format(HANGS_FORMAT):
                     after = replace(after, has_hangs=False)
                 if after != before:
