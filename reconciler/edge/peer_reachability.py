@@ -178,9 +178,7 @@ class PeerReachabilityMonitor:
         """
         self._read_replies(icmp_socket)
         self._missed_pings = {
-            peer.address: self._missed_pings.get(
-                peer.address, MAX_MISSED_PINGS - MAX_INITIAL_MISSED_PINGS
-            )
+            peer.address: self._missed_pings.get(peer.address, -MAX_INITIAL_MISSED_PINGS - 1)
             for peer in peers
         }
         self._send_size_probes(icmp_socket)
@@ -191,9 +189,9 @@ class PeerReachabilityMonitor:
         }
         for peer in self._select_peers_to_ping(peers):
             _send_ping(icmp_socket, peer.address, self._ping_id)
-            # A new peer's count rises from below zero. It skips zero, which means "replied".
+            # A new peer's count rises from below zero. It skips the counts of a responsive peer.
             missed = self._missed_pings[peer.address]
-            self._missed_pings[peer.address] = missed + 1 or 1
+            self._missed_pings[peer.address] = missed + 1 or MAX_MISSED_PINGS + 1
             if not peer.down:
                 up[peer.address] += 1
         self._pings_since_contact.clear()

@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 import structlog
+from msgspec.structs import replace
 
 from reconciler.edge.dns.control_messages import RESOLV_CONF, Address, parse_resolv_conf
 from reconciler.edge.listening_sockets import (
@@ -41,6 +42,7 @@ from reconciler.net.host_uplink_and_routes import list_non_cluster_routes
 from reconciler.net.ip_forwarding import ensure_ip_forwarding
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, list_link_mtus
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_INTERFACE, VXLAN_PORT
+from reconciler.node.name_server_check import check_name_servers
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.clock import Clock
 
@@ -58,15 +60,13 @@ ROUTE_TABLE_PATH = Path("/proc/net/route")
 INGRESS_PORTS = (("tcp", 80), ("tcp", 443), ("udp", 443))
 OUTBOUND_BLOCKED_FAULT = "firewall"
 INGRESS_BLOCKED_FAULT, PEERS_BLOCKED_FAULT = "visitors", "peers"
-"""The names of faults that matter only once the cluster has a route, or another machine."""
+"""The names of faults that matter only once the node has visitors, or peers. The first is
+followed by the closed TCP ports, as in `visitors-80-443`."""
 INGRESS_PORT_RANGES = (
     *(("tcp", range(port, port + 1)) for port in (80, 443)),
     ("udp", range(443, 444)),
 )
 PEER_PORT_RANGES = (("tcp", range(4400, 4403)), ("udp", TUNNEL_PORTS))
-_DNS_TIMEOUT_S, _DNS_ATTEMPTS = 1.5, 3
-_ROOT_NS_QUERY = bytes.fromhex("6d6c 0100 0001 0000 0000 0000 00 0002 0001")
-"""A query for the root name servers, to which every DNS server can respond (RFC 1035, 4.1)."""
 
 
 def check_memory_controller() -> MachineFault | None:
@@ -111,15 +111,21 @@ async def diagnose_firewall(dump: FirewallDump, uplink: str) -> list[MachineFaul
     )
     if not (device := await _find_external_device(uplink)):
         return faults
-    for name, traffic, ports in (
-        (INGRESS_BLOCKED_FAULT, "to ports 80 and 443", INGRESS_PORT_RANGES),
-        (PEERS_BLOCKED_FAULT, "from other cluster nodes", PEER_PORT_RANGES),
-    ):
-        # The last range of each list has a fallback: HTTP/1, and replies to a tunnel's own packets.
-        if all(
-            evaluate_rules_for_inbound_ports(*rules, device, [port_range])
-            for port_range in ports[:-1]
-        ) and (drop := evaluate_rules_for_inbound_ports(*rules, device, ports)):
+    closed = [
+        str(port_range[0])
+        for protocol, port_range in INGRESS_PORT_RANGES
+        if protocol == "tcp"
+        and evaluate_rules_for_inbound_ports(*rules, device, [(protocol, port_range)])
+    ]
+    ingress = "to UDP port 443 (HTTP/3)"
+    if closed:
+        ingress = f"to port{'s' * (len(closed) > 1)} {' and '.join(closed)}"
+    checks = [("-".join([INGRESS_BLOCKED_FAULT, *closed]), ingress, list(INGRESS_PORT_RANGES))]
+    # Closed tunnel ports still admit the replies to a tunnel's own packets.
+    if evaluate_rules_for_inbound_ports(*rules, device, PEER_PORT_RANGES[:1]):
+        checks.append((PEERS_BLOCKED_FAULT, "from other cluster nodes", list(PEER_PORT_RANGES)))
+    for name, traffic, ranges in checks:
+        if drop := evaluate_rules_for_inbound_ports(*rules, device, ranges):
             faults.append(
                 MachineFault(
                     name,
@@ -128,6 +134,24 @@ async def diagnose_firewall(dump: FirewallDump, uplink: str) -> list[MachineFaul
                 )
             )
     return faults
+
+
+def split_unused_ports(
+    faults: Iterable[MachineFault], served_ports: Collection[int]
+) -> tuple[list[MachineFault], list[MachineFault]]:
+    """Return the faults, and separately closed ingress ports without visitors, which may be
+    intended.
+    """
+    problems, notes = [], []
+    for fault in faults:
+        check, *ports = fault.name.split("-")
+        if check != INGRESS_BLOCKED_FAULT:
+            problems.append(fault)
+        elif used := [port for port in ports if int(port) in served_ports]:
+            problems.append(replace(fault, name="-".join([check, *used])))
+        else:
+            notes.append(fault)
+    return problems, notes
 
 
 async def plan_opening_node_ports(layout: NodeNetworkLayout, is_encrypted: bool) -> PortPlan:
@@ -160,40 +184,15 @@ def find_default_route_device() -> str:
     return ""
 
 
-async def check_dns() -> MachineFault | None:
-    """Return a fault if the host has a default route but no DNS server responds to
-    three queries.
-    """
-    if not await asyncio.to_thread(find_default_route_device):
-        return None
-    servers = parse_resolv_conf(await asyncio.to_thread(_read_resolv_conf))
-    for _ in range(_DNS_ATTEMPTS):
-        if any(await asyncio.gather(*map(_dns_server_responds, servers))):
-            return None
-    listing = ", ".join(host for host, _ in servers)
-    return MachineFault(
-        "dns",
-        f"no DNS server in {RESOLV_CONF} is responding ({listing}), so image pulls "
-        "and external lookups from containers fail: add a working DNS server to that file",
-    )
+def list_name_servers() -> list[Address]:
+    """Return the host's name servers, or none if it has no default route."""
+    return list(parse_resolv_conf(_read_resolv_conf())) if find_default_route_device() else []
 
 
 def _read_resolv_conf() -> str:
     with contextlib.suppress(OSError):
         return RESOLV_CONF.read_text(errors="replace")
     return ""
-
-
-async def _dns_server_responds(server: Address) -> bool:
-    family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
-    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.setblocking(False)
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(_DNS_TIMEOUT_S):
-            await loop.sock_connect(sock, server)
-            await loop.sock_sendall(sock, _ROOT_NS_QUERY)
-            return bool(await loop.sock_recv(sock, 512))
-    return False
 
 
 def find_port_conflicts(
@@ -251,9 +250,6 @@ class HostMonitor:
         self._on_change = on_change
         self.faults: tuple[MachineFault, ...] = ()
         self.corrections: tuple[DriftCorrectionReport, ...] = ()
-        self._last_dns_fault: MachineFault | None = (
-            None  # reported only if it lasts: an outage may be brief
-        )
 
     async def run(self) -> None:
         while True:
@@ -275,13 +271,11 @@ class HostMonitor:
                     "re-enabled",
                 ),
             )[-MAX_REPORTED_CORRECTIONS:]
-        previous_dns_fault, self._last_dns_fault = self._last_dns_fault, await check_dns()
         self.faults = tuple(
             filter(
                 None,
                 (
                     check_memory_controller(),
-                    previous_dns_fault and self._last_dns_fault,
                     *find_port_conflicts(self._get_ports_in_use()),
                 ),
             )
@@ -395,7 +389,7 @@ async def run_preflight_checks(
             (
                 check_memory_controller(),
                 *await check_firewall(uplink),
-                await check_dns(),
+                (await check_name_servers(list_name_servers()))[0],
                 *find_port_conflicts(list_bound_ports(), required),
             ),
         )

@@ -27,11 +27,17 @@ from reconciler.executor.rpc.messages import (
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node.config import NodeConfig
-from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
+from reconciler.node.diagnostics import (
+    HostMonitor,
+    NetworkOverlapMonitor,
+    PortUsageMonitor,
+    split_unused_ports,
+)
 from reconciler.node.firewall_monitor import FirewallMonitor
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.link_monitor import LinkMonitor
 from reconciler.node.log_export_launcher import LogExportLauncher
+from reconciler.node.name_server_check import NameServerMonitor
 from reconciler.node.network_sync import NetworkPolicyController, TunnelController
 from reconciler.node.resources.monitor import ResourceMonitor
 from reconciler.node.restored_disk import check_for_old_volumes
@@ -83,6 +89,8 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
     port_monitor: PortUsageMonitor
     firewall_monitor: FirewallMonitor
     host_monitor: HostMonitor
+    name_servers: NameServerMonitor
+    list_served_ports: Callable[[], list[int]]
     get_drift: Callable[[], DriftCorrector | None]
     _file_reads: BoundedCall[_FileReadings] | None = None
 
@@ -120,6 +128,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
         disk_warning = HANGING_DISK_WARNING if self._file_reads.is_hanging else ""
         files = files or _FileReadings(None, None, self._list_recorded_devices())
         edge, drift = self.edge, self.get_drift()
+        blocked, unused = split_unused_ports(self.firewall_monitor.faults, self.list_served_ports())
         closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES]
         return Heartbeat(
             at_ms=self.clock.wall_ms(),
@@ -162,11 +171,16 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             certificate_expires_ms=self.identity_store.expires_ms,
             faults=(
                 *self.host_monitor.faults,
-                *self.firewall_monitor.faults,
+                *self.name_servers.faults,
+                *blocked,
                 *self.tunnels.faults,
                 *filter(None, [files.old_volumes]),
             ),
-            advisories=self.optional_features.list_missing(),
+            advisories=(
+                *self.optional_features.list_missing(),
+                *self.name_servers.advisories,
+                *unused,
+            ),
             cdi_devices=files.cdi_devices,
             log_exports=self.log_exports.list_reports(),
             ipv6_addresses=edge.list_ingress_ipv6_addresses(),

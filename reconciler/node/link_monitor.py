@@ -92,9 +92,11 @@ class LinkMonitor:
             and (node is peers[self._round % len(peers)] or (node.name, address) in self._failures)
         ]
         results = await asyncio.gather(*(_can_connect(address) for _, address in targets))
+        # Without a leader, as after a boot, a machine without power is not marked down.
+        has_leader = self._ledger.leader is not None
         self._failures = Counter(
             {
-                target: self._failures[target] + 1
+                target: self._failures[target] + has_leader
                 for target, is_open in zip(targets, results, strict=True)
                 if not is_open
             }

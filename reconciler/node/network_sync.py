@@ -238,6 +238,7 @@ class TunnelController:
         self._on_change = on_change
         self._missed_pings = missed_pings
         self._stalled_peers: dict[tuple[int, int], tuple[int, float]] = {}
+        self._leaderless_at = float("-inf")
         self._cleanup_due: tuple[int, float] | None = None
         self.report = TunnelStatusReport()
         self.warnings: tuple[str, ...] = ()
@@ -394,6 +395,10 @@ class TunnelController:
             before, since = self._stalled_peers.get((generation, number), (-1, now))
             stalled[generation, number] = bytes_, since if before == bytes_ else now
         self._stalled_peers = stalled
+        if stalled and self._ledger.leader is None:
+            self._leaderless_at = now
+        if not self.faults and now - self._leaderless_at < 2 * ACTIVE_TUNNEL_TIMEOUT_S:
+            return []  # The peer may be off: no leader has had the time to mark it down.
         return sorted(
             key
             for key, (_, since) in stalled.items()

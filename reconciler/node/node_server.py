@@ -124,7 +124,12 @@ from reconciler.node import failed_start_tracking
 from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCertificate
 from reconciler.node.config import NodeConfig
-from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
+from reconciler.node.diagnostics import (
+    HostMonitor,
+    NetworkOverlapMonitor,
+    PortUsageMonitor,
+    list_name_servers,
+)
 from reconciler.node.disk_cleanup import DiskCleanup
 from reconciler.node.firewall_monitor import FirewallMonitor
 from reconciler.node.heartbeat import HeartbeatBuilder, list_failure_reports
@@ -140,6 +145,7 @@ from reconciler.node.membership_tracking import (
     persist_node_addresses,
     wait_until_out_of_cluster,
 )
+from reconciler.node.name_server_check import NameServerMonitor
 from reconciler.node.network_sync import (
     NetworkPolicyController,
     TunnelController,
@@ -312,6 +318,7 @@ class NodeServer:
             self.clock,
             self._send_heartbeat_now,
         )
+        self.name_servers = NameServerMonitor(list_name_servers, self.data / "dns-worked")
         self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
         self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
         self._loopback_api_listeners: list[socket.socket] = []
@@ -512,6 +519,7 @@ class NodeServer:
                 SupervisedLoop("network overlaps", self.overlap_monitor.run, in_drill=True),
                 SupervisedLoop("tunnels", self.tunnels.run, in_drill=True),
                 SupervisedLoop("host checks", self.host_monitor.run, in_drill=True),
+                SupervisedLoop("name servers", self.name_servers.run, in_drill=True),
                 SupervisedLoop("firewall", self.firewall_monitor.run, in_drill=True),
             ]
         return [
@@ -747,6 +755,8 @@ class NodeServer:
             links=self.links,
             uplink=self.uplink,
             network_policy=self.network_policy,
+            name_servers=self.name_servers,
+            list_served_ports=lambda: self.metrics.list_served_ports() if self.metrics else [],
             port_monitor=self.port_monitor,
             firewall_monitor=self.firewall_monitor,
             host_monitor=self.host_monitor,

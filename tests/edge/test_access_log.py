@@ -25,10 +25,12 @@ from reconciler.edge.routing_table import (
 )
 from reconciler.executor.agent.logfile import parse_log_lines
 from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.rpc.messages import INGRESS_LOG
 from reconciler.node.access_log_pipes import open_access_log_pipes
 from tests.edge.backends import EchoBackend, KeepAliveClient
 from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
+from tests.executor.agent.test_metrics import MetricsNode
 
 HOST = "app.example.com"
 
@@ -107,6 +109,24 @@ async def test_each_request_is_logged_once_with_client_input_escaped(
     assert "service" not in unrouted
     (only,) = await wait_for_log_entries(logs, 1, access_log_filter_for_service("down"))
     assert only == down
+
+
+async def test_port_counts_as_served_for_a_day_after_a_visitor_of_a_route(
+    harness: EnvoyHarness, web: EchoBackend, logs: LogStore, tmp_path: Path
+) -> None:
+    await harness.get(HOST, "/")
+    (local,) = await wait_for_log_entries(logs, 1)
+    assert local["port"] == harness.ingress.http_port
+    visit = local | {"visitor": "192.0.2.7", "port": 443}
+    scan = visit | {"host": "192.0.2.1", "service": "", "port": 80}
+    node = MetricsNode(tmp_path)
+    for entry in (local, visit, scan):
+        request = msgspec.convert(entry, AccessLogEntry)
+        node.collector._record_visit(request, node.clock.wall_ms() // 1000)
+    node.clock.advance(86_000)
+    assert node.collector.list_served_ports() == [443]
+    node.clock.advance(400)
+    assert node.collector.list_served_ports() == []
 
 
 async def test_stalled_log_writer_does_not_block_requests(

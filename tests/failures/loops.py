@@ -35,7 +35,7 @@ WITH_RARE_ITEMS = {
 """Loops that contain each item, but have none in that scenario. They fail there only as a whole."""
 
 WITHOUT_ITEMS = {
-    "alarm history",
+    *("alarm history", "name servers"),
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
     *("leadership", "node certificate", "peer pings", "node addresses", "ports", "log process"),
@@ -46,7 +46,7 @@ WITHOUT_ITEMS = {
 
 ONLY_ON_MACHINES = {
     *("keys", "spares", "undrain", "network overlaps", "tunnels", "host checks", "firewall"),
-    "port probes",
+    *("port probes", "name servers"),
 }
 """The loops that `mill dev` does not run."""
 

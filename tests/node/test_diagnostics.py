@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -14,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.edge.listening_sockets import socket_owner_names
-from reconciler.executor.rpc.messages import OccupiedPort
+from reconciler.executor.rpc.messages import MachineFault, OccupiedPort
 from reconciler.net.ip_forwarding import ensure_ip_forwarding
-from reconciler.node.diagnostics import PortUsageMonitor, find_port_conflicts
+from reconciler.node.diagnostics import PortUsageMonitor, find_port_conflicts, split_unused_ports
+from reconciler.node.name_server_check import NameServerMonitor
 from tests.support.ports import free_port
 from tests.support.wait import wait_until
 
@@ -157,7 +159,43 @@ def test_doctor_reports_firewall_that_blocks_ingress_and_peers(tmp_path: Path) -
     assert "inet own drops incoming traffic from other cluster nodes" in output
     assert "tcp dport 4400-4402 accept && nft insert rule inet own in udp dport 4403-4404" in output
     assert "drops" not in run_doctor("ip saddr 192.0.2.0/24 accept")
-    assert "ports 80 and 443" not in run_doctor("tcp dport 80 accept")
+    assert re.search("note: .* traffic to port 443\n", run_doctor("tcp dport 80 accept"))
+
+
+@pytest.mark.parametrize(("served", "names"), [([], []), ([80], []), ([80, 443], ["visitors-443"])])
+def test_closed_port_is_a_fault_only_if_it_had_visitors(
+    served: list[int], names: list[str]
+) -> None:
+    closed, other = MachineFault("visitors-443", "closed"), MachineFault("peers", "")
+    faults, notes = split_unused_ports([closed, other], served)
+    assert [fault.name for fault in faults] == [*names, "peers"]
+    assert notes == ([] if names else [closed])
+
+
+@pytest.mark.parametrize("error_code", [2, 5], ids=["SERVFAIL", "REFUSED"])
+async def test_failing_name_server_is_a_note_until_it_has_worked_and_then_a_fault(
+    tmp_path: Path, error_code: int
+) -> None:
+    class NameServer(asyncio.DatagramProtocol):
+        code = 0
+
+        def datagram_received(self, query: bytes, client: tuple[str, int]) -> None:
+            transport.sendto(query[:2] + bytes([0x81, 0x80 | self.code]) + query[4:], client)
+
+    async def count_reports_of_new_agent(*codes: int) -> tuple[int, int]:
+        monitor = NameServerMonitor(lambda: [transport.get_extra_info("sockname")], tmp_path / "ok")
+        for code in codes:
+            server.code = code
+            await monitor.check()
+        return len(monitor.faults), len(monitor.advisories)
+
+    loop = asyncio.get_running_loop()
+    transport, server = await loop.create_datagram_endpoint(NameServer, ("127.0.0.1", 0))
+    with contextlib.closing(transport):
+        assert await count_reports_of_new_agent(error_code, error_code) == (0, 1)
+        assert await count_reports_of_new_agent(0, error_code) == (0, 0)
+        assert await count_reports_of_new_agent(error_code, error_code) == (1, 0)
+        assert await count_reports_of_new_agent(error_code, error_code, 0) == (0, 0)
 
 
 @pytest.mark.containers

@@ -133,8 +133,8 @@ def _diagnose_machine_and_cluster(
         except MillError as error:
             findings = _diagnose_stopped_agent(installation, error)
     else:
-        findings = _diagnose_unjoined_machine(NodeInstallation())
-        notes = _advisories_of_this_machine()
+        findings, notes = _diagnose_unjoined_machine(NodeInstallation())
+        notes += _advisories_of_this_machine()
     return findings, notes
 
 
@@ -291,8 +291,11 @@ def _diagnose_stopped_agent(
     ]
 
 
-def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[DiagnosedNodeProblem]:
+def _diagnose_unjoined_machine(
+    installation: NodeInstallation,
+) -> tuple[list[DiagnosedNodeProblem], list[DiagnosedNodeProblem]]:
     from reconciler.machine.installation import collect_init_errors
+    from reconciler.node.diagnostics import split_unused_ports
 
     name, blockers = (
         socket.gethostname().partition(".")[0],
@@ -300,13 +303,12 @@ def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[Diagnosed
     )
     if blockers and os.geteuid() != 0:
         raise blockers[0]  # only root can read the firewall rules
-    return [
+    faults, notes = split_unused_ports(asyncio.run(_check_host(installation)), ())
+    findings = [
         *(DiagnosedNodeProblem(name, problem.what, problem.hint) for problem in blockers),
-        *(
-            DiagnosedNodeProblem(name, problem.what, problem.line)
-            for problem in asyncio.run(_check_host(installation))
-        ),
+        *(DiagnosedNodeProblem(name, fault.what, fault.line) for fault in faults),
     ]
+    return findings, [DiagnosedNodeProblem(name, note.what, note.line) for note in notes]
 
 
 async def _check_host(installation: NodeInstallation) -> list[MachineFault]:

@@ -277,6 +277,8 @@ class MetricsCollector:
         self._day = _SeriesRecorder(clock, STEP_DURATION_S)
         self._recent = _SeriesRecorder(clock, RECENT_STEP_DURATION_S)
         self._route_hosts_cache: tuple[object, object, frozenset[str]] = (None, None, frozenset())
+        self._served_s: dict[int, int] = {}
+        """When each ingress port last passed a request from another machine to a route."""
         self._sampled_at = 0.0
         self._cpu_ns_by_alloc: dict[str, int] = {}
         self._container_usage: tuple[ContainerUsageSample, ...] = ()
@@ -339,6 +341,7 @@ class MetricsCollector:
                     # A line truncated by a crash.
                     request = decoder.decode(line.line)
                     at_s = datetime.fromisoformat(line.ts).timestamp()
+                    self._record_visit(request, int(at_s))
                     if not self._is_network_failure(request):
                         self._responses.record(int(at_s), request)
                     if at_s * 1000 >= started_ms:
@@ -346,6 +349,17 @@ class MetricsCollector:
             if not block:
                 started_ms = 0  # All further lines are new, even if the clock is set back.
                 await _wait_for_file_change(self._access_log_dir / LOG_FILE_NAMES[0], version)
+
+    def _record_visit(self, request: AccessLogEntry, at_s: int) -> None:
+        if self._served_s.get(request.port) == at_s or request.visitor.startswith(("127.", "::1")):
+            return
+        if request.service or self._match_route_host(request.host) != UNKNOWN_HOST:
+            self._served_s[request.port] = at_s
+
+    def list_served_ports(self) -> list[int]:
+        """Return the ingress ports that have served a visitor within the last day."""
+        since_s = self._clock.wall_ms() // 1000 - STEP_DURATION_S * STEPS_PER_DAY
+        return [port for port, at_s in self._served_s.items() if at_s > since_s]
 
     def _is_network_failure(self, request: AccessLogEntry) -> bool:
         """Return True if a request got no complete response from a container on an unreachable
@@ -426,7 +440,7 @@ class MetricsCollector:
         """
         while True:
             await asyncio.sleep(STEP_DURATION_S)
-            saved = _SavedSeries(*self._day.save(), *self._recent.save())
+            saved = _SavedSeries(*self._day.save(), *self._recent.save(), self._served_s)
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(
                     write_private_file, self._file, msgspec.msgpack.encode(saved)
@@ -437,6 +451,7 @@ class MetricsCollector:
             saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_SavedSeries)
         except (OSError, *DECODE_ERRORS):
             return  # the first start, or a file corrupted by a power cut: start empty
+        self._served_s = saved.served_s
         self._day.restore(saved.step, saved.hosts, saved.services)
         self._recent.restore(saved.recent_step, saved.recent_hosts, saved.recent_services)
 
@@ -448,6 +463,7 @@ class _SavedSeries(msgspec.Struct, frozen=True):
     recent_step: int = 0
     recent_hosts: dict[str, bytes] = {}
     recent_services: dict[str, bytes] = {}
+    served_s: dict[int, int] = {}
 
 
 def _read_file_version(path: Path) -> tuple[int, int, int] | None:

@@ -42,6 +42,7 @@ class AccessLogEntry(msgspec.Struct):
     why: str = ""
     upload_ms: int | None = None
     grpc_status: int | None = None
+    port: int = 0
 
     @property
     def waited_ms(self) -> int:

@@ -36,6 +36,7 @@ from reconciler.api.types.rows import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
+from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
 from reconciler.util.containment import list_contained, map_contained
 
@@ -100,6 +101,7 @@ def _build_status(
         warnings=(
             *format_alarm_lines(active_alarms),
             *list_contained("section", "placement", lambda: misplaced_service_warnings(state)),
+            *list_contained("section", "spread", lambda: unspread_service_warnings(state)),
             *list_contained("section", "store", lambda: same_disk_backup_warnings(state)),
         ),
         encryption=build_node_encryption_status(state),
