@@ -17,6 +17,7 @@ import structlog
 from reconciler.errors import reports_full_disk
 from reconciler.executor.agent.container_runtime_interface import (
     ContainerExit,
+    ContainerNotRemovedError,
     ContainerRuntime,
     ContainerStartError,
     ExistingContainer,
@@ -436,7 +437,8 @@ class AllocSupervisor:
                 await asyncio.sleep(ACTOR_RETRY_DELAY_S)
         if alloc not in self._missing:
             self._restartable.discard(alloc)
-            (self._requests_dir / alloc).unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # the disk may be read-only
+                (self._requests_dir / alloc).unlink()
         self._actors.pop(alloc, None)
         self._tasks.pop(alloc, None)
         self._grace_s_by_alloc.pop(alloc, None)
@@ -864,8 +866,11 @@ class AllocRunner(msgspec.Struct):
             try:
                 exit_status = await self.runtime.stop(self.alloc, grace_s)
                 break
-            except Exception:
+            except Exception as error:
                 log.exception("stop_failed", alloc=self.alloc)
+                if isinstance(error, ContainerNotRemovedError) and self.request is None:
+                    # A move must not wait for a failing disk. Each retry also reaches a new leader.
+                    self._publish_report(AllocReport(alloc=self.alloc, phase="absent"))
                 await asyncio.sleep(STOP_RETRY_DELAY_S)
         self.has_container = False
         return exit_status

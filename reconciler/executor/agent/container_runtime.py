@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from reconciler.errors import MillError, Unprocessable, printable
 from reconciler.executor.agent.container_runtime_interface import (
     ContainerExit,
+    ContainerNotRemovedError,
     ContainerStartError,
     ExistingContainer,
 )
@@ -47,6 +48,7 @@ from reconciler.executor.containerd.client import (
     ContainerdClient,
     ContainerRuntimeError,
     RuntimeNotFoundError,
+    RuntimeUnavailableError,
     format_start_error,
     translate_runc_error,
 )
@@ -387,8 +389,20 @@ class NodeContainerRuntime:
         await containers.stop_container(self._client, alloc, grace_s)
 
     async def stop(self, alloc: str, grace_s: float) -> ContainerExit | None:
-        """Stop and remove the container, but not its log; return its exit if it had a process."""
-        exit_status = await containers.remove_container(self._client, alloc, grace_s)
+        """Stop and remove the container, but not its log; return its exit if it had a process.
+
+        Raises ContainerNotRemovedError if only its record remains. Its volumes and its address are
+        free even then.
+        """
+        exit_status = await containers.stop_container(self._client, alloc, grace_s)
+        try:
+            await containers.delete_stopped_container(self._client, alloc)
+        except RuntimeUnavailableError:
+            raise
+        except (MillError, OSError) as error:
+            self.volumes.release_for_container(alloc)
+            await network_namespace_setup.remove_container_network(self._layout, alloc)
+            raise ContainerNotRemovedError(f"cannot remove container {alloc}: {error}") from error
         self.volumes.release_for_container(alloc)
         await self._logs.stop_capturing_output(alloc)
         await network_namespace_setup.remove_container_network(self._layout, alloc)

@@ -21,6 +21,12 @@ class ContainerStartError(MillError):
         self.node_fault = node_fault
 
 
+class ContainerNotRemovedError(MillError):
+    """A container's processes have exited, but its record remains, as on a read-only disk."""
+
+    problem_type = "container-not-removed"
+
+
 class ContainerExit(msgspec.Struct, frozen=True):
     """A container's exit code, and whether it ran out of memory.
 

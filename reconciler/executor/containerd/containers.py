@@ -168,10 +168,15 @@ async def remove_container(
     had no task.
     """
     process_exit = await stop_container(client, container_id, grace_s)
+    await delete_stopped_container(client, container_id)
+    return process_exit
+
+
+async def delete_stopped_container(client: ContainerdClient, container_id: str) -> None:
+    """Delete the task, record and snapshot of a container whose process has exited."""
     await client.await_ignoring_cancellation(
         _retry_on_dead_shim(lambda: _delete_container(client, container_id))
     )
-    return process_exit
 
 
 async def list_containers(client: ContainerdClient) -> list[ContainerState]:
