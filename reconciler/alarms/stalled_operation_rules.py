@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
 
 STALL_THRESHOLD_MS = 30 * 60_000
 """Long enough for a slow image pull or a volume move."""
@@ -53,11 +54,14 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             run.deploy == deploy.id and (not run.has_ended or run.ended_ms > cutoff_ms)
             for run in state.runs.values()
         ):
+            problem = f" is still {deploy.outcome.replace('_', ' ')} long after its deadline"
+            if wait := describe_wait_for_dump(state, deploy.id):
+                problem = f": {wait}"
             yield make_alarm(
                 AlarmKind.DEPLOY,
                 deploy.id,
                 "failed",
-                f"{deploy.id} is still {deploy.outcome.replace('_', ' ')} long after its deadline",
+                f"{deploy.id}{problem}",
                 since_ms=deploy.deadline_ms,
                 line=f"mill deploy-show {deploy.id}",
             )

@@ -13,7 +13,10 @@ from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.plan import backups
-from reconciler.plan.backup_verification import find_verification_problem
+from reconciler.plan.backup_verification import (
+    find_newest_verified_backup,
+    find_verification_problem,
+)
 from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
 from reconciler.util.containment import contain
@@ -53,7 +56,8 @@ def evaluate_backup_alarms(
                     AlarmKind.BACKUP,
                     f"{name}:verify",
                     "failed",
-                    f"volume {name} may not be restorable: {failure}",
+                    f"volume {name} may not be restorable: {failure}; "
+                    + _advise_on_failed_test(state, name),
                     since_ms=last.at_ms,
                     who=f"the data in {name}, if its disk fails",
                     headline=f"a backup of volume {name} failed its test",
@@ -74,6 +78,20 @@ def evaluate_backup_alarms(
             who="these images are lost if all nodes are lost",
             headline="some images have no backup",
         )
+
+
+def _advise_on_failed_test(state: State, volume: str) -> str:
+    """Name the ways to a volume's data, and to a backup that can be restored."""
+    advice = f"fix the cause, then run: mill volume backup {volume}"
+    newest = state.backups[volume].newest_snapshot
+    if newest is not None and newest.dump:
+        advice = (
+            "to load this dump, deploy a corrected service or a `restore_command`; for backups "
+            "that need no load, remove `dump` or `command` to copy the files"
+        )
+    if verified := find_newest_verified_backup(state.backups[volume]):
+        advice += f"; the newest verified backup: mill volume restore {volume} --at {verified}"
+    return advice
 
 
 def _describe_backup_problem(problem: backups.BackupProblem) -> str:

@@ -35,6 +35,8 @@ def record_backup_verification(state: State, command: c.RecordBackupVerification
             error=command.error,
         )
         backups = replace(backups, verification=result, not_verified_reason="")
+    if command.follows_migration:
+        backups = replace(backups, migration_tested_ms=state.time_ms)
     if not command.is_automatic:
         return _put(state, command.volume, backups)
     snapshots = tuple(

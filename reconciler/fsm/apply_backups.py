@@ -178,6 +178,15 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
     )
 
 
+def requeue_backup_job(state: State, command: c.RequeueBackupJob) -> State:
+    """Date a dump anew, so that the waiting migrations come before it."""
+    backups = state.backups.get(command.volume, VolumeBackups())
+    if backups.job is None or backups.job.id != command.job:
+        raise CommandRejectedError(f"cannot repeat backup job {command.job}: it has ended")
+    job = replace(backups.job, since_ms=state.time_ms, has_given_way=True)
+    return _put_backups(state, command.volume, replace(backups, job=job))
+
+
 def is_volume_held(state: State, volume: str) -> bool:
     """Return True if a volume waits for its data from the backup store."""
     record = state.volumes.get(volume)

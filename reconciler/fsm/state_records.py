@@ -722,6 +722,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     watch_ended_early: bool = added_in_format(10, False)
     watch_interruption: str = added_in_format(12, "")
     """Why the watch ended early; "" if it did not, or an older format could not record it."""
+    waiting_since_ms: int = added_in_format(13, 0)
+    """Since when its migration waits for a dump, or 0."""
     excess_errors: str = added_in_format(13, "")
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
 
@@ -1400,6 +1402,8 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     """The user who requested a restore."""
     is_first_in_store: bool = added_in_format(12, False)
     """The leader started this backup after a change of store. A user's job replaces it."""
+    has_given_way: bool = added_in_format(13, False)
+    """This dump was stopped once for a migration, at `since_ms`."""
     warnings: tuple[str, ...] = added_in_format(13, ())
     """What a finished dump leaves out, or how restored data differs from its backup."""
 
@@ -1476,6 +1480,8 @@ class VolumeBackups(
     """
     not_verified_reason: str = added_in_format(12, "")
     """Why a later test could not run."""
+    migration_tested_ms: int = added_in_format(13, 0)
+    """When a backup that follows a migration was last tested."""
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:

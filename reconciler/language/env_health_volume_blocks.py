@@ -290,6 +290,7 @@ BACKUP_SCHEMA = BlockSchema(
         "verify": AttributeSchema(
             "verify_ms", _read_verify_interval, '"7d"', _format_verify_interval
         ),
+        "pause": AttributeSchema("pause", read_bool, "false", value_formatting.format_bool),
         "to": AttributeSchema("to", _read_backup_location, '"s3:https://s3.example.com/backups"'),
         "secret": AttributeSchema("secret", read_secret_name, '"backup-key"'),
     },
@@ -321,6 +322,14 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
                 starts["command"],
                 "`dump` and `command` are mutually exclusive",
                 "remove `command`: `dump` replaces it",
+            )
+        )
+    if contents.values.get("pause") is False and ("dump" in starts or "command" in starts):
+        cursor.report_error(
+            DiagnosticError(
+                starts["pause"],
+                "`pause` applies only to a copy of files",
+                "remove it: `dump` and `command` pause nothing",
             )
         )
     if len(restore_attributes) > 1:

@@ -235,6 +235,8 @@ class VolumeBackupSpec(
     secret: str = ""
     dump: DumpEngine = added_in_format(12, "")
     verify_ms: int = added_in_format(12, 0)
+    pause: bool = added_in_format(13, True)
+    """Whether the containers are paused while the last changes of files are copied."""
 
     @property
     def overrides_load(self) -> bool:

@@ -18,12 +18,19 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
     persistent_volumes,
 )
-from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
+from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_policy
+from reconciler.plan.migrations_and_dumps import find_migrated_volumes
 
 VERIFICATION_FORMAT = 12
 MAX_DEFAULT_VERIFY_BYTES = 10_000_000_000
 """A larger volume is verified only if its manifest sets `verify`."""
+TOO_LARGE_REASON = (
+    'the volume is larger than 10 GB; set verify = "30d" or verify = false in its backup block'
+)
+MIGRATION_TEST_FORMAT = 13
+MIGRATION_TEST_INTERVAL_MS = 24 * 3_600_000
+"""The shortest time between two tests for migrations, which may run with every deploy."""
 
 
 class VerificationProblem(NamedTuple):
@@ -55,8 +62,9 @@ def get_verify_interval_ms(state: State, volume: str) -> int:
 def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnapshot | None:
     """Return a volume's newest backup if a test is due.
 
-    That is the case for its first backup, the first after its image or backup settings changed, and
-    after each interval. A failed test is repeated with the next backup or the next settings.
+    That is the case for its first backup, the first after a migration or a change of its image or
+    backup settings, and after each interval. A failed test is repeated with the next backup or the
+    next settings.
     """
     record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
     newest, last = backups.newest_snapshot, backups.verification
@@ -74,7 +82,57 @@ def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnaps
         is_due = newest.at_ms >= changed_ms and (
             settings != last.settings or (last.taken_ms < changed_ms and newest.id != last.snapshot)
         )
+    if not is_due:
+        is_recorded = state.all_nodes_support_format(MIGRATION_TEST_FORMAT)
+        tested_ms = backups.migration_tested_ms if is_recorded else last.at_ms
+        is_allowed = now_ms - tested_ms >= MIGRATION_TEST_INTERVAL_MS
+        is_due = is_allowed and _follows_untested_migration(state, volume, newest.id)
     return newest if is_due else None
+
+
+def _follows_untested_migration(state: State, volume: str, snapshot: str) -> bool:
+    """Return True if a migration lies between the last tested backup and `snapshot`, the newest."""
+    newest, last = state.backups[volume].newest_snapshot, state.backups[volume].verification
+    if newest is None or last is None or newest.id != snapshot:
+        return False
+    return any(
+        last.taken_ms < task.succeeded_ms <= newest.at_ms
+        and volume in find_migrated_volumes(state, task, task.deploy)
+        for task in state.tasks.values()
+    )
+
+
+def find_newest_verified_backup(backups: VolumeBackups) -> str:
+    """Return the id of the newest backup of a volume's own data that passed its test, or ""."""
+    for snapshot in reversed(backups.snapshots):
+        if snapshot.verified_ms and not snapshot.fault and not snapshot.is_other_lineage:
+            return snapshot.id
+    return ""
+
+
+def find_backup_to_spare(state: State, volume: str) -> str:
+    """Return the backup that `keep` must not remove, or "".
+
+    There is none without automatic tests, because no later backup would ever take its place.
+    """
+    backups = state.backups.get(volume, VolumeBackups())
+    interval_ms, newest = get_verify_interval_ms(state, volume), backups.newest_snapshot
+    if newest is None or interval_ms == VERIFY_NEVER_MS:
+        return ""
+    is_large = (
+        newest.bytes > MAX_DEFAULT_VERIFY_BYTES or backups.not_verified_reason == TOO_LARGE_REASON
+    )
+    return "" if is_large and not interval_ms else find_newest_verified_backup(backups)
+
+
+def find_backup_kept_beyond_limit(state: State, volume: str) -> str:
+    """Return the backup that remains only because it is spared, or ""."""
+    if not (spared := find_backup_to_spare(state, volume)):
+        return ""
+    policy = find_backup_policy(state, volume)
+    keep = (policy.backup if policy else VolumeBackupSpec()).keep
+    own = [item.id for item in state.backups[volume].snapshots if not item.is_other_lineage]
+    return spared if spared in own[:-keep] else ""
 
 
 def describe_backup_settings(state: State, volume: str) -> tuple[str, int]:
@@ -134,4 +192,6 @@ def build_verification_result(
         settings=describe_backup_settings(state, volume)[0],
         error=error,
         is_inconclusive=is_inconclusive,
+        follows_migration=state.all_nodes_support_format(MIGRATION_TEST_FORMAT)
+        and _follows_untested_migration(state, volume, snapshot),
     )

@@ -133,7 +133,7 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
     if attribute == "auth_headers":
         value += '; forward_auth = "http://${service.auth.address}/verify"'
         template += '\nservice "auth" {{ image = "a"; port = 1 }}'
-    if attribute == "dump":
+    if attribute == "dump" or (attribute, value) == ("pause", "false"):
         template = template.replace(' command = ["pg_dump"];', "")
     if attribute == "trailing_slash" and value == "true":
         value += "; strip_prefix = true"

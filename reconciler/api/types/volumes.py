@@ -19,6 +19,7 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     full restore includes. `without_image` lists the services and tasks whose image exists only in
     the cluster and is not backed up yet. `held` lists the volumes that wait for their data; it is
     absent before version 0.10.0. `cluster_backups` lists the cluster's own backups, oldest first.
+    `in_use` lists the volumes whose data a restore of all would replace, if they have a backup.
     """
 
     location: str
@@ -29,6 +30,7 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     without_image: tuple[str, ...] = ()
     held: tuple[str, ...] | UnsetType = UNSET
     cluster_backups: tuple[VolumeBackupRow, ...] = ()
+    in_use: tuple[str, ...] | UnsetType = UNSET
 
 
 class SetBackupStoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -147,7 +149,8 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     written since `protected_until`. `preview` is the preview that the volume is deleted with.
 
     `verification_failure` says why the last test of a backup failed, and `verification_not_run` why
-    the latest attempt at a test could not run.
+    the latest attempt at a test could not run. `spared_backup` is the newest verified backup, if it
+    is kept beyond `keep`.
     """
 
     name: str
@@ -165,6 +168,7 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     tried: bool = False
     verification_failure: str = ""
     verification_not_run: str = ""
+    spared_backup: str | UnsetType = UNSET
     scheduled: bool = False
     needs_backup: bool = True
     copies: tuple[VolumeCopyRow, ...] = ()

@@ -528,6 +528,8 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
                 raise
             # An older node rejects `piped`; other errors recur.
             started = await client.call(StartTaskRun(body))
+        if started.status == "pending" and started.reason:
+            warn(started.reason, settings)
         async with _stop_run_if_interrupted(settings, client, started.id):
             if started.piped and await _wait_until_started(client, started.id):
                 async with client.open_session(OpenExecSession(started.id, attach=True)) as session:

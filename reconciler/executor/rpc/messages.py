@@ -656,6 +656,10 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     cluster: ResticRepositoryConfig | None = added_in_format(1, None)
     only_if_first: bool = added_in_format(12, False)
     """If the store already has a backup of this data, make none, and only list the backups."""
+    spared: str = added_in_format(1, "")
+    """A backup that `keep` must not remove."""
+    pause: bool = added_in_format(13, True)
+    """If false, the files are read while they are in use."""
     env: tuple[ContainerEnvVar, ...] = added_in_format(1, ())
     files: tuple[ContainerFile, ...] = added_in_format(1, ())
     """Those of `alloc`. The backup records their digests, to recognize a changed password."""
@@ -764,6 +768,13 @@ class ImageRestoreRequest(VersionedStruct, frozen=True, tag="image", since=5, kw
     wanted: tuple[str, ...]
 
 
+class CancelBackupJobRequest(VersionedStruct, frozen=True, tag="cancel", since=13, kw_only=True):
+    """A request to stop a job. It starts from the beginning if it is requested again."""
+
+    term: int
+    job: str
+
+
 BackupJobRequest = (
     OpenBackupStoreRequest
     | VolumeBackupRequest
@@ -808,5 +819,7 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """The store that was opened is not new."""
     write_error: str = added_in_format(1, "")
     """Why the store that was opened can only be read."""
+    is_conclusive: bool | None = added_in_format(1, None)
+    """Whether the backup or its service caused a restore's `error`; None if that is unknown."""
     warnings: tuple[str, ...] = added_in_format(1, ())
     """What a dump leaves out, or how restored data differs from its backup."""

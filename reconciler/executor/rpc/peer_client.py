@@ -25,6 +25,7 @@ from reconciler.executor.rpc.messages import (
     EXEC_METHOD,
     BackupJobReport,
     BackupJobRequest,
+    CancelBackupJobRequest,
     ExecSessionRequest,
     LegacyLogLine,
     LogRequest,
@@ -70,8 +71,8 @@ LOGS_RPC: RpcMethod[LogRequest, bytes | LegacyLogLine] = RpcMethod(
     "Logs", LogRequest, cast("Any", bytes | LegacyLogLine)
 )
 
-BACKUP_JOB_RPC: RpcMethod[BackupJobRequest, BackupJobReport] = RpcMethod(
-    "Job", cast("Any", BackupJobRequest), BackupJobReport, leader_only=True
+BACKUP_JOB_RPC: RpcMethod[BackupJobRequest | CancelBackupJobRequest, BackupJobReport] = RpcMethod(
+    "Job", cast("Any", BackupJobRequest | CancelBackupJobRequest), BackupJobReport, leader_only=True
 )
 
 RpcHandlers = Mapping[RpcMethod[Any, Any], Callable[..., Any]]

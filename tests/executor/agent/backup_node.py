@@ -42,6 +42,7 @@ class FakeVolumeContainers:
     output_sent: asyncio.Event = field(default_factory=asyncio.Event)
     paused_allocs: list[str] = field(default_factory=list)
     is_paused: bool = False
+    running_dumps: int = 0
     before_pause: Callable[[], object] = lambda: None
     after_pause: Callable[[], object] = lambda: None
 
@@ -62,7 +63,11 @@ class FakeVolumeContainers:
         for chunk in self.output_chunks:
             yield chunk
         self.output_sent.set()
-        await self.may_finish.wait()
+        self.running_dumps += 1
+        try:
+            await self.may_finish.wait()
+        finally:
+            self.running_dumps -= 1
         if self.fails:
             raise BackupCommandError(f"{command[0]} ended with 1: it is broken")
 
@@ -131,6 +136,7 @@ class BackupTestNode:
         dumps: bool = False,
         anew: bool = False,
         known: bool = False,
+        pause: bool = True,
     ) -> BackupJobReport:
         return await self.run_job(
             VolumeBackupRequest(
@@ -144,6 +150,7 @@ class BackupTestNode:
                 command=("dump",) if dumps else (),
                 holders=("db-aaaaaa",),
                 known=known,
+                pause=pause,
             )
         )
 

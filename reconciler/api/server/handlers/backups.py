@@ -27,7 +27,10 @@ from reconciler.executor.leader.cluster_backup import (
     create_backup,
 )
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
+from reconciler.executor.leader.volumes.recovery_operations import (
+    RecoveryOperations,
+    list_volumes_at_risk_of_replacement,
+)
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
@@ -90,6 +93,7 @@ async def show_backup_store(
         stale=responses.stale_read_response_field(ctx),
         volumes=tuple(restorable_volumes(state)),
         held=tuple(name for name, record in sorted(state.volumes.items()) if record.is_held),
+        in_use=list_volumes_at_risk_of_replacement(state),
         cluster_backups=tuple(
             VolumeBackupRow(id=item.id, at=responses.format_rfc3339(item.at_ms), bytes=item.bytes)
             for item in cluster_backups.snapshots

@@ -33,6 +33,7 @@ from reconciler.fsm.commands import SetTaskSchedulePause
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
+from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
 from reconciler.util.containment import map_contained
 
 MAX_LISTED_RUNS = 200
@@ -208,6 +209,8 @@ def _task_response(ctx: RequestContext, state: State, task: Task) -> TaskRespons
 
 def _run_response(ctx: RequestContext, run: TaskRun) -> TaskRunResponse:
     row = build_task_run_row(run)
+    if wait := describe_run_wait_for_dump(ctx.local_cluster_state, run):
+        row = msgspec.structs.replace(row, reason=wait)
     return TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index)
 
 

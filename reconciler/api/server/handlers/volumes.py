@@ -33,7 +33,10 @@ from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
-from reconciler.plan.backup_verification import find_verification_problem
+from reconciler.plan.backup_verification import (
+    find_backup_kept_beyond_limit,
+    find_verification_problem,
+)
 from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
@@ -201,6 +204,7 @@ def _build_volume_row(
         last_backup=responses.format_optional_timestamp(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
+        spared_backup=find_backup_kept_beyond_limit(state, record.name) or UNSET,
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
         verification_failure=verification.failure,
         verification_not_run=verification.not_run,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable
@@ -16,7 +15,9 @@ import msgspec
 from reconciler.errors import Unprocessable
 from reconciler.executor.agent.backups import restic
 from reconciler.executor.agent.backups.loader import STAGING_DIR
-from reconciler.executor.agent.backups.volume_mirror import VolumeMirror
+from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
+from reconciler.executor.storage.mount_table import find_file_system
+from reconciler.language.value_formatting import format_approximate_size
 
 MAX_PAUSE_S = 30.0
 """The limit of a pause. A local disk copies several gigabytes in that time."""
@@ -25,16 +26,20 @@ SMALL_VOLUME_BYTES, SMALL_VOLUME_FILES = 32 << 20, 2_000
 """
 
 
-class FileBackup(msgspec.Struct, frozen=True, kw_only=True):
-    """One backup of `directory`, whose containers `holders` are frozen inside `pause`."""
+class FileBackup(msgspec.Struct, kw_only=True):
+    """One backup of `directory`, whose containers `holders` are frozen inside `pause`.
+
+    Without `pause`, the files are read while they are in use.
+    """
 
     repository: restic.ResticRepository
     directory: Path
     tags: tuple[str, ...]
     first_pass_tags: tuple[str, ...]
     holders: tuple[str, ...]
-    pause: Callable[[tuple[str, ...]], AbstractAsyncContextManager[None]]
+    pause: Callable[[tuple[str, ...]], AbstractAsyncContextManager[None]] | None
     on_progress: Callable[[str], None]
+    _first_pass: str = ""
 
     async def run(self) -> restic.ResticSummary:
         """Store the snapshot. Raises MillError if the store fails, or the pause gets too long."""
@@ -43,28 +48,52 @@ class FileBackup(msgspec.Struct, frozen=True, kw_only=True):
                 f"volume data is not on this node: directory {self.directory} not found",
                 hint="find the volume's node with: mill volume show NAME",
             )
-        if not self.holders:
+        if not self.holders or find_file_system(self.directory).is_read_only:
             self.on_progress("copying")
-            return await self._upload(self.directory.parent)
-        if summary := await self._upload_mirror():
-            return summary
-        self.on_progress(f"copying ({self._names} paused, as this node has no room for a copy)")
+            return await self._upload(self.tags)
+        if self.pause is None:
+            return await self._upload_without_pause()
+        is_small = await asyncio.to_thread(_is_small_directory, self.directory)
+        try:
+            return await self._upload_mirror(is_small=is_small)
+        except OSError as error:
+            obstacle = f"this node cannot make a local copy: {error.strerror}"
+        if not (is_small or self._first_pass):
+            await self._upload(self.first_pass_tags, in_use=True)
+        self.on_progress(f"copying ({self._names} paused, as {obstacle})")
         async with self._pause_within_limit(
-            "free disk space on this node, so that the pause does not wait for the backup store"
+            lambda: f"the pause includes the upload, as {obstacle}; free or repair the node's disk"
         ):
-            return await self._upload(self.directory.parent)
+            return await self._upload(self.tags)
 
     @property
     def _names(self) -> str:
         return ", ".join(self.holders)
 
-    async def _upload(self, parent_dir: Path) -> restic.ResticSummary:
+    async def _upload(self, tags: tuple[str, ...], *, in_use: bool = False) -> restic.ResticSummary:
         return await restic.back_up_directory(
-            self.repository, parent_dir, self.directory.name, self.tags
+            self.repository, self.directory.parent, self.directory.name, tags, in_use=in_use
         )
 
-    async def _upload_mirror(self) -> restic.ResticSummary | None:
-        """Mirror the volume during a pause, and upload that. Return None if there is no room."""
+    async def _list_stored_files(self, snapshot: str) -> set[str]:
+        files = await restic.list_files(self.repository, snapshot)
+        return {path.removeprefix(f"/{self.directory.name}") for path in files}
+
+    async def _upload_without_pause(self) -> restic.ResticSummary:
+        """Upload files that may vanish meanwhile. restic reports those like unreadable ones."""
+        self.on_progress("copying while the volume is in use")
+        summary = await self._upload(self.tags, in_use=True)
+        if summary.is_incomplete:
+            stored = await self._list_stored_files(summary.snapshot_id)
+            if error := await asyncio.to_thread(find_unreadable_file, self.directory, stored):
+                await restic.forget_snapshot(self.repository, summary.snapshot_id)
+                raise Unprocessable(
+                    f"the backup is incomplete: {error}", hint="check the node's disk"
+                )
+        return summary
+
+    async def _upload_mirror(self, *, is_small: bool) -> restic.ResticSummary:
+        """Mirror the volume during a pause, and upload that. Raises OSError if the disk fails."""
         staging_dir = self.directory.parent / STAGING_DIR
         mirror_dir = staging_dir / f"{self.directory.name}.mirror"
         mirror = VolumeMirror(self.directory, mirror_dir / self.directory.name)
@@ -72,47 +101,35 @@ class FileBackup(msgspec.Struct, frozen=True, kw_only=True):
             await asyncio.to_thread(shutil.rmtree, mirror_dir, ignore_errors=True)
             staging_dir.mkdir(mode=0o700, exist_ok=True)
             mirror_dir.mkdir(mode=0o700)
-            is_small = await asyncio.to_thread(_is_small_directory, self.directory)
-            first_pass = "" if is_small else await self._run_first_pass(mirror)
+            if not is_small:
+                await self._run_first_pass(mirror)
             self.on_progress(f"copying ({self._names} paused)")
-            async with self._pause_within_limit(
-                "too much data changes while the volume is copied: back it up when it is less "
-                "busy, or back up a dump instead of its files"
-            ):
+            async with self._pause_within_limit(lambda: _explain_long_pause(mirror)):
                 await asyncio.to_thread(mirror.copy_changes)
+            await asyncio.to_thread(mirror.finish_directories)
             self.on_progress("uploading")
             return await restic.back_up_directory(
                 self.repository,
                 mirror_dir,
                 self.directory.name,
                 self.tags,
-                reuse=restic.ParentSnapshot(first_pass, mirror.placeholder_count),
+                reuse=restic.ParentSnapshot(self._first_pass, mirror.placeholder_count),
             )
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                return None
-            raise Unprocessable(
-                f"cannot copy {error.filename}: {error.strerror}", hint="check the node's disk"
-            ) from error
         finally:
             mirror.cancelled.set()
             await asyncio.to_thread(shutil.rmtree, mirror_dir, ignore_errors=True)
 
-    async def _run_first_pass(self, mirror: VolumeMirror) -> str:
-        """Upload the volume while it is in use, and return the id of that snapshot."""
+    async def _run_first_pass(self, mirror: VolumeMirror) -> None:
         self.on_progress("copying while the volume is in use")
         await asyncio.to_thread(mirror.add_placeholders)
-        name = self.directory.name
-        summary = await restic.back_up_directory(
-            self.repository, self.directory.parent, name, self.first_pass_tags, in_use=True
-        )
+        summary = await self._upload(self.first_pass_tags, in_use=True)
+        self._first_pass = summary.snapshot_id
         if summary.is_incomplete:
-            files = await restic.list_files(self.repository, summary.snapshot_id)
-            mirror.keep_placeholders_in({path.removeprefix(f"/{name}") for path in files})
-        return summary.snapshot_id
+            mirror.keep_placeholders_in(await self._list_stored_files(summary.snapshot_id))
 
     @contextlib.asynccontextmanager
-    async def _pause_within_limit(self, hint: str) -> AsyncIterator[None]:
+    async def _pause_within_limit(self, explain: Callable[[], str]) -> AsyncIterator[None]:
+        assert self.pause is not None, "a backup without a pause has returned earlier"
         try:
             async with self.pause(self.holders), asyncio.timeout(MAX_PAUSE_S):
                 yield
@@ -120,14 +137,23 @@ class FileBackup(msgspec.Struct, frozen=True, kw_only=True):
             raise Unprocessable(
                 f"the backup was stopped, because it would have paused {self._names} for over "
                 f"{MAX_PAUSE_S:.0f} s",
-                hint=hint,
+                hint=explain(),
             ) from None
+
+
+def _explain_long_pause(mirror: VolumeMirror) -> str:
+    """Name the work that took most of a pause, and the ways to avoid it."""
+    cause = f"the volume has too many files: {mirror.checked_count:,} were checked for changes"
+    if mirror.is_mostly_copying():
+        size = format_approximate_size(mirror.changed_bytes)
+        cause = f"too much data changes: files of {size} changed, and each is copied whole"
+    return f"{cause}; in the `backup` block, set pause = false for uploads, or dump a database"
 
 
 def _is_small_directory(directory: Path) -> bool:
     count = total = 0
-    for parent, _, names in os.walk(directory):
-        for name in names:
+    for parent, directories, files in os.walk(directory):
+        for name in (*directories, *files):
             count += 1
             with contextlib.suppress(OSError):
                 total += os.lstat(Path(parent, name)).st_size

@@ -46,12 +46,19 @@ from reconciler.executor.agent.backups.restic import (
     snapshot_lineage_tag,
     to_snapshot_records,
 )
-from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
+from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
+from reconciler.executor.agent.backups.temporary_instances import BackupCheckNotRunError
+from reconciler.executor.agent.container_runtime_interface import (
+    ContainerRuntime,
+    ContainerStartError,
+)
 from reconciler.executor.agent.volumes import sync_filesystem
 from reconciler.executor.containerd.cgroups import freeze_cgroups
+from reconciler.executor.containerd.client import RuntimeUnavailableError, ShimDiedError
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
+    CancelBackupJobRequest,
     ClusterBackupRequest,
     FetchClusterBackupRequest,
     ImageBackupRequest,
@@ -132,12 +139,18 @@ class BackupJobRunner:
         self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_RESTORES)
 
     async def stream_reports(
-        self, request: BackupJobRequest
+        self, request: BackupJobRequest | CancelBackupJobRequest
     ) -> AsyncGenerator[BackupJobReport, None]:
         """Yield all progress and result reports of a backup or restore job, starting the job if it
         is new. If its store or key has changed, it starts again.
         """
         job = self._jobs.get(request.job)
+        if isinstance(request, CancelBackupJobRequest):
+            if job and job.task:
+                job.is_abandoned = job.is_abandoned or job.task.cancel()
+                await asyncio.wait({job.task})
+            yield BackupJobReport(done=True)
+            return
         is_backup = isinstance(request, VolumeBackupRequest)
         is_first = isinstance(request, VolumeBackupRequest) and request.only_if_first
         if job is None or job.is_abandoned or self._has_changed(job.place, request.place):
@@ -319,7 +332,9 @@ class BackupJobRunner:
                 *snapshots,
                 restic.ResticSnapshot(snapshot_id, snapshot_id, datetime.now(UTC), tags),
             ]
-        expired_ids = backup_lineage.find_expired_snapshots(snapshots, request.line, request.keep)
+        expired_ids = backup_lineage.find_expired_snapshots(
+            snapshots, request.line, request.keep, request.spared
+        )
         expired_ids |= await self._find_expired_lineages(request, snapshots)
         snapshots = await self._prune_snapshots(repository, snapshots, expired_ids)
         return BackupJobReport(
@@ -384,7 +399,7 @@ class BackupJobRunner:
             tags=tags,
             first_pass_tags=(FIRST_PASS_TAG, *_lineage_tags(request)),
             holders=request.holders,
-            pause=self._containers.pause,
+            pause=self._containers.pause if request.pause else None,
             on_progress=job.report_progress,
         ).run()
 
@@ -444,6 +459,7 @@ class BackupJobRunner:
                 error=_format_error(error),
                 snapshot=snapshot.short_id,
                 problem_type=error.problem_type,
+                is_conclusive=_is_conclusive(error, request),
             )
         owner = backup_lineage.get_snapshot_owner(snapshot)
         # The lineage that the next restore uses by default.
@@ -464,6 +480,23 @@ class BackupJobRunner:
                 snapshots, lineage=get_snapshot_lineage(current) if request.owner else ""
             ),
         )
+
+
+def _is_conclusive(error: MillError, request: VolumeRestoreRequest) -> bool | None:
+    """Return whether the backup or its service caused an error, as opposed to this node. Return
+    None for an error of the store, which may or may not have damaged the backup.
+    """
+    match error:
+        case restic.BackupStoreError():
+            return None
+        case NoRoomForRestoreError() | RuntimeUnavailableError() | ShimDiedError():
+            return False
+        case ContainerStartError():
+            return not error.node_fault
+        case BackupCheckNotRunError():  # Only a dump's load needs the temporary instance.
+            return request.trial is not None and not request.file
+        case _:
+            return True
 
 
 def _check_store_directory(config: ResticRepositoryConfig) -> None:
@@ -585,6 +618,7 @@ class VolumeRestorer:
         claim_container: Callable[[str], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         self._loader = BackupLoader(runtime, commands, volumes_dir, claim_container)
+        self._room = RestoreRoomGuard(volumes_dir)
         self._volumes_dir = volumes_dir
 
     def clear_staging(self) -> None:
@@ -618,11 +652,17 @@ class VolumeRestorer:
         staged_dir = self._volumes_dir / STAGING_DIR / request.into
         await _remove_tree(staged_dir)
         staged_dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        is_dump = DUMP_TAG in snapshot.tags
+        restore = self._restore_dump if is_dump else self._restore_files
+        min_bytes = 0  # A loaded database may be much smaller than its dump.
+        if request.file or not is_dump:
+            min_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
         try:
-            if DUMP_TAG in snapshot.tags:
-                await self._restore_dump(request, repository, snapshot, staged_dir, on_progress)
-            else:
-                await self._restore_files(request, repository, snapshot, staged_dir, on_progress)
+            await self._room.run(
+                lambda: restore(request, repository, snapshot, staged_dir, on_progress),
+                min_bytes,
+                repository.state_dir,
+            )
             if not request.verify:
                 # The cluster switches to this data, so a power cut must not lose any of it.
                 await sync_filesystem(staged_dir)

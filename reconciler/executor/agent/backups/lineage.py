@@ -60,9 +60,12 @@ def find_newest_of_other_clusters(
 
 
 def find_expired_snapshots(
-    snapshots: Sequence[ResticSnapshot], lineage: str, keep: int
+    snapshots: Sequence[ResticSnapshot], lineage: str, keep: int, spared: str = ""
 ) -> set[str]:
-    """Return the IDs of all but the `keep` newest backups of a lineage, and of its first passes."""
+    """Return the IDs of all but the `keep` newest backups of a lineage, and of its first passes.
+
+    The backup with the short ID `spared` stays too.
+    """
     tag, complete = snapshot_lineage_tag(lineage), filter_complete_snapshots(snapshots)
     own = [snapshot for snapshot in complete if tag in snapshot.tags]
     first_passes = [
@@ -72,10 +75,11 @@ def find_expired_snapshots(
         # Versions before 0.10.0 gave a first pass no lineage.
         and (tag in snapshot.tags or (not get_snapshot_lineage(snapshot) and own == complete))
     ]
+    expired = [snapshot for snapshot in own[:-keep] if snapshot.short_id != spared]
     # Pruning takes as long as a small backup, so first passes wait until a prune is due anyway.
-    if len(own) <= keep and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:
+    if not expired and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:
         return set()
-    return {snapshot.id for snapshot in (*own[:-keep], *first_passes)}
+    return {snapshot.id for snapshot in (*expired, *first_passes)}
 
 
 def find_abandoned_snapshots(

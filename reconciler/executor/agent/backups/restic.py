@@ -33,6 +33,7 @@ import msgspec
 from reconciler.errors import MillError, printable
 from reconciler.executor.agent.backups import restic_activity
 from reconciler.executor.agent.backups.restic_activity import ResticActivity, find_last_retry_error
+from reconciler.executor.storage.mount_table import MOUNTINFO_PATH, find_file_system
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.util.linux_syscalls import memfd_create
@@ -89,7 +90,7 @@ _INCOMPLETE_WARNING = (
 )
 _EXIT_NOT_INSTALLED = 127
 """setpriv's exit code if restic is not installed."""
-_READING_COMMANDS = ("cat", "snapshots", "ls", "restore", "dump")
+_READING_COMMANDS = ("cat", "snapshots", "ls", "stats", "restore", "dump")
 _UNREADABLE_SNAPSHOT_RE = re.compile(r"(could not|failed to) load snapshot|^Ignoring ")
 """Matches the warning with which restic leaves a snapshot out of a listing, and still succeeds."""
 _NETWORK_FILE_SYSTEM_RE = re.compile(
@@ -225,16 +226,11 @@ async def ensure_repository(repository: ResticRepository, *, create: bool = True
     return True
 
 
-def is_remote_store(location: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> bool:
+def is_remote_store(location: str, mountinfo: Path = MOUNTINFO_PATH) -> bool:
     """Return True if a store outlives this machine: it is a server, or a network file system."""
     if not location.startswith("/"):
         return True
-    device = Path(location).stat().st_dev
-    for line in mountinfo.read_text().splitlines():
-        fields, _, file_system = line.partition(" - ")
-        if fields.split()[2] == f"{os.major(device)}:{os.minor(device)}":
-            return bool(_NETWORK_FILE_SYSTEM_RE.fullmatch(file_system.split()[0]))
-    return False
+    return bool(_NETWORK_FILE_SYSTEM_RE.fullmatch(find_file_system(Path(location), mountinfo).type))
 
 
 async def back_up_directory(
@@ -266,6 +262,18 @@ async def back_up_directory(
             hint="try again; if it fails again, check the node's disk",
         )
     return summary
+
+
+async def forget_snapshot(repository: ResticRepository, snapshot: str) -> None:
+    """Delete a snapshot, and leave its data to the next prune."""
+    await _run_checked(repository, "forget", snapshot)
+
+
+async def measure_restore_bytes(repository: ResticRepository, snapshot: str) -> int:
+    """Return the size of a snapshot's files, counting hard links once, or 0 if it is unreadable."""
+    code, stdout, _ = await _run_restic(repository, ("stats", "--json", snapshot))
+    size = re.search(rb'"total_size":(\d+)', stdout)
+    return int(size[1]) if size and not code else 0
 
 
 async def list_files(repository: ResticRepository, snapshot: str) -> set[str]:
@@ -476,7 +484,8 @@ async def _run_restic(
                 hint="run this on the real cluster",
             )
         args = (*args, "--no-lock")
-    repository.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with contextlib.suppress(OSError):  # On a read-only disk, restic works without its cache.
+        repository.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     stderr_lines: list[str] = []
     stdout = bytearray()
     verb = "read" if source else "restored" if args[0] in ("restore", "dump") else ""
@@ -658,6 +667,8 @@ def _build_environment(repository: ResticRepository) -> dict[str, str]:
         "HOME": str(repository.state_dir),
         "TZ": "UTC",  # restic reads `--time` as local time
     }
+    if not os.access(env.get("TMPDIR", "/tmp"), os.W_OK):  # noqa: S108
+        env["TMPDIR"] = "/dev/shm"  # noqa: S108  # restic writes each pack to a file first.
     if repository.location.startswith("s3:"):
         user, _, secret = repository.key.strip().partition("\n")[0].strip().partition(":")
         env |= {"AWS_ACCESS_KEY_ID": user, "AWS_SECRET_ACCESS_KEY": secret}

@@ -16,8 +16,9 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from pathlib import Path
+from typing import NamedTuple
 
 from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
 
@@ -29,6 +30,22 @@ _FICLONE = 0x40049409
 """The ioctl that shares a file's blocks instead of copying them, as on XFS and Btrfs."""
 _UNKNOWN = 0
 """The signature of an entry that must be mirrored again."""
+_LASTING_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EINTR)
+"""While the volume is in use, other errors are ignored: `copy_changes` mirrors the entry later."""
+
+
+class _Metadata(NamedTuple):
+    uid: int
+    gid: int
+    mode: int
+    times_ns: tuple[int, int]
+    attributes: tuple[tuple[str, bytes], ...]
+
+
+class _Directory(NamedTuple):
+    signature: int
+    children: list[str]
+    metadata: _Metadata
 
 
 class VolumeMirror:
@@ -43,7 +60,10 @@ class VolumeMirror:
         self._source, self._target = str(source), str(target)
         self._signatures: dict[str, int] = {}
         self._placeholders: set[str] = set()
+        self._directories: dict[str, _Directory] = {}
         self._has_parent = False
+        self._started_at = self._copying_since = self._copying_s = 0.0
+        self.checked_count = self.changed_bytes = 0
         self.cancelled = threading.Event()
 
     @property
@@ -68,56 +88,69 @@ class VolumeMirror:
         """Copy everything that has changed. Nothing may write to the source meanwhile."""
         self._update(with_content=True)
 
+    def is_mostly_copying(self) -> bool:
+        """Return True if `copy_changes` has spent more time on content than on finding changes."""
+        now = time.monotonic()
+        return self._copying_s + now - (self._copying_since or now) > (now - self._started_at) / 2
+
+    def finish_directories(self) -> None:
+        """Give the directories their metadata as of `copy_changes`. The source may be in use again.
+
+        This comes last, because a new entry changes a directory's time, and inherits its ACL.
+        """
+        for path, directory in reversed(self._directories.items()):
+            self._check_cancelled()
+            _write_metadata(self._target + path, directory.metadata)
+
     def _update(self, *, with_content: bool) -> None:
+        self._started_at, self.checked_count = time.monotonic(), 0
         pending = [""]
-        directories: list[tuple[str, os.stat_result]] = []
         hard_links: dict[tuple[int, int], tuple[list[str], os.stat_result]] = {}
         while pending:
-            with self._working_on(path := pending.pop(), is_in_use=not with_content):
+            self._check_cancelled()
+            self.checked_count += 1
+            path = pending.pop()
+            try:
                 status = os.lstat(self._source + path)
                 if stat.S_ISDIR(status.st_mode):
-                    names = os.listdir(self._source + path)
-                    self._update_directory(path, names)
-                    directories.append((path, status))
-                    pending += (f"{path}/{name}" for name in names)
+                    pending += self._update_directory(path, status)
                 elif status.st_nlink > 1:
                     inode = status.st_dev, status.st_ino
                     hard_links.setdefault(inode, ([], status))[0].append(path)
-                else:
+                elif self._signatures.get(path) != _compute_signature(status):
                     self._update_file([path], status, with_content=with_content)
+            except OSError as error:
+                if with_content or error.errno in _LASTING_ERRNOS:
+                    raise
         for paths, status in hard_links.values():
-            with self._working_on(paths[0], is_in_use=not with_content):
+            try:
                 self._update_file(paths, status, with_content=with_content)
-        # Adding an entry changes a directory's time, and would give the entry its default ACL.
-        for path, status in reversed(directories) if with_content else ():
-            with self._working_on(path, is_in_use=False):
-                self._copy_metadata(path, status, status.st_mtime_ns)
+            except OSError as error:
+                if with_content or error.errno in _LASTING_ERRNOS:
+                    raise
 
-    @contextlib.contextmanager
-    def _working_on(self, path: str, *, is_in_use: bool) -> Iterator[None]:
-        """Add the entry's path to an OSError. While the volume is in use, ignore most errors,
-        because `copy_changes` mirrors the entry later.
-        """
-        self._check_cancelled()
-        try:
-            yield
-        except OSError as error:
-            if not is_in_use or error.errno in (errno.ENOSPC, errno.EINTR):
-                error.filename = self._source + path
-                raise
-
-    def _update_directory(self, path: str, names: list[str]) -> None:
-        if path in self._signatures:
-            self._remove(path)
-        try:
+    def _update_directory(self, path: str, status: os.stat_result) -> list[str]:
+        """Mirror a directory without its entries, and return their paths."""
+        known, signature = self._directories.get(path), _compute_signature(status)
+        if known is not None and known.signature == signature:
+            return known.children
+        if _is_recent(status):
+            signature = _UNKNOWN
+        children = [f"{path}/{name}" for name in os.listdir(self._source + path)]
+        metadata = _read_metadata(self._source + path, status, status.st_mtime_ns)
+        if known is None:
+            self._remove(path)  # it may have been a file
             os.mkdir(self._target + path, 0o700)
-        except FileExistsError:
-            for name in set(os.listdir(self._target + path)).difference(names):
-                self._remove(f"{path}/{name}")
+            self._check_room(0)
+        else:
+            for child in set(known.children).difference(children):
+                self._remove(child)
+        self._directories[path] = _Directory(signature, children, metadata)
+        return children
 
     def _update_file(self, paths: list[str], status: os.stat_result, *, with_content: bool) -> None:
         """Mirror a file that has these names, unless the mirror is up to date."""
-        signature = hash((status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size))
+        signature = _compute_signature(status)
         if all(self._signatures.get(path) == signature for path in paths):
             return
         for path in paths:
@@ -132,7 +165,11 @@ class VolumeMirror:
         elif not stat.S_ISREG(status.st_mode):
             os.mknod(target, status.st_mode, status.st_rdev)
         elif with_content:
+            self.changed_bytes += status.st_size
+            self._copying_since = time.monotonic()
             self._copy_content(source, target, status)
+            self._copying_s += time.monotonic() - self._copying_since
+            self._copying_since = 0.0
             # Make restic read it: the parent may have other content with this size and time.
             mtime_ns += 1 if self._has_parent else 0
         else:
@@ -140,7 +177,7 @@ class VolumeMirror:
             os.mknod(target)
             os.truncate(target, status.st_size)
             self._placeholders.update(paths)
-        self._copy_metadata(paths[0], status, mtime_ns)
+        _write_metadata(target, _read_metadata(source, status, mtime_ns))
         for path in paths[1:]:
             os.link(target, self._target + path, follow_symlinks=False)
         self._signatures.update(dict.fromkeys(paths, signature))
@@ -163,21 +200,6 @@ class VolumeMirror:
                     writer.write(chunk)
             writer.truncate()
 
-    def _copy_metadata(self, path: str, status: os.stat_result, mtime_ns: int) -> None:
-        """Set the owner first, because that clears setuid bits and capabilities."""
-        source, target = self._source + path, self._target + path
-        os.lchown(target, status.st_uid, status.st_gid)
-        if not stat.S_ISLNK(status.st_mode):
-            os.chmod(target, stat.S_IMODE(status.st_mode))
-        try:
-            for name in os.listxattr(source, follow_symlinks=False):
-                value = os.getxattr(source, name, follow_symlinks=False)
-                os.setxattr(target, name, value, follow_symlinks=False)
-        except OSError as error:
-            if error.errno != errno.ENOTSUP:
-                raise
-        os.utime(target, ns=(status.st_atime_ns, mtime_ns), follow_symlinks=False)
-
     def _remove(self, path: str) -> None:
         pending, directories = [path], []
         while pending:
@@ -185,6 +207,7 @@ class VolumeMirror:
             path = pending.pop()
             self._signatures.pop(path, None)
             self._placeholders.discard(path)
+            self._directories.pop(path, None)
             try:
                 os.unlink(self._target + path)
             except FileNotFoundError:
@@ -210,6 +233,57 @@ class VolumeMirror:
     def _check_cancelled(self) -> None:
         if self.cancelled.is_set():
             raise InterruptedError(errno.EINTR, "the copy was cancelled")
+
+
+def find_unreadable_file(directory: Path, skipped: Container[str]) -> str:
+    """Read all files except the `skipped` paths, and return the first error, or "". A file that
+    is deleted or replaced meanwhile is no error.
+    """
+    pending = [""]
+    while pending:
+        source = f"{directory}{(path := pending.pop())}"
+        try:
+            mode = os.lstat(source).st_mode
+            if stat.S_ISDIR(mode):
+                pending += (f"{path}/{name}" for name in os.listdir(source))
+            elif stat.S_ISREG(mode) and path not in skipped:
+                with open(source, "rb", buffering=0, opener=_open_without_following) as reader:
+                    while reader.read(CHUNK_BYTES):
+                        pass
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP):
+                return f"cannot read {source!r}: {error.strerror}"
+    return ""
+
+
+def _compute_signature(status: os.stat_result) -> int:
+    return hash((status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size))
+
+
+def _read_metadata(path: str, status: os.stat_result, mtime_ns: int) -> _Metadata:
+    try:
+        names = os.listxattr(path, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        names = []
+    attributes = tuple((name, os.getxattr(path, name, follow_symlinks=False)) for name in names)
+    times_ns = status.st_atime_ns, mtime_ns
+    return _Metadata(status.st_uid, status.st_gid, status.st_mode, times_ns, attributes)
+
+
+def _write_metadata(path: str, metadata: _Metadata) -> None:
+    """Set the owner first, because that clears setuid bits and capabilities."""
+    os.lchown(path, metadata.uid, metadata.gid)
+    if not stat.S_ISLNK(metadata.mode):
+        os.chmod(path, stat.S_IMODE(metadata.mode))
+    try:
+        for name, value in metadata.attributes:
+            os.setxattr(path, name, value, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+    os.utime(path, ns=metadata.times_ns, follow_symlinks=False)
 
 
 def _is_recent(status: os.stat_result) -> bool:

@@ -28,6 +28,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.first_starts import list_warnings_about_rollback
+from reconciler.plan.migrations_and_dumps import DUMP_WAIT_FORMAT, describe_wait_for_dump
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
@@ -68,15 +69,15 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await self._finish()
 
     async def _run_until_commit_or_failure(self) -> None:
-        remaining_s = (
-            self.ctx.current_deploy_record.deadline_ms - self.ctx.ledger.clock.wall_ms()
-        ) / 1000
-        forward = asyncio.create_task(self._run_stages())
+        deploy = self.ctx.current_deploy_record
+        now_ms = deploy.waiting_since_ms or self.ctx.ledger.clock.wall_ms()
+        timeout = asyncio.timeout(max(0.0, (deploy.deadline_ms - now_ms) / 1000))
+        forward = asyncio.create_task(self._run_stages(timeout))
         stopped = asyncio.create_task(
             self.ctx.ledger.wait_until(lambda _: self.ctx.is_cancelled_or_ended)
         )
         try:
-            async with asyncio.timeout(max(0.0, remaining_s)):
+            async with timeout:
                 await asyncio.wait({forward, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if forward.done():
                 await forward
@@ -129,7 +130,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     # -- before the commit -------------------------------------------------------------------------
 
-    async def _run_stages(self) -> None:
+    async def _run_stages(self, timeout: asyncio.Timeout) -> None:
         try:
             await self.ctx.build(self.ctx)
             await self._review_built_images()
@@ -137,6 +138,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 return
             if self.ctx.restore_volumes is not None:
                 await self.ctx.restore_volumes(self.ctx)
+            await self._wait_for_dumps(timeout)
             await self._announce_and_schedule()
             if self.ctx.replica_slots_to_start():
                 await self._wait_for_agents()
@@ -156,6 +158,24 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         if not deploy.pulls_begun and state.all_nodes_support_format(SOURCE_STATE_FORMAT):
             for command in review_built_deploy(state, deploy):
                 await self.ctx.try_propose_command(command)
+
+    async def _wait_for_dumps(self, timeout: asyncio.Timeout) -> None:
+        """Wait for the dumps that a migration would queue behind, before any container stops or
+        starts. The deploy's `timeout` stands still meanwhile.
+        """
+        ledger, deploy = self.ctx.ledger, self.ctx.current_deploy_record
+        if notice := describe_wait_for_dump(ledger.state, deploy.id):
+            now = asyncio.get_running_loop().time
+            remaining_s = (timeout.when() or 0.0) - now()
+            timeout.reschedule(None)
+            if not deploy.waiting_since_ms:  # otherwise a previous leader began the wait
+                if ledger.state.all_nodes_support_format(DUMP_WAIT_FORMAT):
+                    await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, True))
+                await self.ctx.try_propose_command(c.WarnDeploy(deploy.id, notice))
+            await ledger.wait_until(lambda state: not describe_wait_for_dump(state, deploy.id))
+            timeout.reschedule(now() + remaining_s)
+        if self.ctx.current_deploy_record.waiting_since_ms:
+            await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, False))
 
     async def _warn_about_lasting_effects(self) -> None:
         """Name the tasks that a failed deploy has run, and the volumes it leaves unfinished."""

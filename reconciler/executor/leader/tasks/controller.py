@@ -51,6 +51,7 @@ from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.diff import latest_secret_versions
+from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
 from reconciler.plan.needed_services import iter_needed_services
 from reconciler.plan.tasks import count_due_times, latest_due_time_ms, next_due_time_ms
 from reconciler.util.containment import await_contained
@@ -124,6 +125,8 @@ class TaskRunController(msgspec.Struct):
                 await self._apply_report(run, report)
             elif run.status == "running":
                 await self._finish_run(run, "lost", "its container disappeared", ran_ms=0)
+            elif describe_run_wait_for_dump(self.ledger.state, run):
+                return
             elif await self._ensure_image(run, agent):
                 agent.send_start_request_once(
                     run.id,

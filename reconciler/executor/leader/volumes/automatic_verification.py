@@ -33,6 +33,7 @@ from reconciler.fsm.state_records import BackupJob, BackupSnapshot
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backup_verification import (
     MAX_DEFAULT_VERIFY_BYTES,
+    TOO_LARGE_REASON,
     VERIFICATION_FORMAT,
     build_verification_result,
     describe_backup_settings,
@@ -122,10 +123,7 @@ class AutomaticVerificationLoop(msgspec.Struct):
             return f"{record.node} does not report its free disk space and memory"
         data_bytes = max(snapshot.bytes, dict(heartbeat.space.used).get(record.folder, 0))
         if data_bytes > MAX_DEFAULT_VERIFY_BYTES and not get_verify_interval_ms(state, volume):
-            return (
-                'the volume is larger than 10 GB; set verify = "30d" or verify = false in its '
-                "backup block"
-            )
+            return TOO_LARGE_REASON
         free_bytes = heartbeat.space.free_bytes - DISK_FACTOR * data_bytes
         if is_nearly_full(heartbeat.use.disk_bytes, free_bytes):
             return f"{record.node} has no disk space to spare for a second copy"
@@ -180,6 +178,11 @@ class AutomaticVerificationLoop(msgspec.Struct):
             return BackupJobReport(error=f"it did not finish within {TIMEOUT_S / 3600:.0f} hours")
         except MillError as error:
             return BackupJobReport(error=error.what)
+        if (
+            report.problem_type == "trial-not-run"
+            and _to_background(request).trial != request.trial
+        ):
+            return replace(report, is_conclusive=False)  # A real restore would have the devices.
         return report
 
     async def _wait_for_reason_to_yield(

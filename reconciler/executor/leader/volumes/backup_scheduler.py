@@ -38,6 +38,7 @@ from reconciler.executor.leader.volumes.verification_results import is_inconclus
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
+    CancelBackupJobRequest,
     ClusterBackupRequest,
     EncryptedSecret,
     ResticRepositoryConfig,
@@ -74,7 +75,12 @@ from reconciler.language.backups import RestoreMethod
 from reconciler.language.dump_scripts import build_dump_command, describe_command
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.backup_verification import VERIFICATION_FORMAT, build_verification_result
+from reconciler.plan.backup_verification import (
+    VERIFICATION_FORMAT,
+    build_verification_result,
+    find_backup_to_spare,
+    find_verification_problem,
+)
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
@@ -89,6 +95,7 @@ from reconciler.plan.backups import (
     unhealthy_services_using_volume,
 )
 from reconciler.plan.cluster_rebuild import find_start_obstacle
+from reconciler.plan.migrations_and_dumps import find_migration_ahead_of_dump, must_dump_give_way
 from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.plan.tasks import latest_due_time_ms
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, find_requested_restores
@@ -328,11 +335,11 @@ class BackupLoop(msgspec.Struct):
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _run_job(self, volume: str, job: BackupJob) -> None:
-        report = BackupJobReport(done=True)
+        report = loaded = BackupJobReport(done=True)
         if volume == IMAGES_BACKUP_KEY:
             report = await self._run_image_job(job)
         elif not job.swapped:
-            report = await self._run_on_agent(volume, job)
+            report = loaded = await self._run_on_agent(volume, job)
             if job.kind == "restore" and not report.error:
                 report = await self._swap_in_restored_data(volume, job, report)
             elif volume == CLUSTER_BACKUP_KEY and self._needs_another_node(job.node, report):
@@ -343,15 +350,22 @@ class BackupLoop(msgspec.Struct):
         await self._record_rivals(report)
         if _get_location(store) != _get_location(self.ledger.state.store):
             report = replace(report, snapshots=None)
-        await self.ledger.propose_command(_end_job_command(self.ledger.state, volume, job, report))
-        if job.kind == "verify":
+        end = _end_job_command(self.ledger.state, volume, job, report)
+        is_test = job.kind == "verify"
+        if job.kind == "restore" and not job.seed_volume:
+            if loaded.error and loaded.snapshot and not is_inconclusive(loaded):
+                end, is_test = replace(end, checked=loaded.snapshot), True
+            elif end.checked:
+                is_test = _can_restore_clear_failed_test(self.ledger.state, volume)
+        await self.ledger.propose_command(end)
+        if is_test:
             await self._record_verification(volume, job, report)
 
     async def _record_verification(
         self, volume: str, job: BackupJob, report: BackupJobReport
     ) -> None:
-        """Record the result of a user's test like that of an automatic one, so that it raises or
-        clears the alarm.
+        """Record the result of a user's test or restore like that of an automatic test, so that it
+        raises or clears the alarm.
         """
         state, has_not_run = self.ledger.state, is_inconclusive(report)
         newest = state.backups[volume].newest_snapshot
@@ -408,6 +422,11 @@ class BackupLoop(msgspec.Struct):
 
         while True:
             try:
+                if must_dump_give_way(self.ledger.state, volume, clock.wall_ms()):
+                    await self._give_way(volume, job)
+                if _is_current(self.ledger.state, volume, job):
+                    current = self.ledger.state.backups[volume].job or job
+                    job = replace(job, since_ms=current.since_ms)
                 request = build_backup_job_request(
                     self.ledger.state, volume, job, self.ledger.raft_term
                 )
@@ -417,7 +436,7 @@ class BackupLoop(msgspec.Struct):
                     return BackupJobReport(done=True, error="another job has replaced it")
                 continue
             except (BackupJobNotReadyError, Unavailable) as error:
-                if isinstance(error, ImageRestorePendingError):
+                if isinstance(error, ImageRestorePendingError | MigrationPendingError):
                     deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
                 if _is_abandoned(self.ledger.state, volume, job) or clock.monotonic() > deadline:
                     return BackupJobReport(done=True, error=_format_error(error))
@@ -426,6 +445,12 @@ class BackupLoop(msgspec.Struct):
                 return BackupJobReport(done=True, error=_format_error(error))
             await asyncio.sleep(RETRY_DELAY_S)
 
+    async def _give_way(self, volume: str, job: BackupJob) -> None:
+        """Stop a dump, and only then let the waiting migration start."""
+        cancel = CancelBackupJobRequest(term=self.ledger.raft_term, job=job.id)
+        await self.jobs.run_to_completion(job.node, cancel)
+        await self.ledger.propose_command(c.RequeueBackupJob(volume, job.id))
+
     async def _follow_until_outdated(
         self,
         volume: str,
@@ -433,7 +458,9 @@ class BackupLoop(msgspec.Struct):
         request: BackupJobRequest,
         on_report: Callable[[BackupJobReport], None],
     ) -> BackupJobReport | None:
-        """Return the job's final report, or None once the job is replaced or its store changes."""
+        """Return the job's final report, or None once the job is replaced, must give way, or its
+        store changes.
+        """
         store = self.ledger.state.store
 
         async def follow() -> BackupJobReport:
@@ -442,10 +469,15 @@ class BackupLoop(msgspec.Struct):
                     on_report(report)
             return report
 
+        async def wait_until_outdated() -> None:
+            while not await self.ledger.wait_until_or_timeout(
+                RETRY_DELAY_S, lambda s: s.store != store or not _is_current(s, volume, job)
+            ):
+                if must_dump_give_way(self.ledger.state, volume, self.ledger.clock.wall_ms()):
+                    return
+
         following = asyncio.create_task(follow())
-        outdated = asyncio.create_task(
-            self.ledger.wait_until(lambda s: s.store != store or not _is_current(s, volume, job))
-        )
+        outdated = asyncio.create_task(wait_until_outdated())
         try:
             await asyncio.wait({following, outdated}, return_when=asyncio.FIRST_COMPLETED)
             if outdated.done():
@@ -497,6 +529,13 @@ class BackupLoop(msgspec.Struct):
 def _is_current(state: State, volume: str, job: BackupJob) -> bool:
     current = state.backups.get(volume, VolumeBackups()).job
     return current is not None and current.id == job.id
+
+
+def _can_restore_clear_failed_test(state: State, volume: str) -> bool:
+    """Return True if a test has failed, and a restore repeats all of it: it runs no `check`."""
+    policy = find_backup_policy(state, volume)
+    has_check = policy is not None and policy.backup.check
+    return bool(find_verification_problem(state, volume).failure) and not has_check
 
 
 def _get_location(store: BackupStore | None) -> str:
@@ -636,7 +675,7 @@ class BackupJobClient(msgspec.Struct, frozen=True):
     peers: PeerClient
 
     async def stream_job_reports(
-        self, node: str, request: BackupJobRequest
+        self, node: str, request: BackupJobRequest | CancelBackupJobRequest
     ) -> AsyncGenerator[BackupJobReport, None]:
         """Yield all reports of a job from its start. The last one has `done` set.
 
@@ -654,7 +693,7 @@ class BackupJobClient(msgspec.Struct, frozen=True):
         )
 
     async def run_to_completion(
-        self, node: str, request: BackupJobRequest
+        self, node: str, request: BackupJobRequest | CancelBackupJobRequest
     ) -> tuple[BackupJobReport, bytes]:
         """Run a job, and return its last report and any downloaded data.
 
@@ -683,6 +722,12 @@ class ImageRestorePendingError(BackupJobNotReadyError):
     """The job needs an image that is still being restored, and waits for it without a timeout."""
 
     problem_type = "image-comes"
+
+
+class MigrationPendingError(BackupJobNotReadyError):
+    """A dump waits for a migration, which has its own timeout."""
+
+    problem_type = "migration-pending"
 
 
 def backup_repository_config(
@@ -792,6 +837,8 @@ def _build_backup_request(
     holder_ids: tuple[str, ...] = ()
     if command:
         assert config is not None, "it has a command"
+        if task := find_migration_ahead_of_dump(state, volume, job):
+            raise MigrationPendingError(f"the dump starts after the migration {task}")
         alloc = next(
             (
                 holder.id
@@ -830,6 +877,8 @@ def _build_backup_request(
         lines=restore_lineages(state, volume),
         cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
         only_if_first=job.is_first_in_store,
+        spared=find_backup_to_spare(state, volume),
+        pause=config.backup.pause if config else True,
         env=container.env if container else (),
         files=container.files if container else (),
         is_built_in_dump=bool(config and config.backup.dump),

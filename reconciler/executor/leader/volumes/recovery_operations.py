@@ -83,11 +83,7 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
             for name, record in sorted(state.volumes.items())
             if record.is_held or _was_requested_by(record, request_id)
         ]
-        others = sorted(
-            name
-            for name in {*restorable_volumes(state), *mounts_by_volume(state)}.difference(held)
-            if name not in state.volumes or not state.volumes[name].preview
-        )
+        others = [name for name in _list_candidates(state) if name not in held]
         if held:
             await self.backups.ledger.propose_command(
                 c.RequestVolumeRestores(names=tuple(held), id=request_id, by=by)
@@ -200,6 +196,26 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
                     # The default argument binds the loop variable.
                     lambda current, seen=state: current.backups is not seen.backups,  # type: ignore[misc]
                 )
+
+
+def list_volumes_at_risk_of_replacement(state: State) -> tuple[str, ...]:
+    """Return the volumes whose data `restore_all` would replace, if the store has a backup."""
+    is_any_held = any(record.is_held for record in state.volumes.values())
+    return tuple(
+        name
+        for name in _list_candidates(state)
+        if name in state.volumes
+        and state.volumes[name].node
+        and not (is_any_held and state.backups.get(name, VolumeBackups()).last)
+    )
+
+
+def _list_candidates(state: State) -> list[str]:
+    return sorted(
+        name
+        for name in {*restorable_volumes(state), *mounts_by_volume(state)}
+        if name not in state.volumes or not state.volumes[name].preview
+    )
 
 
 def _was_requested_by(record: VolumeRecord, request_id: str) -> bool:

@@ -18,8 +18,12 @@ _NO_ROOM_RE = re.compile(r"(?i)no space left|disk (is )?full|table .* is full")
 
 def is_inconclusive(report: BackupJobReport) -> bool:
     """Return True if a test ended with an error that says nothing about the backup, such as an
-    unreachable store, a full disk, or a service that does not start on an empty volume either.
+    unreachable store or a full disk.
+
+    The agent decides, except on errors of the store, or if it is older than 0.13.0.
     """
+    if report.is_conclusive is not None:
+        return not report.is_conclusive
     if not report.error or report.problem_type == "damaged-snapshot":
         return False
     if not report.snapshot or _NO_ROOM_RE.search(report.error):

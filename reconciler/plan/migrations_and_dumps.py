@@ -1,0 +1,160 @@
+"""Keep a migration and a dump of the same database apart. Pure.
+
+A dump holds table locks while it streams to the store. A migration would queue behind them, and the
+application's queries behind the migration. So the one that was requested later waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, persistent_volumes
+from reconciler.language.spec import Volume
+from reconciler.plan.backups import find_backup_policy
+from reconciler.plan.needed_services import iter_needed_services
+
+DUMP_WAIT_FORMAT = 13
+"""The first format version that records a deploy's wait, and in which a dump can give way."""
+GIVE_WAY_AFTER_MS = 120_000
+"""How long a migration waits for a scheduled dump. Most dumps end sooner, and lose no work."""
+
+
+class _Migration(NamedTuple):
+    """An unfinished `before` task. `id` is its deploy's, or else its run's."""
+
+    id: str
+    task: str
+    volumes: set[str]
+    requested_ms: int
+    waiting_since_ms: int
+    has_started: bool
+
+
+def find_migrated_volumes(state: State, task: Task | TaskChange, deploy_id: str) -> set[str]:
+    """Return the volumes whose data a task may migrate.
+
+    If the task names no database, its address may be in a URL or a secret. All volumes of the same
+    source or deploy then count.
+    """
+    spec = state.task_specs.get(task.spec_hash)
+    if spec is None or spec.run != "before":
+        return set()
+    named = (spec, *iter_needed_services(state, spec, ""))
+    volumes = [volume for workload in named for volume in persistent_volumes(workload)]
+    if not any(map(_is_dumped, volumes)):
+        deploy = state.deploys.get(deploy_id)
+        deployed = {change.service for change in deploy.changes} if deploy else set()
+        for name, service in state.services.items():
+            is_same_source = service.owner == task.owner != "manual"
+            is_same_deploy = any(revision.deploy == deploy_id for revision in service.revisions)
+            if is_same_source or is_same_deploy or name in deployed:
+                volumes += persistent_volumes(state.live_spec(name))
+    return {volume.name for volume in volumes}
+
+
+def describe_wait_for_dump(state: State, deploy_or_run: str) -> str:
+    """Say which dump the migration of a deploy or run must wait for, or return ""."""
+    for migration, volume, job in _iter_waits(state):
+        if migration.id == deploy_or_run:
+            limit = "until it ends"
+            if _can_give_way(state, job):
+                limit = f"for at most {GIVE_WAY_AFTER_MS // 60_000} minutes"
+            return (
+                f"{migration.task} waits for the backup of volume {volume} {limit}, because a "
+                f"migration during a dump would block queries; see: mill volume show {volume}"
+            )
+    return ""
+
+
+def describe_run_wait_for_dump(state: State, run: TaskRun) -> str:
+    """Say which dump a run must wait for, or return ""."""
+    if run.status != "pending" or not (run.deploy or _find_migration_task(state, run)):
+        return ""
+    return describe_wait_for_dump(state, run.deploy or run.id)
+
+
+def find_migration_ahead_of_dump(state: State, volume: str, job: BackupJob) -> str:
+    """Return the task that a dump must wait for, or ""."""
+    for migration in _iter_migrations(state):
+        if volume in migration.volumes and _goes_first(migration, job):
+            return migration.task
+    return ""
+
+
+def must_dump_give_way(state: State, volume: str, now_ms: int) -> bool:
+    """Return True if a migration has waited long enough for this volume's scheduled dump."""
+    return any(
+        name == volume
+        and _can_give_way(state, job)
+        and 0 < migration.waiting_since_ms <= now_ms - GIVE_WAY_AFTER_MS
+        for migration, name, job in _iter_waits(state)
+    )
+
+
+def _is_dumped(volume: Volume) -> bool:
+    return volume.backup is not None and bool(volume.backup.dump or volume.backup.command)
+
+
+def _goes_first(migration: _Migration, job: BackupJob) -> bool:
+    return migration.has_started or migration.requested_ms < job.since_ms
+
+
+def _can_give_way(state: State, job: BackupJob) -> bool:
+    is_automatic = bool(job.due_ms) or job.is_first_in_store
+    is_supported = state.all_nodes_support_format(DUMP_WAIT_FORMAT)
+    return is_automatic and is_supported and not job.has_given_way
+
+
+def _iter_waits(state: State) -> Iterator[tuple[_Migration, str, BackupJob]]:
+    for volume, backups in state.backups.items():
+        job = backups.job
+        if job is None or job.kind != "backup" or not _may_hold_locks(state, volume):
+            continue
+        for migration in _iter_migrations(state):
+            if volume in migration.volumes and not _goes_first(migration, job):
+                yield migration, volume, job
+
+
+def _may_hold_locks(state: State, volume: str) -> bool:
+    """Return True if a volume's backup is a dump, and has a container to run in."""
+    policy = find_backup_policy(state, volume) if volume in state.volumes else None
+    if policy is None or not _is_dumped(policy.volume):
+        return False
+    allocs = state.active_allocs_of_service(policy.service)
+    return any(alloc.live and alloc.status in ("running", "healthy") for alloc in allocs)
+
+
+def _find_migration_task(state: State, run: TaskRun) -> Task | None:
+    """Return the `before` task that a run repeats. A user's shell must not hold up backups."""
+    task = state.tasks.get(run.name)
+    spec = state.task_specs.get(task.spec_hash) if task else None
+    return task if spec and spec.run == "before" and not run.terminal else None
+
+
+def _iter_migrations(state: State) -> Iterator[_Migration]:
+    """Yield the unfinished migrations. Those of a deploy count from its start, so that no dump
+    comes between two of them.
+    """
+    runs: dict[tuple[str, str], TaskRun] = {}
+    for run in state.runs.values():
+        if run.deploy:
+            runs[run.deploy, run.name] = run
+        elif not run.has_ended and (task := _find_migration_task(state, run)):
+            volumes = find_migrated_volumes(state, task, task.deploy)
+            since_ms = run.scheduled_ms
+            yield _Migration(run.id, run.name, volumes, since_ms, since_ms, bool(run.started_ms))
+    for deploy in state.running_deploys():
+        for change in deploy.tasks:
+            last_run = runs.get((deploy.id, change.task))
+            if change.run != "before" or (last_run and last_run.has_succeeded):
+                continue
+            yield _Migration(
+                deploy.id,
+                change.task,
+                find_migrated_volumes(state, change, deploy.id),
+                deploy.started_ms,
+                last_run.scheduled_ms if last_run else deploy.waiting_since_ms,
+                bool(last_run and last_run.started_ms),
+            )
