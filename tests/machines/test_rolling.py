@@ -1,4 +1,4 @@
-"""Test that upgrading two machines from the first release and encrypting causes no downtime."""
+"""Test that upgrading two machines from a release and encrypting causes no downtime."""
 
 from __future__ import annotations
 
@@ -14,16 +14,30 @@ from tests.machines.rolling import (
     upgrade_node,
     upgrade_order,
 )
-from tests.upgrade.versions import extract_first_release, needs_first_release_node
+from tests.upgrade.versions import (
+    FIRST_RELEASE_COMMIT,
+    LAST_RELEASE_COMMIT,
+    extract_release,
+    needs_first_release_node,
+)
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
 
-@needs_first_release_node
+@pytest.mark.parametrize(
+    ("commit", "key_generation"),
+    [
+        (LAST_RELEASE_COMMIT, 3),
+        pytest.param(FIRST_RELEASE_COMMIT, 2, marks=[pytest.mark.soak, needs_first_release_node]),
+    ],
+)
 def test_rolling_upgrade_fails_no_request_and_loses_no_data(
-    make_machines: LabClusterFactory, tmp_path_factory: pytest.TempPathFactory
+    make_machines: LabClusterFactory,
+    tmp_path_factory: pytest.TempPathFactory,
+    commit: str,
+    key_generation: int,
 ) -> None:
-    release_tree: Path = extract_first_release(tmp_path_factory.mktemp("release"))
+    release_tree: Path = extract_release(tmp_path_factory.mktemp("release"), commit)
     machines = make_machines(2)
     form_cluster_at_version(machines, 2, release_tree)
     with under_load(machines, 2):
@@ -31,11 +45,11 @@ def test_rolling_upgrade_fails_no_request_and_loses_no_data(
         upgrade_node(machines, follower, ROOT)
         deploy_concurrently(machines, follower, 1)
         upgrade_node(machines, leader, ROOT)
-        # The nodes now support keys: switch from plaintext tunnels, then rotate the keys.
+        # Rotate the keys. After the first release, this first replaces its plaintext tunnels.
         machines.mill(leader, "encrypt")
         machines.wait_until(lambda: machines.get_json(leader, "status")["encryption"]["encrypted"])
         deploy_concurrently(machines, leader, 2)
         machines.mill(follower, "encrypt")
         deploy_concurrently(machines, follower, 3)
-    assert machines.get_json(leader, "status")["encryption"]["generation"] == 2
+    assert machines.get_json(leader, "status")["encryption"]["generation"] == key_generation
     assert {row["version"] for row in machines.nodes().values()} != {""}

@@ -16,6 +16,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Upgrading from it must work without downtime."""
+LAST_RELEASE_COMMIT = "edd86a29"
+"""The version from which most users upgrade. Change it whenever a release is recorded."""
 needs_first_release_node = pytest.mark.skipif(
     sys.version_info >= (3, 13),
     reason="the DNS process of release 0.1.0 does not start on Python 3.13 or newer",
