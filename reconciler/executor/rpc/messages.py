@@ -262,6 +262,8 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     refused_forks: int = added_in_format(1, 0)
     local_restarts: int = added_in_format(1, 0)
     local_restart_reason: str = added_in_format(1, "")
+    was_node_full: bool = added_in_format(1, False)
+    """The OOM kills happened below the container's own memory limit."""
 
 
 class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
