@@ -39,7 +39,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -95,6 +95,8 @@ class Lab:
         )
         self._spawned: list[subprocess.Popen[bytes]] = []
         self._name_servers: _NameServers | None = None
+        self.answer_dns: Callable[[int, bytes], bytes] = _answer_servfail
+        """Returns a machine's response to a DNS query, or b"" for none."""
         self._delay_relays: dict[int, DelayRelay] = {}
 
     def machine(self, number: int) -> LabMachine:
@@ -278,7 +280,7 @@ class Lab:
                 f"route add default via {self.subnet}.254",
             )
             _run_ip_batch(self._hub.name, f"link set {cable} addrgenmode none master br0 up")
-        self._name_servers = _NameServers(self.machines)
+        self._name_servers = _NameServers(self)
         self._nft(
             "".join(
                 f"add table bridge faults\nadd chain bridge faults {chain} "
@@ -288,15 +290,20 @@ class Lab:
         )
 
 
-class _NameServers:
-    """Name servers on every lab machine that answer SERVFAIL until `close`."""
+def _answer_servfail(_number: int, query: bytes) -> bytes:
+    return query[:2] + b"\x81\x82" + query[4:]  # RFC 1035, 4.1.1
 
-    def __init__(self, machines: Collection[LabMachine]) -> None:
+
+class _NameServers:
+    """Name servers on every lab machine that use `Lab.answer_dns` until `close`."""
+
+    def __init__(self, lab: Lab) -> None:
+        self._lab = lab
         self._selector = selectors.DefaultSelector()
         self._stop_socket, stop_reader = socket.socketpair()
         self._selector.register(stop_reader, selectors.EVENT_READ)
         hosts = {host for host, _ in parse_resolv_conf(RESOLV_CONF.read_text()) if ":" not in host}
-        for machine in machines:
+        for machine in lab.machines:
             for host in hosts:
                 if not host.startswith("127."):
                     _run_ip_batch(machine.name, f"addr add {host}/32 dev lo scope host")
@@ -304,7 +311,7 @@ class _NameServers:
                     machine.netns, socket.AF_INET, socket.SOCK_DGRAM
                 )
                 server.bind((host, 53))
-                self._selector.register(server, selectors.EVENT_READ, server)
+                self._selector.register(server, selectors.EVENT_READ, machine.number)
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
 
@@ -314,8 +321,9 @@ class _NameServers:
                 if key.data is None:
                     return
                 with contextlib.suppress(OSError):
-                    query, caller = key.data.recvfrom(512)
-                    key.data.sendto(query[:2] + b"\x81\x82" + query[4:], caller)  # RFC 1035, 4.1.1
+                    query, caller = key.fileobj.recvfrom(512)
+                    if response := self._lab.answer_dns(key.data, query):
+                        key.fileobj.sendto(response, caller)
 
     def close(self) -> None:
         self._stop_socket.close()

@@ -22,10 +22,10 @@ from pathlib import Path
 import msgspec
 
 from tests.runner.parallel import ROOT, end_at_the_first_signal
-from tests.witness.faults import FAULTS
 from tests.witness.operations import OPERATIONS
 from tests.witness.quiet import list_false_alarms
 from tests.witness.rounds import Round, RoundPlan, RoundResult
+from tests.witness.server_events import FAULTS
 from tests.witness.site import run_site
 
 POSITIONS = ("leader", "database")
@@ -50,12 +50,13 @@ def parse_round(text: str, seed: int) -> RoundPlan:
     fault, position, operation = [*text.split(":"), "", ""][:3]
     if (
         fault not in FAULTS
-        or position not in (*POSITIONS, "migration")
+        or position not in (*POSITIONS, "migration", "node-1")
         or operation not in OPERATIONS
     ):
         raise SystemExit(
             f"error: {text} is not FAULT:POSITION:OPERATION\nfaults: {', '.join(FAULTS)}\n"
-            f"positions: {', '.join(POSITIONS)}, migration\noperations: {', '.join(OPERATIONS)}"
+            f"positions: {', '.join(POSITIONS)}, migration, node-1\n"
+            f"operations: {', '.join(OPERATIONS)}"
         )
     return RoundPlan(fault, position, operation, seed)
 
@@ -68,7 +69,9 @@ def take_rounds(plans: list[RoundPlan], output: Path) -> Iterator[RoundPlan]:
             yield plan
 
 
-def run_cluster(plans: list[RoundPlan], checkout: Path | None, output: Path) -> None:
+def run_cluster(
+    plans: list[RoundPlan], checkout: Path | None, output: Path, is_mixed: bool
+) -> None:
     """Run rounds on one cluster, which is replaced only if it does not recover."""
     end_at_the_first_signal()
     site, cluster_count = None, 0
@@ -81,7 +84,7 @@ def run_cluster(plans: list[RoundPlan], checkout: Path | None, output: Path) -> 
                         cluster_count += 1
                         logs = output / f"cluster-{os.getpid()}-{cluster_count}"
                         logs.mkdir()
-                        site = stack.enter_context(run_site(checkout, logs))
+                        site = stack.enter_context(run_site(checkout, logs, is_mixed))
                     site.log(f"round {plan}; the agents log to {logs.name}")
                     current = Round(site, plan)
                     result = current.run()
@@ -114,7 +117,9 @@ def run_rounds(plans: list[RoundPlan], options: argparse.Namespace) -> bool:
         f"{len(plans)} rounds on {options.clusters} clusters; the logs are in {output}", flush=True
     )
     workers = [
-        multiprocessing.Process(target=run_cluster, args=(plans, options.checkout, output))
+        multiprocessing.Process(
+            target=run_cluster, args=(plans, options.checkout, output, options.mixed)
+        )
         for _ in range(options.clusters)
     ]
     for worker in workers:
@@ -132,6 +137,9 @@ def run_rounds(plans: list[RoundPlan], options: argparse.Namespace) -> bool:
     failed = [result for result in results if result.violations]
     print("", *map(format_result, failed), sep="\n")
     print(f"{len(results) - len(failed)} of {len(plans)} rounds passed")
+    if sent := sum(result.notifications for result in results):
+        right = sum(result.right_notifications for result in results)
+        print(f"{right} of {sent} notifications were right ({right / sent:.0%})")
     if delays := [r.notified_after_s for r in results if r.notified_after_s is not None]:
         print(
             f"from the first failed request to the notification, in {len(delays)} outages: "
@@ -160,6 +168,7 @@ def main() -> int:
     parser.add_argument("--clusters", type=int, default=3, help="number of parallel clusters")
     parser.add_argument("--resume", action="store_true", help="keep the last run's results")
     parser.add_argument("--checkout", type=Path, help="test the mill in this directory")
+    parser.add_argument("--mixed", action="store_true", help="use --checkout only on node-1")
     parser.add_argument("--output", type=Path, default=ROOT / "build/witness")
     parser.add_argument(
         "--quiet", type=int, metavar="MINUTES", help="instead of the rounds, run without a fault"

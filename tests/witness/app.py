@@ -16,6 +16,7 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 TICK_ADDRESS = ("198.51.100.1", 7000)
+OUTSIDE_HOST, OUTSIDE_PORT = "outside.example.com", 8080
 LARGE_PAGE_BYTES = 50_000
 ROWS_FILE = "/data/rows"
 
@@ -74,6 +75,8 @@ class Handler(BaseHTTPRequestHandler):
         try:
             if release.endswith("-unhealthy") or (release.endswith("-errors") and name != "health"):
                 status = 500
+            elif name == "outside":
+                socket.create_connection((OUTSIDE_HOST.encode(), OUTSIDE_PORT), 3).close()
             elif name == "large":
                 body["padding"] = " " * LARGE_PAGE_BYTES
             elif name == "rows" and role == "web":

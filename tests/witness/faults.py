@@ -44,6 +44,8 @@ class Fault(NamedTuple):
     """The operations that can notice it, if not all can."""
     hold_s: int = 70
     """How long it lasts if no request fails. The slowest alarm about a link takes 45 s."""
+    is_quiet: bool = False
+    """It needs nobody, so W7 allows no notification."""
 
 
 @contextlib.contextmanager
@@ -73,14 +75,10 @@ def _block_tcp_port(scene: Scene, port: int) -> Iterator[Inject]:
 
 @contextlib.contextmanager
 def _cut_power(scene: Scene) -> Iterator[Inject]:
-    cluster = scene.site.cluster
     try:
-        # A machine without power does not even refuse connections.
-        yield lambda: (cluster.lab.isolate(scene.node), cluster.power_off(scene.node))
+        yield lambda: scene.site.cut_power(scene.node)
     finally:
-        cluster.lab.heal()
-        if scene.node not in cluster.agents:
-            cluster.start_agent(scene.node)
+        scene.site.boot(scene.node)
 
 
 @contextlib.contextmanager
@@ -208,7 +206,7 @@ def _build_outside_faults() -> dict[str, Fault]:
     }
 
 
-FAULTS = {
+BASIC_FAULTS = {
     "power-cut": Fault(_cut_power),
     "cut-off": Fault(_drop_packets),
     "one-link": Fault(partial(_drop_packets, links="one")),

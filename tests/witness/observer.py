@@ -15,16 +15,17 @@ from typing import Any
 
 from reconciler.net.netns import create_socket_in_namespace
 from tests.machines.lab import OUTSIDE_ADDRESS, Lab
-from tests.witness.app import TICK_ADDRESS
+from tests.witness.app import OUTSIDE_PORT, TICK_ADDRESS
 from tests.witness.outside import serve_in_namespace
 from tests.witness.record import REQUEST_TIMEOUT_S, Notification, Record, Request, Run
 
-RECEIVER_ADDRESS = (OUTSIDE_ADDRESS, 8080)
+RECEIVER_ADDRESS = (OUTSIDE_ADDRESS, OUTSIDE_PORT)
 HOSTS = {"db": "app.example.com", "files": "files.example.com"}
 """The host through which each volume is written and read."""
 REQUEST_KINDS = {
     "small": ("GET", HOSTS["db"], "/small"),
     "large": ("GET", HOSTS["db"], "/large"),
+    "outside": ("GET", HOSTS["db"], "/outside"),
     "db": ("POST", HOSTS["db"], "/write/{}"),
     "files": ("POST", HOSTS["files"], "/write/{}"),
 }
@@ -36,9 +37,12 @@ class Observer:
 
     def __init__(self, lab: Lab) -> None:
         self.record, self.hanging_nodes = Record(), ""
+        self.receiver_status = 204
+        self.unlisted_nodes: set[int] = set()
+        """The nodes that get no requests, as if they had been taken out of DNS."""
         self._lab, self._closing = lab, threading.Event()
         self._client_addresses = itertools.cycle((OUTSIDE_ADDRESS, f"{lab.subnet}.254"))
-        hub, record = lab.machine(0).netns, self.record
+        hub, observer = lab.machine(0).netns, self
         self._ticks = create_socket_in_namespace(hub, socket.AF_INET, socket.SOCK_DGRAM)
         self._ticks.bind(TICK_ADDRESS)
         self._ticks.settimeout(1)
@@ -46,10 +50,12 @@ class Observer:
         class Receiver(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if ids := {a["id"] for root in message["began"] for a in (root, *root["so"])}:
-                    notification = Notification(time.monotonic(), message["title"], ids)
-                    record.notifications.append(notification)
-                self.send_response(204)
+                roots = message["began"]
+                if roots and observer.receiver_status == 204:
+                    ids = {a["id"] for root in roots for a in (root, *root["so"])}
+                    notification = Notification(time.monotonic(), message["title"], ids, roots)
+                    observer.record.notifications.append(notification)
+                self.send_response(observer.receiver_status)
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
@@ -91,7 +97,8 @@ class Observer:
             for number, (node, kind) in enumerate(itertools.cycle(targets)):
                 if self._closing.wait(1 / len(targets)):
                     return
-                pool.submit(self._send_request, node, kind, f"row-{number}")
+                if node not in self.unlisted_nodes:
+                    pool.submit(self._send_request, node, kind, f"row-{number}")
 
     def _send_request(self, node: int, kind: str, row: str) -> None:
         method, host, path = REQUEST_KINDS[kind]

@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import json
 import socket
+import struct
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -18,7 +19,7 @@ from pathlib import Path
 from reconciler.net.netns import create_socket_in_namespace
 from tests.git.git_fixtures import GitServer
 from tests.images.registry import local_registry
-from tests.machines.lab import Lab
+from tests.machines.lab import OUTSIDE_ADDRESS, Lab
 from tests.support.faulty_s3 import OVER_QUOTA, UNKNOWN_KEY, Refusal, serve_s3
 
 PORTS = {"store": 9000, "registry": 5000, "forge": 3000}
@@ -121,6 +122,18 @@ class Outside:
     def __init__(self, registry_url: str, repositories: Path) -> None:
         self.registry_url, self.repositories = registry_url, repositories
         self.proxies: dict[tuple[str, int], Proxy] = {}
+        self.dns_faults: dict[int, str] = {}
+        """By machine: `silent` or `servfail`."""
+
+    def answer_dns(self, number: int, query: bytes) -> bytes:
+        """Resolve the names below example.com to the lab's hub, without caching."""
+        question, fault = query[12 : query.index(0, 12) + 5], self.dns_faults.get(number)
+        if fault == "silent":
+            return b""
+        is_known = not fault and question.endswith(b"\7example\3com\0\0\1\0\1")
+        head = query[:2] + struct.pack("!5H", 0x8182 if fault else 0x8180, 1, is_known, 0, 0)
+        record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(OUTSIDE_ADDRESS)
+        return head + question + record * is_known
 
 
 @contextlib.contextmanager
@@ -134,6 +147,7 @@ def run_outside(lab: Lab, directory: Path) -> Iterator[Outside]:
         urls = {"registry": registry_url, "forge": forge.url_for_directory("")}
         ports = {name: int(url.rpartition(":")[2].strip("/")) for name, url in urls.items()}
         outside = Outside(registry_url, directory / "git")
+        lab.answer_dns = outside.answer_dns
         for machine in lab.machines:
             for service, port in {**ports, "store": store.server_port}.items():
                 proxy = outside.proxies[service, machine.number] = Proxy(

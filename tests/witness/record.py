@@ -37,6 +37,7 @@ class Notification(NamedTuple):
     received_at: float
     title: str
     alarm_ids: set[str]
+    roots: list[dict[str, Any]]
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """One round: start an operation, inject a fault, hold it, remove it, and check the invariants.
 
 The checks know the fault's node, and nothing about mill's internals. docs/internals/proof.md lists
-the invariants W1 to W6.
+the invariants W1 to W7.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from typing import Any
 import msgspec
 
 from tests.machines.cluster import MachineCommandError
-from tests.witness.faults import FAULTS, Scene
+from tests.witness.faults import Scene
+from tests.witness.notification_check import Incident, judge_notifications
 from tests.witness.observer import REQUEST_KINDS
 from tests.witness.operations import OPERATIONS
 from tests.witness.record import Request
+from tests.witness.server_events import FAULTS
 from tests.witness.site import NODES, VOLUMES, Site, wait_for
 
 NOTIFICATION_LIMIT_S = 120
@@ -29,6 +31,8 @@ RECOVERY_LIMIT_S = 360
 FOLLOW_ADVICE_AFTER_S = 100
 """Longer than an alarm about HTTP errors outlasts the errors."""
 CALM_S = 5
+LATE_NOTIFICATION_S = 45
+"""How long an alarm that remains after the recovery may take to be sent."""
 PAST_EVENT_KINDS = ("deploy", "task", "schedule", "restarts", "oom", "backup")
 """The alarms that stay until a later event ends them, as docs/reference/monitoring.md says."""
 
@@ -36,7 +40,7 @@ Alarm = dict[str, Any]
 
 
 class RoundPlan(msgspec.Struct, frozen=True):
-    """`position` selects the faulty node: `leader`, `database` or `migration`."""
+    """`position` selects the faulty node: `leader`, `database`, `migration` or `node-1`."""
 
     fault: str
     position: str
@@ -55,6 +59,8 @@ class RoundResult(msgspec.Struct):
     notified_after_s: float | None = None
     advice: list[str] = msgspec.field(default_factory=list)
     has_recovered: bool = False
+    notifications: int = 0
+    right_notifications: int = 0
 
 
 def is_about_past_event(alarm: Alarm) -> bool:
@@ -116,7 +122,9 @@ class Round:
             inject()
             self._hold_fault()
             site.log("removing the fault")
+        removed_at = time.monotonic()
         self._wait_for_recovery(command)
+        self._check_notifications(removed_at)
         self._check_overlaps()
         self._check_spared_requests()
         if self.result.has_recovered:
@@ -140,12 +148,14 @@ class Round:
         # A second run of the migration needs the leader and the database, so they stay connected.
         is_migration = self.plan.position == "migration"
         site.migration_nodes = others if is_migration else NODES
-        site.elect(*((database,) if is_migration else others))
+        site.elect(*{"migration": (database,), "node-1": (1,)}.get(self.plan.position, others))
         if not wait_for(lambda: not find_remaining_problem(site), RECOVERY_LIMIT_S):
             raise MachineCommandError(f"before the round, {find_remaining_problem(site)}")
         leader = site.cluster.leader()
         third = next(node for node in NODES if node not in (leader, database))
         site.log(f"the leader is node-{leader}, and the database is on node-{database}")
+        if self.plan.position == "node-1":
+            return Scene(site, *NODES)
         if self.plan.position == "database":
             return Scene(site, database, leader, third)
         return Scene(site, leader, third, database)
@@ -284,6 +294,18 @@ class Round:
             elif program == "rm" and Path(*args).is_relative_to(self.site.cluster.directory):
                 Path(*args).unlink()
             return
+
+    def _check_notifications(self, removed_at: float) -> None:
+        wait_for(lambda: not self.site.get("alarms")["alarms"], LATE_NOTIFICATION_S)
+        names = () if self.fault.is_quiet else (f"node-{self.scene.node}", *self.fault.names)
+        incident = Incident(self.started_at, removed_at, names)
+        for message, flaw in judge_notifications(self.record, incident):
+            after_s = message.received_at - self.injected_at
+            self.site.log(f"notification after {after_s:.0f} s: {message.title}")
+            self.result.notifications += 1
+            self.result.right_notifications += not flaw
+            if flaw:
+                self._report("W7", f"a notification {flaw}: {message.title}")
 
     def _check_overlaps(self) -> None:
         for role in ("worker", "migrate", "report"):

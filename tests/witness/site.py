@@ -20,7 +20,8 @@ from tests.machines.lab import Lab
 from tests.proof.database_images import build_postgres_image
 from tests.proof.real_clients.images import build_python_image
 from tests.support.wait import poll_interval_s
-from tests.witness.observer import HOSTS, RECEIVER_ADDRESS, Observer
+from tests.witness.app import OUTSIDE_HOST, OUTSIDE_PORT
+from tests.witness.observer import HOSTS, Observer
 from tests.witness.outside import FORGE, REGISTRY, STORE, STORE_KEY, Outside, run_outside
 
 NODES = (1, 2, 3)
@@ -97,10 +98,21 @@ def wait_for(condition: Callable[[], object], timeout_s: float) -> bool:
         time.sleep(2 * poll_interval_s(waited_s))
 
 
+class ServerCluster(LabCluster):
+    """A cluster whose machines have their own temporary directories."""
+
+    def temp_dir(self, number: int) -> Path:
+        return self.directory / f"tmp-{number}"
+
+    def env_prefix(self, number: int) -> list[str]:
+        self.temp_dir(number).mkdir(exist_ok=True)
+        return [*super().env_prefix(number), f"TMPDIR={self.temp_dir(number)}"]
+
+
 class Site:
     """The cluster, its surroundings, and what a user does with them."""
 
-    def __init__(self, cluster: LabCluster, outside: Outside, observer: Observer) -> None:
+    def __init__(self, cluster: ServerCluster, outside: Outside, observer: Observer) -> None:
         self.cluster, self.lab, self.outside = cluster, cluster.lab, outside
         self.observer, self.record = observer, observer.record
         self.release, self.commit, self._release_count = "", "", 0
@@ -203,27 +215,59 @@ class Site:
         return self.cluster.directory / f"disk-{node}.img"
 
     def mount_disk(self, node: int) -> None:
-        options = "loop,noinit_itable,discard"
+        options = "loop,noinit_itable,discard,errors=remount-ro"
         run("mount", "-o", options, self.disk_image(node), self.cluster.data_dir(node))
 
     def unmount_disk(self, node: int) -> None:
         if self.cluster.data_dir(node).is_mount():
             run("umount", "--lazy", self.cluster.data_dir(node))
 
+    def _create_disk(self, node: int) -> None:
+        self.disk_image(node).unlink(missing_ok=True)
+        run("mkfs.ext4", "-q", "-m0", "-E", "lazy_journal_init=1", self.disk_image(node), DISK_SIZE)
+        self.cluster.data_dir(node).mkdir(exist_ok=True)
+        self.mount_disk(node)
+
+    def make_disk_read_only(self, node: int) -> None:
+        """Do what ext4 does after an I/O error."""
+        assert self.cluster.data_dir(node).is_mount()
+        run("mount", "-o", "remount,abort", self.cluster.data_dir(node))
+
+    def cut_power(self, *nodes: int) -> None:
+        """Stop the machines at once, and lose what they have not synced.
+
+        The disk's image has only what its file system has written out, until it is unmounted.
+        """
+        self.lab.isolate(*nodes)  # A machine without power does not even refuse connections.
+        for pid in (pid for node in nodes for pid in self.cluster.processes(node)):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+        for node in nodes:
+            copy = self.cluster.directory / "power-cut.img"
+            run("cp", "--sparse=always", self.disk_image(node), copy)
+            self.cluster.power_off(node)
+            self.unmount_disk(node)
+            copy.replace(self.disk_image(node))
+            self.mount_disk(node)
+
+    def boot(self, node: int) -> None:
+        self.lab.heal()
+        if node not in self.cluster.agents:
+            self.cluster.start_agent(node)
+        if unpowered := set(NODES) - self.cluster.agents.keys():
+            self.lab.isolate(*unpowered)
+
+    def join_new_machine(self, node: int, via: int) -> None:
+        """Join a machine with an empty disk under the name of a removed one."""
+        self.unmount_disk(node)
+        self._create_disk(node)
+        self.lab.heal()
+        self.cluster.join(node, via)
+
     def install(self) -> None:
         """Create the cluster, and deploy two releases, so that a rollback has a target."""
         for node in NODES:
-            run(
-                "mkfs.ext4",
-                "-q",
-                "-m0",
-                "-E",
-                "lazy_journal_init=1",
-                self.disk_image(node),
-                DISK_SIZE,
-            )
-            self.cluster.data_dir(node).mkdir()
-            self.mount_disk(node)
+            self._create_disk(node)
             # So that the hub sees the packets of a real wire.
             self.lab.run(node, ["ip", "link", "set", "eth0", "gso_max_segs", "1"])
         self.cluster.form_cluster(len(NODES))
@@ -232,7 +276,7 @@ class Site:
         key_file = self.cluster.directory / "key.txt"
         key_file.write_text(STORE_KEY)
         self.require("volume", "store", STORE, "--key-file", str(key_file))
-        self.require("secret", "set", "hook", stdin="http://{}:{}/".format(*RECEIVER_ADDRESS))
+        self.require("secret", "set", "hook", stdin=f"http://{OUTSIDE_HOST}:{OUTSIDE_PORT}/")
         self.require("secret", "set", "hook-key", stdin="a key")
         self._repository.mkdir()
         self._git("init", "-q", "-b", "main")
@@ -259,16 +303,19 @@ def run(*command: str | Path) -> None:
 
 
 @contextlib.contextmanager
-def run_site(checkout: Path | None, logs: Path) -> Iterator[Site]:
-    """Run the site with the mill of `checkout`, or with this one. Agents log to `logs`."""
+def run_site(checkout: Path | None, logs: Path, is_mixed: bool = False) -> Iterator[Site]:
+    """Run the site with the mill of `checkout`, or with this one. Agents log to `logs`.
+
+    If `is_mixed`, only node-1 runs `checkout`.
+    """
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mill-witness-")))
         lab = stack.enter_context(Lab(len(NODES)))
         outside = stack.enter_context(run_outside(lab, directory))
         observer = stack.enter_context(contextlib.closing(Observer(lab)))
-        trees = dict.fromkeys(NODES, checkout) if checkout else {}
+        trees = dict.fromkeys(NODES[:1] if is_mixed else NODES, checkout) if checkout else {}
         # With a higher priority, the agents would starve their containers.
-        cluster = LabCluster(lab, directory, REGISTRY, trees=trees, agent_nice=0)
+        cluster = ServerCluster(lab, directory, REGISTRY, trees=trees, agent_nice=0)
         site = Site(cluster, outside, observer)
         for node in NODES:
             (directory / f"agent-{node}.log").symlink_to(logs / f"node-{node}.log")
