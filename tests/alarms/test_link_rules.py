@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import socket
 from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
+from reconciler.edge.peer_reachability import (
+    MAX_INITIAL_MISSED_PINGS,
+    MonitoredPeer,
+    PeerReachabilityMonitor,
+)
 from reconciler.executor.rpc.messages import LinkReport, PacketSizeLimit
 from reconciler.fsm import commands as c
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.node.link_monitor import MAX_FAILED_CONNECTS, LinkMonitor
+from reconciler.node.network_sync import TunnelController
 from reconciler.util.clock import RealClock
 from reconciler.versioned_structs import FORMAT
 from tests.alarms.test_rules import active_alarms
@@ -71,7 +80,7 @@ async def register_peer(ledger: Ledger, addresses: list[str]) -> None:
 
 
 async def test_port_is_reported_as_closed_only_while_it_keeps_failing() -> None:
-    ledger, _ = memory_ledger(RealClock())
+    ledger, replica = memory_ledger(RealClock())
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(3)]
         for sock in sockets:
@@ -81,10 +90,34 @@ async def test_port_is_reported_as_closed_only_while_it_keeps_failing() -> None:
         sockets[2].listen()
         await register_peer(ledger, [f"127.0.0.1:{port}" for port in ports])
         monitor = LinkMonitor(ledger, NodeNetworkLayout("test", "node-1", 1))
-        for _ in range(MAX_FAILED_CONNECTS):
+        for has_leader in [False] * MAX_FAILED_CONNECTS + [True] * MAX_FAILED_CONNECTS:
+            replica.leading = has_leader
             assert monitor.report().closed_ports == ()
             await monitor.probe_next_ports()
         assert monitor.report().closed_ports == (("node-2", ports[1]),)
         sockets[1].listen()
         await monitor.probe_next_ports()
         assert monitor.report().closed_ports == ()
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+async def test_silent_peer_is_a_blocked_tunnel_only_if_a_leader_keeps_it_up(
+    tmp_path: Path, has_leader: bool
+) -> None:
+    ledger, replica = memory_ledger(RealClock())
+    await register_peer(ledger, ["127.0.0.2:1", "127.0.0.2:2", "127.0.0.2:3"])
+    replica.leading, layout = has_leader, NodeNetworkLayout("test", "node-1", 1)
+    missed = {layout.addresses.overlay_address(2): 1000}
+    tunnels = TunnelController(ledger, layout, tmp_path, missed, tuple)
+    assert await tunnels._find_unreachable_peers(ledger.state, {}, ()) == [(0, 2)] * has_leader
+
+
+def test_peer_that_never_replies_is_never_reported_as_reached() -> None:
+    avoided: list[frozenset[str]] = []
+    monitor = PeerReachabilityMonitor("", socket.socket, avoided.append)
+    with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as silent:
+        for _ in range(MAX_INITIAL_MISSED_PINGS + 1):
+            assert avoided == []
+            monitor._poll(silent, (MonitoredPeer("127.0.0.2", "127.0.0.0/24"),))
+            assert monitor.responsive == []
+    assert avoided == [{"127.0.0.0/24"}]

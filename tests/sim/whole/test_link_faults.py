@@ -15,6 +15,7 @@ from reconciler.api.server.node_health_view import NodeHealthView
 from reconciler.edge.routing_table import exclude_endpoints_in_networks
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.leader.nodes.lag_monitor import MAX_EDGE_LAG_S
+from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import Volume
@@ -217,6 +218,23 @@ def test_commit_is_blamed_only_if_nothing_that_it_needs_is_failing(fault: str) -
         assert data.name in story.source.reason
         assert "task:migrate" not in list_alarms(recorder)
         story.world.heal()
+        end_migration(story, 0)
+        assert story.source.applied == commit
+
+    stories.run_story(tell)
+
+
+def test_commit_that_fails_without_dns_waits_and_is_retried() -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story, leader = SourceStory(recorder), recorder.wait_for_leader()
+        leader.process.host_faults = (MachineFault("dns", "no DNS server works"),)
+        commit = story.push(service("db"), tasks=(replace(MIGRATE, nodes=(leader.name,)),))
+        wait(recorder, 3)
+        end_migration(story, 1)
+        wait(recorder, 6)
+        assert (story.source.status, len(story.state.runs)) == ("waiting", 1)
+        assert "no DNS server" in story.source.reason
+        leader.process.host_faults = ()
         end_migration(story, 0)
         assert story.source.applied == commit
 

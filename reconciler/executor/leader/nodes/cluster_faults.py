@@ -20,6 +20,8 @@ from reconciler.plan.volumes import start_blocked_reason
 
 CLUSTER_FAULT_FORMAT = 12
 MAX_FAULT_CHARS = 300
+OUTBOUND_CHECKS = ("dns", "firewall")
+"""The host checks that fail if containers cannot reach the outside."""
 
 
 def attribute_failure(
@@ -83,6 +85,8 @@ def _iter_node_faults(state: State, agents: AgentPool, nodes: list[str]) -> Iter
             yield f"the leader cannot reach {name}"
         elif agent.heartbeat.runtime_error:
             yield f"containerd is down on {name}"
+        elif agent.heartbeat.log_error:
+            yield f"{name} cannot write its Raft log: {agent.heartbeat.log_error}"
         elif state.nodes[name].fault:
             yield f"{name}: {state.nodes[name].fault}"
 
@@ -104,6 +108,9 @@ def _iter_lasting_faults(
     for name in nodes:
         if (agent := agents.get_if_connected(name)) and agent.heartbeat.edge_error:
             yield f"the edge of {name} cannot apply the routes"
+        for fault in agent.heartbeat.faults if agent else ():
+            if fault.name in OUTBOUND_CHECKS:
+                yield f"{name}: {fault.what}"
         for peer in peers:
             if peer != name:
                 yield from _iter_link_faults(agents, name, peer)
