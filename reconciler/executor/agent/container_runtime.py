@@ -209,7 +209,9 @@ class NodeContainerRuntime:
                 )
                 if request.fresh_root:
                     await containers.reset_root_file_system(self._client, request.alloc)
-            folder_binds = await self._folders.build_bind_mounts(request.host_mounts)
+            folder_binds = await self._folders.build_bind_mounts(
+                request.host_mounts, self._files_dir.with_name("empty")
+            )
             # Only the shim and runc need these, so containerd prepares the container meanwhile.
             network = asyncio.create_task(self._ensure_network(request))
             logging = asyncio.create_task(self._start_logging(request))

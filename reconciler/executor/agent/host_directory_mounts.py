@@ -12,6 +12,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from reconciler.executor.agent import host_directory_inspector
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.containerd.oci_runtime_spec import BindMount
@@ -42,18 +44,24 @@ class HostDirectoryChecker:
         self._timeout_s = timeout_s
         self._timed_out: dict[str, asyncio.subprocess.Process] = {}
 
-    async def build_bind_mounts(self, mounts: Iterable[HostMount]) -> tuple[BindMount, ...]:
-        """Return the bind mounts for a container's host directories.
+    async def build_bind_mounts(
+        self, mounts: Iterable[HostMount], empty_dir: Path | None = None
+    ) -> tuple[BindMount, ...]:
+        """Return the bind mounts for a container's host directories. `empty_dir` is created for
+        those with `only_files`.
 
         Raises ContainerStartError, as the node's fault, if a directory is missing, unresponsive or
         forbidden.
         """
-        return tuple(
-            [
-                BindMount(await self._resolve(mount), mount.path, mount.read_only, foreign=True)
-                for mount in mounts
-            ]
-        )
+        binds = []
+        for mount in mounts:
+            bind = BindMount(await self._resolve(mount), mount.path, mount.read_only, foreign=True)
+            if mount.only_files:
+                assert empty_dir is not None, "an overlay needs two directories"
+                await asyncio.to_thread(empty_dir.mkdir, parents=True, exist_ok=True)
+                bind = replace(bind, read_only=True, overlay_on=str(empty_dir))
+            binds.append(bind)
+        return tuple(binds)
 
     async def _resolve(self, mount: HostMount) -> str:
         if not mount.source:

@@ -10,6 +10,7 @@ import errno
 import os
 import platform
 import posixpath
+import re
 import stat
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
@@ -84,6 +85,10 @@ class BindMount(msgspec.Struct, frozen=True):
     read_only: bool = True
     new: bool = False
     foreign: bool = False
+    overlay_on: str = ""
+    """An empty directory, to mount the source as a read-only overlay on it instead. The sockets and
+    pipes in a bind mount reach the host even if it is read-only; those in an overlay do not.
+    """
 
 
 class TmpfsMount(msgspec.Struct, frozen=True):
@@ -345,15 +350,15 @@ def _tmpfs_mounts(mounts: tuple[TmpfsMount, ...]) -> list[dict[str, Any]]:
 
 
 def _bind_mounts(binds: tuple[BindMount, ...]) -> list[dict[str, Any]]:
-    return [
-        _build_mount(
-            bind.target,
-            "bind",
-            bind.source,
-            _bind_options(bind),
-        )
-        for bind in binds
-    ]
+    return list(map(_build_bind_mount, binds))
+
+
+def _build_bind_mount(bind: BindMount) -> dict[str, Any]:
+    if not bind.overlay_on:
+        return _build_mount(bind.target, "bind", bind.source, _bind_options(bind))
+    layers = (re.sub(r"[\\:,]", r"\\\g<0>", path) for path in (bind.source, bind.overlay_on))
+    options = ["ro", "nosuid", "nodev", f"lowerdir={':'.join(layers)}"]
+    return _build_mount(bind.target, "overlay", "overlay", options)
 
 
 def _bind_options(bind: BindMount) -> list[str]:

@@ -44,6 +44,7 @@ from reconciler.executor.leader.admission.stage_types import (
     PlannedDeploy,
     SubmittedManifest,
 )
+from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FORMAT
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
@@ -140,6 +141,8 @@ def _check_nodes_support(intent: DeployIntent, state: State) -> None:
     for spec in intent.specs:
         if isinstance(spec, TaskSpec):
             require(TASKS_FORMAT, f"the task {spec.name}")
+        if any(volume.backup and volume.backup.overrides_load for volume in spec.volumes):
+            require(EXACT_RESTORE_FORMAT, "`restore_command` beside `dump`")
         check_all_nodes_support_format(required_data_format(spec), state, spec.name)
     if intent.manifest is not None:
         for alarm in intent.manifest.reading.manifest.alarms:
