@@ -565,6 +565,7 @@ class AllocRunner(msgspec.Struct):
                 report,
                 oom_kills=self.limit_hits.oom_kills,
                 refused_forks=self.limit_hits.refused_forks,
+                was_node_full=self.limit_hits.was_node_full,
             )
         self.report = report
         self.send_report(report)

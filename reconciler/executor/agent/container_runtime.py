@@ -42,6 +42,7 @@ from reconciler.executor.containerd.cgroups import (
     count_denied_forks,
     count_oom_kills,
     diagnose_memory_controller,
+    has_stayed_below_memory_limit,
     limit_total_memory,
 )
 from reconciler.executor.containerd.client import (
@@ -254,6 +255,7 @@ class NodeContainerRuntime:
                     # Not for task runs, which are meant to exit, or backup checks, which have no
                     # address.
                     leaves=bool(request.address) and not request.once,
+                    is_disposable=not request.address,
                     files=resolve_container_files(
                         request.files,
                         self._files_dir / request.alloc,
@@ -494,9 +496,7 @@ class NodeContainerRuntime:
             run,
             listeners,
             was_oom_killed=lambda: count_oom_kills(cgroup) > 0,
-            limit_hits=lambda: ResourceLimitViolationCounts(
-                count_oom_kills(cgroup), count_denied_forks(cgroup)
-            ),
+            limit_hits=lambda: _read_limit_hits(cgroup),
             can_poll_port=True,
             command_start_s=PROBE_COMMAND_START_S,
         )
@@ -860,3 +860,9 @@ def _describe_entrypoint(spec: ContainerSpec) -> str:
         f"the entrypoint `{printable(shlex.join(entrypoint))[:200]}` receives the command; "
         "to run it directly, use --entrypoint ''\r\n"
     )
+
+
+def _read_limit_hits(cgroup: str) -> ResourceLimitViolationCounts:
+    oom_kills = count_oom_kills(cgroup)
+    was_node_full = oom_kills > 0 and has_stayed_below_memory_limit(cgroup)
+    return ResourceLimitViolationCounts(oom_kills, count_denied_forks(cgroup), was_node_full)

@@ -108,6 +108,7 @@ class ResourceLimitViolationCounts(msgspec.Struct, frozen=True):
 
     oom_kills: int = 0
     refused_forks: int = 0
+    was_node_full: bool = False
 
 
 class ProbeTarget(msgspec.Struct, frozen=True):

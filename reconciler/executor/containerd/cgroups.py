@@ -118,6 +118,21 @@ def count_oom_kills(cgroup: str, root: Path = CGROUP_ROOT) -> int:
     return 0
 
 
+def has_stayed_below_memory_limit(cgroup: str, root: Path = CGROUP_ROOT) -> bool:
+    """Return True if a container's own memory limit cannot have caused an OOM kill.
+
+    Returns False if that is unknown, as on cgroup v1 after the file cache has reached the limit.
+    """
+    v1_prefix = f"{root}/memory/{cgroup}/memory"
+    with contextlib.suppress(OSError):
+        peak_bytes = int(read_kernel_file(f"{v1_prefix}.max_usage_in_bytes"))
+        # The kernel charges memory in batches, so the peak can end just below the limit.
+        return peak_bytes < 0.95 * int(read_kernel_file(f"{v1_prefix}.limit_in_bytes"))
+    with contextlib.suppress(OSError):
+        return not _read_counter(f"{root}/{cgroup}/memory.events", "oom")
+    return False
+
+
 def count_denied_forks(cgroup: str, root: Path = CGROUP_ROOT) -> int:
     """Return how often the process limit denied a container a new process or thread.
 

@@ -29,6 +29,7 @@ from reconciler.language.container_settings import (
 )
 from reconciler.language.spec import ContainerSettings, Device, Ulimit
 from reconciler.oci.image import ImageConfig
+from reconciler.util.disposable_processes import DISPOSABLE_OOM_SCORE
 
 CPU_PERIOD_US = 100_000
 MIN_CPU_QUOTA_US = 1_000
@@ -166,6 +167,7 @@ class ContainerSpec(ContainerSettings, frozen=True, kw_only=True):
     files: tuple[MountedFile, ...] = ()
     init: str = ""
     leaves: bool = False
+    is_disposable: bool = False
     confined: bool = True
 
 
@@ -273,11 +275,17 @@ def _build_process(
             privileged=spec.privileged,
         ),
         "noNewPrivileges": spec.no_new_privileges,
-        "oomScoreAdj": max(inherited.oom_score, BURSTABLE_OOM_SCORE)
-        if spec.memory_max_bytes > spec.memory_bytes
-        else inherited.oom_score,
+        "oomScoreAdj": _choose_oom_score(spec, inherited.oom_score),
         "rlimits": build_rlimits(spec.ulimits, inherited),
     }
+
+
+def _choose_oom_score(spec: ContainerSpec, inherited_score: int) -> int:
+    if spec.is_disposable:
+        return DISPOSABLE_OOM_SCORE
+    if spec.memory_max_bytes > spec.memory_bytes:
+        return max(inherited_score, BURSTABLE_OOM_SCORE)
+    return inherited_score
 
 
 def _build_namespaces(netns: str, *, cgroup_v2: bool) -> list[dict[str, str]]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Literal, assert_never
 
 from reconciler.executor.rpc.messages import AllocReport
+from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
 from reconciler.fsm.state_records import Allocation, AllocStatus
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.language.value_formatting import format_size
@@ -76,11 +77,12 @@ _SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 def describe_container_exit(report: AllocReport, spec: Workload | None = None) -> str:
     """Describe a container's exit, such as `exited with code 3` or `was killed: out of memory`."""
     code = report.exit_code
-    limit_note = (
-        f" (its `{spec.memory_limit_attribute}` is {format_size(spec.memory_limit_bytes)})"
-        if spec is not None
-        else ""
-    )
+    limit_note = ""
+    if report.was_node_full:
+        limit_note = FULL_NODE_NOTE
+    elif spec is not None:
+        limit = format_size(spec.memory_limit_bytes)
+        limit_note = f" (its `{spec.memory_limit_attribute}` is {limit})"
     if report.oom and code in (None, SIGKILL_EXIT_CODE):
         return f"was killed: out of memory{limit_note}"
     if code is None:

@@ -14,6 +14,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 
+FULL_NODE_FORMAT = 13
+
 RECORD_INTERVAL_S = 60.0
 """The minimum time between two events of one kind for one allocation, which protects the log."""
 
@@ -32,7 +34,9 @@ class ResourceLimitEventRecorder:
         """
         # If a kill ended the container, the event of its restart names that cause.
         if report.oom_kills > alloc.oom_kills and not report.oom:
-            await self._record(ledger, alloc, "oom_killed", report.oom_kills)
+            is_supported = ledger.state.all_nodes_support_format(FULL_NODE_FORMAT)
+            was_node_full = report.was_node_full and is_supported
+            await self._record(ledger, alloc, "oom_killed", report.oom_kills, was_node_full)
         if report.refused_forks > alloc.refused_forks:
             await self._record(ledger, alloc, "process_limit", report.refused_forks)
 
@@ -41,12 +45,17 @@ class ResourceLimitEventRecorder:
         self._recorded_at = {key: at for key, at in self._recorded_at.items() if is_live(key[0])}
 
     async def _record(
-        self, ledger: Ledger, alloc: Allocation, kind: c.IncidentKind, count: int
+        self,
+        ledger: Ledger,
+        alloc: Allocation,
+        kind: c.IncidentKind,
+        count: int,
+        was_node_full: bool = False,
     ) -> None:
         now = ledger.clock.monotonic()
         last = self._recorded_at.get((alloc.id, kind))
         if (last is None or now - last >= RECORD_INTERVAL_S) and await record_container_incident(
-            ledger, c.RecordIncident(alloc.id, alloc.restarts, kind, count)
+            ledger, c.RecordIncident(alloc.id, alloc.restarts, kind, count, was_node_full)
         ):
             self._recorded_at[alloc.id, kind] = now
 
