@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -51,6 +52,8 @@ class _FailureHistory(msgspec.Struct):
     oom_kills: int = 0
     since_ms: int = 0
     oom_killed_ms: int = 0
+    full_node: str = ""
+    """The node of the newest OOM kill, if the container was below its own limit."""
     oom_survivor: str = ""
     """The newest allocation that kept running after one of its processes was killed."""
     process_limit_alloc: str = ""
@@ -99,16 +102,17 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             cause = _find_failed_dependency(spec, state, by_service)
             if history.oom_kills:
                 victim = f"a process of {name}" if history.oom_survivor else name
+                machine = f"{history.full_node} ran " if history.full_node else ""
                 yield make_alarm(
                     AlarmKind.OOM,
                     name,
                     "failed",
-                    f"{victim} was killed: {OUT_OF_MEMORY}",
+                    f"{victim} was killed: {machine}{OUT_OF_MEMORY}",
                     since_ms=history.oom_killed_ms,
                     line=f"mill logs {history.oom_survivor}"
                     if history.oom_survivor
                     else f"mill logs {history.alloc} --previous",
-                    hint=_oom_hint(spec),
+                    hint=_oom_hint(spec, history.full_node),
                 )
                 cause = f"oom:{name}"
             if history.process_limit_alloc:
@@ -357,7 +361,12 @@ def _describe_outage_impact(name: str, spec: ServiceSpec, state: State) -> str:
     )
 
 
-def _oom_hint(spec: ServiceSpec) -> str:
+def _oom_hint(spec: ServiceSpec, full_node: str) -> str:
+    if full_node:
+        return (
+            f"it was below its own limit; add memory to {full_node}, or run less there "
+            "(see: mill nodes)"
+        )
     hint = (
         f"raise its `{spec.memory_limit_attribute}` above "
         f"{format_approximate_size(spec.memory_limit_bytes)}, or reduce its memory usage"
@@ -413,6 +422,8 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
         if OUT_OF_MEMORY in note.message:
             if note.kind == "oom_killed" and not history.oom_kills:
                 history.oom_survivor = alloc.id
+            if FULL_NODE_NOTE in note.message and not history.oom_kills:
+                history.full_node = alloc.node
             history.oom_kills, history.oom_killed_ms = history.oom_kills + 1, at_ms
         if note.kind == "process_limit":
             history.process_limit_alloc, history.process_limit_ms = (

@@ -42,6 +42,7 @@ async def test_container_may_exceed_its_reservation_but_not_memory_max(
     )
     assert (await wait_for_container(client, "two")).code == 137
     assert [cgroups.count_oom_kills(f"{TEST_CGROUP}/{name}") for name in ("one", "two")] == [0, 1]
+    assert not cgroups.has_stayed_below_memory_limit(f"{TEST_CGROUP}/two")
 
 
 @containers
@@ -61,6 +62,7 @@ async def test_shared_limit_kills_the_container_that_exceeds_its_reservation(
     await create_and_start(client, greedy)
     assert (await wait_for_container(client, "greedy")).code == 137
     assert cgroups.count_oom_kills(f"{parent}/greedy") == 1
+    assert cgroups.has_stayed_below_memory_limit(f"{parent}/greedy")
     assert cgroups.count_oom_kills(f"{parent}/steady") == 0
 
 

@@ -223,3 +223,20 @@ async def test_stop_is_recorded_only_if_it_needs_sigkill_and_all_nodes_read_the_
         del w.nodes["node-2"]
         assert len(notes(state, "stop_killed")) == events
         assert alarms(w) == set()
+
+
+@pytest.mark.parametrize("event", ["oom_killed", "restarting"])
+@pytest.mark.parametrize("was_node_full", [False, True])
+async def test_oom_alarm_tells_a_full_node_from_a_container_at_its_limit(
+    tmp_path: Path, kernel: LimitCountingRuntime, event: str, was_node_full: bool
+) -> None:
+    async with one_node(tmp_path, kernel) as w:
+        await w.has_ended(await w.deploy(service("web")))
+        (alloc,) = w.containers()
+        kernel.hits = ResourceLimitViolationCounts(1, was_node_full=was_node_full)
+        if event == "restarting":
+            kernel.ended[alloc].set_result(ContainerExit(137, oom=True))
+        state = await w.until(lambda s: notes(s, event))
+        (alarm,) = (a for a in evaluate_service_alarms(state, state.time_ms) if a.kind == "oom")
+        assert ("node-1 ran out of memory" in alarm.what) == was_node_full
+        assert ("raise its `memory`" in alarm.hint) != was_node_full
