@@ -71,6 +71,7 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     can_rehearse: bool = False
     holdable_source: str = ""
     """The source that the form offers to hold."""
+    can_keep_secrets: bool = False
 
     @property
     def call(self) -> FormCall:
@@ -129,6 +130,7 @@ def build_service_action_buttons(
                     f"The cluster has capacity for {count_extra_replicas_that_fit(state, item)} "
                     "more.",
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",
+                    "The next release of the service returns to the number in its manifest.",
                 ),
             )
         )

@@ -27,7 +27,7 @@ from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
 from reconciler.ui.day_chart import DayChart, build_day_chart
 from reconciler.ui.deploy_timeline import build_deploy_timeline, summarize_deploy_progress
 from reconciler.ui.deploy_views import DeployView, build_deploy_view
-from reconciler.ui.environments import EnvironmentIndex
+from reconciler.ui.environments import PREVIEWS, PRODUCTION, EnvironmentIndex
 from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
 from reconciler.ui.formatting import join_names
 from reconciler.ui.page import Page, PageRequest
@@ -114,7 +114,7 @@ class NotFoundPage(Page, frozen=True, kw_only=True):
 class OverviewPage(Page, frozen=True, kw_only=True):
     """The home page. `new_changes` are the recent changes since the user's previous visit.
 
-    `in_progress` has each running deploy with a summary of its progress.
+    `in_progress` has the running deploys of the headline, each with a summary of its progress.
     """
 
     template = "index.html"
@@ -155,6 +155,9 @@ async def _load_overview(
     new_changes = list(
         takewhile(lambda change: change.row.at >= request.previous_visit_at, recent_changes)
     )
+    # A routine deploy elsewhere must not replace production's health in the headline.
+    environments = EnvironmentIndex(cluster)
+    headlined = {request.environment or PRODUCTION, *([PREVIEWS] if previews else [])}
     return OverviewPage(
         all_synced=bool(state.sources)
         and not state.hotfixes
@@ -168,7 +171,7 @@ async def _load_overview(
         in_progress=[
             (deploy, _describe_progress(state, deploy))
             for deploy in deploys
-            if previews or not deploy.preview
+            if environments.of_deploy(deploy.record) in headlined
         ],
         service_rows=sorted(
             state.services, key=lambda service: service.replicas.healthy >= service.replicas.desired
@@ -281,9 +284,9 @@ async def _load_sources(
         view = view_models.build_source_view(
             state, source, stages.get(source.name), plans.get(source.name)
         )
-        # A source's own page has a button beside each release instead.
-        offers = () if only else details_by_source[source.name].offers.values()
-        rollbacks = [button for offer in offers for button in offer.buttons]
+        offers = details_by_source[source.name].offers
+        offer = offers.get(source.rollback_to.id) if source.rollback_to else None
+        rollbacks = offer.buttons if offer else []
         if source.hold:  # A second rollback must not be the first thing on offer.
             return replace(view, buttons=[*view.buttons, *rollbacks])
         return replace(view, buttons=[*rollbacks, *view.buttons])

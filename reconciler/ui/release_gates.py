@@ -141,8 +141,8 @@ def _approval_actions(
         )
     elif row.hold:
         outcome = (
-            f"{source} is held after a rollback: until it is resumed, only a revert or a committed "
-            "hotfix deploys."
+            f"{source} is held after a rollback: until it is resumed, a commit deploys only if "
+            "it matches what runs, secrets included."
         )
     elif plan and any(part.needs_retry for part in plan.rolled_back or ()):
         outcome = "The commit contains a version that was rolled back, so it also needs a retry."

@@ -68,7 +68,10 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
         async with asyncio.timeout(PLAN_TIMEOUT_S):
             plan = await api.call(PlanSourceRollback(source.name, to=target))
     except ApiResponseError as error:
-        return RollbackOffer([], capitalize_and_add_period(error.what))
+        problem = capitalize_and_add_period(error.what)
+        if error.hint:
+            problem += f" Hint for mill git rollback {source.name} --to {target}: {error.hint}."
+        return RollbackOffer([], problem)
     except TimeoutError:
         return RollbackOffer([], f"The plan timed out. Use mill git rollback {source.name}.")
     if not plan.release:  # A rollback form must name the live release.
@@ -104,6 +107,7 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         path=f"/sources/{name}/rollback/{target.id}/{plan.release}",
         expected=None,
         asks_reason=True,
+        can_keep_secrets=bool(plan.secrets),
         command=f"mill git rollback {name} --to {target.id}",
         submit_label=f"Roll back {name} to {target.commit[:7]}",
         changes=tuple(changes),

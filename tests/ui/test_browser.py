@@ -352,3 +352,25 @@ async def test_shell_that_cannot_open_shows_the_reason(
 
     await asyncio.to_thread(use_shell)
     assert not cluster.exec_peers.requests
+
+
+@MODULE_EVENT_LOOP
+async def test_rollback_button_is_on_the_first_screen_of_a_phone(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+    chromium: BrowserTab,
+) -> None:
+    node = admission_cluster.cluster.nodes[0]
+    await upgrade_node_format(node.ledger)
+    await SamplePipeline(admission_cluster).populate()
+    login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
+
+    def locate_button() -> float:
+        chromium.set_viewport(390, 700)
+        chromium.navigate(node.url + login_path)
+        chromium.navigate(f"{node.url}/sources/website")
+        button = "document.querySelector('form[action*=rollback]').previousElementSibling"
+        bottom_px = chromium.evaluate(f"{button}.getBoundingClientRect().bottom")
+        chromium.reset()
+        return float(bottom_px)
+
+    assert 0 < await asyncio.to_thread(locate_button) < 700

@@ -192,15 +192,11 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
 
 def _advise_on_head(source: Source, *, is_new: bool) -> str:
     """Say what to do about a held source whose head is not what was rolled back."""
-    head, verdict = source.head[:7], source.gate_progress.verdict
+    head = source.head[:7]
     if not is_new and not source.redeploy_index:
         return f"the branch is back at {head}: review the plan, and resume the source to deploy it"
     change = f"{head} fixes" if is_new else "the new settings fix"
-    advice = f"review the plan, and resume the source if {change} the cause"
-    # Behind closed gates, no deploy has tested whether the commit describes what runs.
-    if is_new and verdict is not None and not (verdict.is_open and verdict.commit == source.head):
-        advice += "; a revert or a committed hotfix needs only the gates"
-    return advice
+    return f"review the plan, and resume the source if {change} the cause"
 
 
 def _has_migration(state: State, source: str) -> bool:

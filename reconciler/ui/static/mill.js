@@ -106,9 +106,10 @@ filter?.addEventListener("input", applyFilter);
 
 document.addEventListener("input", event => {
   if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value;
-  if (event.target.name === "hold") {
+  if (event.target.dataset.flag) {
+    const flag = ` ${event.target.dataset.flag}`;
     const command = event.target.form.querySelector(".submit-row code");
-    command.textContent = command.textContent.replace(/ --hold$/, "") + (event.target.checked ? " --hold" : "");
+    command.textContent = command.textContent.replace(flag, "") + (event.target.checked ? flag : "");
   }
 });
 const DOUBLE_CLICK_MS = 2000;

@@ -202,13 +202,15 @@ def check_privileged_host_access_allowed(
         field = attribute_granting_host_access(spec) if spec.name in starting else ""
         if field:
             position = reading.field_position(spec.name, field)
-            problems.append(position.to_problem(*_host_access_error(spec.name, field, owner)))
+            problems.append(position.to_problem(*_host_access_error(spec, field, owner)))
     if problems:
         raise ManifestForbiddenError(problems)
 
 
-def _host_access_error(name: str, field: str, owner: str) -> tuple[str, str]:
-    message = f"`{field}` gives {name} access to the host and to all secrets of the cluster"
+def _host_access_error(spec: Workload, field: str, owner: str) -> tuple[str, str]:
+    message = f"`{field}` gives {spec.name} access to the host and to all secrets of the cluster"
+    if spec.preview_alias:
+        return f"{message}: a preview is not privileged", "remove the setting from this branch"
     if owner == MANUAL_OWNER:
         return (
             f"{message}: this requires a token with the admin role",
