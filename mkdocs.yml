@@ -104,6 +104,7 @@ nav:
           - Tasks: reference/tasks.md
           - Volumes: reference/volumes.md
           - Backups: reference/backups.md
+          - Cluster backups: reference/cluster-backups.md
           - Projects: reference/projects.md
           - Placement: reference/placement.md
           - GPUs: reference/gpus.md

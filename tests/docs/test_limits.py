@@ -26,6 +26,7 @@ from reconciler.language import log_export_block, preview_rewriting, secret_bloc
 from reconciler.log_export import exporter
 from reconciler.node import local_restarts
 from reconciler.plan import resource_reservations
+from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS
 from reconciler.plan.releases import retention
 from tests.docs.pages import read_page
 
@@ -55,9 +56,10 @@ PHRASES_BY_PAGE = {
     "reference/backups": [
         f"each hour for {cluster_backups.MAX_CLUSTER_BACKUPS} hours",
         f"A pause lasts at most {file_backups.MAX_PAUSE_S:g} seconds",
-        f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
+        f"After {GIVE_WAY_AFTER_MS // 60_000} minutes, a scheduled dump gives way",
         f"stay for {backup_lineage.OTHER_LINEAGE_RETENTION_MS // _DAY_MS} days",
     ],
+    "reference/cluster-backups": [f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB"],
     "reference/deploys": [
         f"with a leader for {alloc_supervisor.LEASE_DURATION_S:g} seconds",
         f"with {_SINGLETON_GRACE_S:g} seconds between SIGTERM",
