@@ -458,8 +458,9 @@ async def test_volume_is_unprotected_in_a_new_store_until_mill_has_backed_it_up_
     stored = {path.name[:8] for path in (node.store / "volumes/db/snapshots").iterdir()}
     assert stored == {*old, newest}, "a rescue prunes nothing"
     cluster.clock.step_ms += 8 * DAY_MS
-    await backup_harness.run_job("backup")
-    assert len(list((node.store / "volumes/db/snapshots").iterdir())) == 1
+    newest = (await backup_harness.run_job("backup")).snapshot
+    stored = {path.name[:8] for path in (node.store / "volumes/db/snapshots").iterdir()}
+    assert stored == {old[-1], newest}, "the restore has verified the older one"
 
 
 async def test_lost_volume_stays_held_if_only_the_previous_store_has_its_backup(

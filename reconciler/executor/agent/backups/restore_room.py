@@ -16,6 +16,7 @@ from reconciler.language.value_formatting import format_approximate_size
 
 POLL_INTERVAL_S = 0.02
 """A fast disk writes 40 MB in this time, which is less than the reserve of the smallest disk."""
+_NO_ROOM = "no space left on this node's disk for a restored copy"
 _HINT = (
     "the volume is unchanged: free disk space, move the volume to a larger node, or see "
     '"Without room for two copies" in docs/reference/backups.md'
@@ -57,7 +58,7 @@ class RestoreRoomGuard:
             while not task.done():
                 await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
                 if shortage := await asyncio.to_thread(_describe_shortage, watched):
-                    raise NoRoomForRestoreError(f"not enough disk space: {shortage}", hint=_HINT)
+                    raise NoRoomForRestoreError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
             task.result()
         finally:
             self._claimed_bytes -= min_bytes
@@ -80,7 +81,7 @@ class RestoreRoomGuard:
                 return
             if not self._claimed_bytes:
                 raise NoRoomForRestoreError(
-                    f"not enough disk space: the backup needs {format_approximate_size(size_bytes)}"
+                    f"{_NO_ROOM}: the backup needs {format_approximate_size(size_bytes)}"
                     f", but {self._directory} has {format_approximate_size(free_bytes)} free, and "
                     f"keeps {format_approximate_size(reserve_bytes)} in reserve",
                     hint=_HINT,
