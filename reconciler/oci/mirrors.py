@@ -1,13 +1,15 @@
-"""Read an image from its registry's mirrors, and fall back to the registry itself."""
+"""Read an image from its registry's mirrors first, but resolve its tag at the registry first."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 import structlog
 
+from reconciler.errors import printable
 from reconciler.oci.image import ImageRef, UnusableImageError
 from reconciler.oci.registry import RegistryClient
 from reconciler.oci.registry_session import ImagePullError, PullNoticeCallback
@@ -15,11 +17,18 @@ from reconciler.oci.registry_session import ImagePullError, PullNoticeCallback
 log = structlog.get_logger()
 
 MIRROR_LOOKUP_TIMEOUT_S = 5.0
-"""The time limit for one mirror to resolve a tag, so that the registry can still be reached before
-the deploy's own limit.
+"""The time that the registry and each mirror get to resolve a tag before the next is tried, so
+that all can be reached within the deploy's own limit.
 """
 
 T = TypeVar("T")
+
+
+class MirroredDigest(str):
+    """A digest that a mirror gave for a tag. `notice` tells the user which mirror, and why."""
+
+    __slots__ = ("notice",)
+    notice: str
 
 
 class ImageMirrors:
@@ -40,6 +49,44 @@ class ImageMirrors:
         self._urls = mirrors_by_registry.get(registry, ())
         self._notify = notify
         self._failures: dict[str, str] = {}
+
+    async def resolve_tag(
+        self,
+        call_registry: Callable[[], Awaitable[str]],
+        timeout_s: float = MIRROR_LOOKUP_TIMEOUT_S,
+    ) -> str:
+        """Return the digest that the registry gives for the tag, or else a `MirroredDigest`.
+
+        A mirror may be outdated, so it is tried only if the registry fails, or is silent for
+        `timeout_s`. The registry's request continues meanwhile, in case the mirrors fail too.
+        """
+        if not self._urls:
+            return await call_registry()
+        lookup = asyncio.ensure_future(call_registry())
+        try:
+            await asyncio.wait([lookup], timeout=timeout_s)
+            reason = f"no result within {timeout_s:g} s"
+            if lookup.done():
+                try:
+                    return lookup.result()
+                except ImagePullError as error:
+                    reason = printable(error.reason)
+            call_mirror = partial(self._resolve_at_mirror, reason)
+            return await self.call_with_fallback(call_mirror, lambda: lookup, timeout_s)
+        finally:
+            lookup.cancel()
+            await asyncio.gather(lookup, return_exceptions=True)
+
+    async def _resolve_at_mirror(self, reason: str, mirror: RegistryClient) -> str:
+        digest = MirroredDigest(await mirror.resolve_digest(mirror.image_reference.tag))
+        url = next(url for url in self._urls if url not in self._failures)
+        digest.notice = (
+            f"cannot resolve image {self._image} at its registry ({reason}): using "
+            f"{digest[:19]} from the mirror {url}, which may be outdated"
+        )
+        if self._notify:
+            self._notify(digest.notice)
+        return digest
 
     async def call_with_fallback(
         self,

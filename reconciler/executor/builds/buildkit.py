@@ -681,13 +681,6 @@ class BaseImageResolver:
     async def resolve(self, reference: str) -> None:
         """Resolve a normalized image reference. Raises BuildError."""
         image = shorten_image_reference(reference)
-
-        async def resolve(registry: ImageSource) -> RawManifest:
-            ref = ImageRef.parse(image)
-            return await registry.fetch_manifest(
-                ref.digest or await registry.resolve_digest(ref.tag)
-            )
-
         try:
             if strip_cluster_registry_prefix(image):
                 if self._allowed_services and not is_image_repository_named_after_service(
@@ -711,7 +704,13 @@ class BaseImageResolver:
                     else RegistryClient(image, None)
                 )
                 self._mirrors[image] = self._known_images.find_mirrors(image, self._on_output)
-                root = await self._request(image, resolve)
+                ref = ImageRef.parse(image)
+                digest = ref.digest or await self._mirrors[image].resolve_tag(
+                    lambda: self._request_origin(
+                        image, lambda origin: origin.resolve_digest(ref.tag)
+                    )
+                )
+                root = await self._request(image, lambda origin: origin.fetch_manifest(str(digest)))
             self.resolved[image] = root.digest
             selected = (
                 root

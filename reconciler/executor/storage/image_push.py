@@ -321,10 +321,8 @@ class ImageCatalog(msgspec.Struct, frozen=True):
         """
         ref = ImageRef.parse(image)
         if not strip_cluster_registry_prefix(image):
-            return ref.digest or await self.find_mirrors(image).call_with_fallback(
-                lambda mirror: mirror.resolve_digest(ref.tag),
-                lambda: self.resolve_external(image, auth),
-                MIRROR_LOOKUP_TIMEOUT_S,
+            return ref.digest or await self.find_mirrors(image).resolve_tag(
+                lambda: self.resolve_external(image, auth), MIRROR_LOOKUP_TIMEOUT_S
             )
         pushed_images = self.ledger.state.images
         pushed_image = find_image(pushed_images, ref.repository, ref.digest or ref.tag)

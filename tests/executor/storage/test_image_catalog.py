@@ -61,7 +61,7 @@ async def test_only_external_images_are_looked_up_in_registries() -> None:
         await cluster.stop()
 
 
-async def test_tag_is_resolved_at_the_first_mirror_that_has_it(
+async def test_tag_is_resolved_at_its_registry_and_else_at_a_mirror(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cached, newer = (
@@ -81,7 +81,8 @@ async def test_tag_is_resolved_at_the_first_mirror_that_has_it(
                 for tag in ("v1", "v2"):
                     push_image(url, "web", tag, newer, (USER, PASSWORD))
                 await ledger.propose_command(c.SetRegistryMirrors(host, (mirror,)))
-                assert await catalog.resolve_tag_to_digest(f"{host}/web:v1", login) == cached.digest
+                assert await catalog.resolve_tag_to_digest(f"{host}/web:v1", login) == newer.digest
+                assert await catalog.resolve_tag_to_digest(f"{host}/web:v1", None) == cached.digest
                 assert await catalog.resolve_tag_to_digest(f"{host}/web:v2", login) == newer.digest
                 assert sorted(await catalog.list_tags(f"{host}/web", login)) == ["v1", "v2"]
                 with pytest.raises(ImagePullError, match=r"not found at .*; the mirror .* failed"):
