@@ -6,7 +6,7 @@ Clients import this module too, so it must not import anything heavy.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
@@ -71,6 +71,32 @@ def find_matching_idempotency_key(keys: Collection[str], request: str) -> str:
     return ""
 
 
+MAX_NAMED_COMMITS, MAX_SUBJECT_CHARS = 10, 50
+"""A comparison must fit in a request header, and its warning on a few lines."""
+
+
+class NamedCommit(msgspec.Struct, frozen=True, array_like=True):
+    """A commit's full ID, and the start of its subject."""
+
+    id: str
+    subject: Annotated[str, msgspec.Meta(max_length=MAX_SUBJECT_CHARS)]
+
+
+class CheckoutComparison(msgspec.Struct, frozen=True, kw_only=True):
+    """The commits that a client's checkout has `added` to `base`, or is `lacking`, newest first.
+
+    `base` is the newest commit that `source` has deployed and the client has, or else the `head`.
+    """
+
+    source: str
+    head: NamedCommit
+    base: str
+    added: tuple[NamedCommit, ...]
+    added_count: int
+    lacking: tuple[NamedCommit, ...]
+    lacking_count: int
+
+
 class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to deploy a manifest.
 
@@ -109,6 +135,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     environment_source: str = ""
     directory: str = ""
     allowed_project: str = ""
+    checkouts: tuple[CheckoutComparison, ...] = ()
 
 
 class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"):

@@ -119,6 +119,7 @@ class PlanView(msgspec.Struct, frozen=True):
     """True if the commit describes what its held source runs, and so needs no resume."""
     takeovers: tuple[str, ...] | UnsetType = UNSET
     log_exports: tuple[LogExportPlan, ...] | UnsetType = UNSET
+    hotfix_warnings: tuple[str, ...] | UnsetType = UNSET
 
 
 def build_plan_view(

@@ -61,11 +61,13 @@ class DesiredTask(msgspec.Struct, frozen=True):
     """The desired spec and image of a task.
 
     `restores_to` is the source whose rollback asks for it. A rollback runs no task.
+    `replaces_hotfix`: the commit changes the task's image, although its spec may be the same.
     """
 
     spec: TaskSpec
     digest: str
     restores_to: str = ""
+    replaces_hotfix: bool = False
 
 
 class TaskDiff(msgspec.Struct, frozen=True, kw_only=True):
@@ -249,7 +251,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     committed = "" if discard_hotfix else find_digest_keeping_hotfix(spec, task, owner, state)
     keeps_hotfix = bool(committed and committed == desired.digest) or (
         task.diverged
-        and not discard_hotfix
+        and not (discard_hotfix or desired.replaces_hotfix)
         and MANUAL_OWNER not in (owner, task.owner)
         and not same
         and (

@@ -171,6 +171,7 @@ async def test_every_endpoint_enforces_the_permission_table(cluster: ApiTestClus
 
 UNAUDITED_ENDPOINTS = {
     "POST /v1/plan",
+    "POST /v1/plan/base",
     "POST /v1/cluster-file/plan",
     "POST /v1/rehearse",
     "POST /v1/services/{name}/rehearse",

@@ -66,6 +66,12 @@ MANIFEST_HEADERS = (
         "manifest directory",
         "Name of the manifest's directory, percent-encoded; it helps to tell stacks apart",
     ),
+    Header(
+        "checkout",
+        "mill-checkout",
+        "checkout",
+        "Set by the CLI: the commits that its checkout adds or lacks, for a hotfix's warnings",
+    ),
 )
 
 
@@ -103,6 +109,7 @@ class StartDeploy(DeployCall, frozen=True):
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
     directory: str = ""
+    checkout: str = ""
 
 
 class ListDeploys(Call[DeployList], frozen=True):

@@ -16,6 +16,7 @@ from reconciler.api.calls.deploys import (
 )
 from reconciler.api.types.plans import (
     DeployPlanResponse,
+    HotfixBaseResponse,
     ServiceRollbackPlanResponse,
     SourceResumePlanResponse,
     SourceRollbackPlanResponse,
@@ -61,6 +62,15 @@ class PlanSourceResume(Call[SourceResumePlanResponse], frozen=True):
     name: str
 
 
+class FindHotfixBase(Call[HotfixBaseResponse], frozen=True):
+    """Get the variables and commits that a hotfix starts from."""
+
+    route = Route("POST", "/v1/plan/base", role="read", audit_exempt=True, accepts_manifest=True)
+    body: ManifestFilesRequest
+    var: VariablesParam = ()
+    environment: EnvironmentParam = None
+
+
 class PlanDeploy(Call[DeployPlanResponse], frozen=True):
     """Plan the deploy of a manifest."""
 
@@ -80,3 +90,4 @@ class PlanDeploy(Call[DeployPlanResponse], frozen=True):
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
     directory: str = ""
+    checkout: str = ""

@@ -40,6 +40,7 @@ class RehearseDeploy(Stream[RehearsalReport], frozen=True):
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
     directory: str = ""
+    checkout: str = ""
 
 
 class RehearseService(Stream[RehearsalReport], frozen=True):

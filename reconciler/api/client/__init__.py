@@ -89,6 +89,7 @@ class DeployOptions:
     instead of failing; plans never wait. `no_cache`: rebuild every image without cached steps.
     `environment`: deploy to this environment, such as staging; None means production.
     `directory`: the name of the manifest's directory, which helps to tell stacks apart.
+    `checkout`: a JSON list of `CheckoutComparison`, for the warnings of a hotfix.
     """
 
     prune: bool = False
@@ -99,6 +100,7 @@ class DeployOptions:
     no_cache: bool = False
     environment: str | None = None
     directory: str = ""
+    checkout: str = ""
 
     def to_query_params(self) -> list[tuple[str, str]]:
         """Return the options as query parameters."""
@@ -557,6 +559,7 @@ def build_manifest_call(
         no_cache=options.no_cache,
         environment=options.environment,
         directory=options.directory,
+        checkout=options.checkout,
     )
 
 

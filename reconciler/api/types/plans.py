@@ -37,6 +37,17 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     """True if the commit describes what its held source runs, and so needs no resume."""
     review: ReleaseReview | UnsetType = UNSET
     """For a source's commit, the summary of the release for its approver."""
+    hotfix_warnings: tuple[str, ...] | UnsetType = UNSET
+    """The warnings about what a hotfix ships or undoes besides its author's edit."""
+
+
+class HotfixBaseResponse(ApiResponse, frozen=True, kw_only=True):
+    """The `variables` that a manual deploy of a manifest gets from its git sources, and the
+    `commits` of each source: the live one, then earlier ones.
+    """
+
+    variables: dict[str, str]
+    commits: dict[str, tuple[str, ...]]
 
 
 class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -28,6 +27,8 @@ from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
+from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base
+from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.cli.options import (
     EXIT_INTERRUPTED,
     F,
@@ -151,11 +152,15 @@ def deploy_manifests(
         no_cache=no_cache,
     )
     with attach_manifest_excerpts_to_errors(texts):
-        if settings.is_interactive and sys.stdin.isatty() and not yes:
+        if can_ask(settings) and not yes:
             plan = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value
-            _confirm_takeovers(plan)
-            if prune and not allow_empty:
-                _confirm_prune(plan)
+            if plan.hotfix_warnings:
+                lines = [f"  {sanitize_line(warning)}" for warning in plan.hotfix_warnings]
+                confirm_plan(lines, "Continue?")
+            if settings.is_interactive:
+                _confirm_takeovers(plan)
+                if prune and not allow_empty:
+                    _confirm_prune(plan)
         manifests.upload_build_contexts(settings, texts)
         if detach:
             return _deploy_detached(settings, texts, options)
@@ -447,14 +452,19 @@ def _build_deploy_request(
     no_cache: bool = False,
 ) -> tuple[dict[str, str | bytes], DeployOptions]:
     variables = manifests.parse_manifest_variables(pairs)
-    # The cluster adds an environment's variables, and they may select files: `${var.env}.yaml`.
-    defaults = _fetch_environment_variables(settings, environment) if environment else {}
-    files = manifests.load_files_for_deploy_request(paths, defaults | variables)
+    texts = read_manifest_files(paths)
+    # The cluster adds the source's variables, and they may select files: `${var.env}.yaml`.
+    base = fetch_hotfix_base(settings, texts, variables, environment)
+    defaults = base.variables if base else {}
+    if base is None and environment:
+        defaults = _fetch_environment_variables(settings, environment)
+    files = manifests.load_files_for_deploy_request(paths, defaults | variables, texts)
     manifests.warn_of_omitted_manifests(settings, paths, files)
-    first_file = next(iter(files), "")  # the manifests precede the files that they refer to
-    directory = os.path.basename(os.path.dirname(os.path.abspath(first_file)))
+    directory = os.path.dirname(os.path.abspath(next(iter(texts))))
+    checkouts = list(compare_checkout(directory, base.commits if base else {}))
     return files, DeployOptions(
-        directory=directory.encode(errors="replace").decode(),
+        directory=os.path.basename(directory).encode(errors="replace").decode(),
+        checkout=msgspec.json.encode(checkouts).decode() if checkouts else "",
         prune=prune,
         strategy=strategy or "",
         timeout=timeout or "",
@@ -466,7 +476,7 @@ def _build_deploy_request(
 
 
 def _fetch_environment_variables(settings: CliSettings, environment: str) -> dict[str, str]:
-    """Return the variables of the source that `--environment` selects.
+    """Return the variables of the source that `--environment` selects, even from an older node.
 
     The result is empty for an unknown or ambiguous name, which the cluster then rejects.
     """
@@ -513,6 +523,10 @@ def _deploy_detached(
     response = run_with_client(
         settings, lambda client: client.deploy_detached(texts, options, told=on_event)
     )
+    if options.checkout:  # nobody follows the stream that has the hotfix's warnings
+        with contextlib.suppress(MillError):  # the deploy has started all the same
+            for warning in send_call(settings, ShowDeploy(response.id)).value.warnings:
+                warn(sanitize_line(warning), settings)
     started_message = f"  {response.id} started; follow it with: mill deploy-show {response.id} -f"
     print_result(settings, response, lambda: [response.id if settings.quiet else started_message])
     return 0

@@ -282,12 +282,14 @@ def _rewrite_atomically(path: Path, data: bytes) -> None:
 
 
 def load_files_for_deploy_request(
-    paths: Sequence[str], variables: Mapping[str, str]
+    paths: Sequence[str], variables: Mapping[str, str], manifests: Mapping[str, bytes] | None = None
 ) -> dict[str, str | bytes]:
     """Return the manifests and the files they refer to, as the API takes them: text, or bytes for
     binary files. Raises a rejection if a manifest is not text or a referenced file is missing.
+
+    Pass `manifests` if `paths` were read already: a pipe can be read only once.
     """
-    manifests = read_manifest_files(paths)
+    manifests = manifests or read_manifest_files(paths)
     files, lacks = read_referenced_files(manifests, variables)
     if lacks:
         from reconciler.language.read import read_manifest

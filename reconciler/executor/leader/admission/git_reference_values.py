@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from reconciler.executor.leader.admission.hotfix_variables import list_hotfix_sources
 from reconciler.executor.leader.admission.manifest_checks import raise_if_problems
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
@@ -45,11 +46,7 @@ def resolve_git_references(
     live = find_live_commit(state, source) if source else ""
     commit = live if is_manual else request.origin.commit
     defaults = dict(source.variables) if source else {}
-    explicit = {
-        name: value
-        for name, value in request.variables.items()
-        if is_manual and (not request.environment_source or defaults.get(name) != value)
-    }
+    explicit = request.variables if is_manual else {}
     actual = git_reference_values(commit, _find_tag(source, commit))
     if not is_manual and not commit:  # a push is checked before its source has read it
         request, actual = replace(request, is_untrusted=True), GIT_PLACEHOLDERS
@@ -98,14 +95,10 @@ def _find_source(
     reading: ManifestReadResult, state: State, request: DeployRequest
 ) -> Source | None:
     """Return the request's source. For a hotfix, that is the one source of its workloads."""
-    if request.origin.kind == "git" or request.environment_source:
-        return state.sources.get(request.environment_source or request.owner)
-    owners = {
-        workload.owner
-        for spec in (*reading.manifest.services, *reading.manifest.tasks)
-        if (workload := state.services.get(spec.name) or state.tasks.get(spec.name))
-    } & state.sources.keys()
-    return state.sources[owners.pop()] if len(owners) == 1 else None
+    if request.origin.kind == "git":
+        return state.sources.get(request.owner)
+    sources = list_hotfix_sources(reading, state, request)
+    return sources[0] if len(sources) == 1 else None
 
 
 def _find_tag(source: Source | None, commit: str) -> str:

@@ -1,7 +1,8 @@
 """Resolve image tags to digests before a deploy, concurrently and only when needed.
 
-A tag is looked up if its spec is new or has `pull = "always"`. So redeploys and rollbacks need no
-registry. Manual deploys get a warning if the registry reports that a tag has moved.
+A tag is looked up if its containers' settings are new, or with `pull = "always"`. So redeploys and
+rollbacks need no registry. Manual deploys get a warning if the registry reports that a tag has
+moved.
 """
 
 from __future__ import annotations
@@ -16,14 +17,16 @@ import structlog
 
 from reconciler.errors import MillError, printable
 from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.images import find_image, strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.oci.image import ImageRef
+from reconciler.oci.mirrors import MirroredDigest
 from reconciler.oci.registry_login import describe_login_expiry, parse_registry_login
 from reconciler.oci.registry_session import ImagePullError
-from reconciler.plan.diff import is_same_declared_spec
+from reconciler.plan.recorded_digests import find_reverted_task_digest, known_image_digest
 from reconciler.util.asyncio_helpers import completes_within
 
 if TYPE_CHECKING:
@@ -72,6 +75,8 @@ class ResolvedImages(msgspec.Struct, frozen=True):
     digests: dict[str, str]
     unresolved: tuple[UnresolvedImage, ...] = ()
     warnings: tuple[str, ...] = ()
+    looked_up: frozenset[str] = frozenset()
+    """The services without a recorded digest, which get the one that their tag names now."""
 
 
 async def resolve_images(
@@ -80,18 +85,22 @@ async def resolve_images(
     resolve: ResolveDigest,
     unseal: UnsealSecret | None,
     timeout_s: float = RESOLVE_TIMEOUT_S,
+    *,
+    is_commit: bool = False,
 ) -> ResolvedImages:
     """Resolve each spec's image, querying registries only if the state has no digest for it.
 
-    The digest is "" for an image that must be built first. If a registry is unreachable, the last
-    digest used for the image is taken, with a warning. Secrets named by `registry_auth` must exist.
-    If `unseal` is None, no credentials are sent.
+    The digest is "" for an image that must be built first. If a registry is unreachable, the
+    running digest or else the last one used for the image is taken, with a warning. Secrets named
+    by `registry_auth` must exist. If `unseal` is None, no credentials are sent.
     """
     digests: dict[str, str] = {}
     queries: dict[str, _DigestQuery] = {}
     lost_digests: dict[str, str] = {}
     for spec in sorted(specs, key=lambda s: s.name):
-        pinned = known_image_digest(spec, state)
+        pinned = known_image_digest(spec, state, is_commit=is_commit)
+        if not pinned and spec.build is None:
+            pinned = find_reverted_task_digest(spec, specs, state)
         if spec.build is not None:  # with `always`, rebuild: its base images may be newer
             digests[spec.name] = (
                 "" if spec.pull == "always" else reusable_build_digest(spec, state, pinned)
@@ -112,11 +121,13 @@ async def resolve_images(
         result = results[query]
         if result.digest:
             digests[service] = result.digest
+            warnings += filter(None, [result.mirror_notice])
         elif not result.final and query.image in last:
-            digests[service] = last[query.image]
+            image, running = workload_image_and_digest(state, service)
+            digests[service] = running if image == query.image else last[query.image]
             warnings.append(
                 f"cannot resolve image {query.image} ({result.reason}): using the "
-                f"last known digest {last[query.image][:19]}"
+                f"last known digest {digests[service][:19]}"
             )
         elif lost_digests[service]:
             digests[service] = lost_digests[service]
@@ -125,7 +136,10 @@ async def resolve_images(
             unresolved.append(
                 UnresolvedImage(service, query.image, result.reason, result.hint, result.final)
             )
-    return ResolvedImages(digests, tuple(unresolved), tuple(dict.fromkeys(warnings)))
+    looked_up = frozenset(
+        name for name, query in queries.items() if results[query].digest and not lost_digests[name]
+    )
+    return ResolvedImages(digests, tuple(unresolved), tuple(dict.fromkeys(warnings)), looked_up)
 
 
 def _expiring_login_warnings(
@@ -152,7 +166,7 @@ async def moved_tag_warnings(
     """Return a warning for each pinned image whose tag now points to a different digest.
 
     A restart pins every image, even with `pull = "always"`: a moved tag has passed no release gate.
-    Registries that do not respond quickly are skipped.
+    Registries that do not respond quickly are skipped, and so are mirrors, which may be outdated.
     """
     pinned = {
         spec: digest
@@ -171,18 +185,29 @@ async def moved_tag_warnings(
         _DigestResolver(state, resolve, unseal), list(queries.values()), TAG_CHECK_TIMEOUT_S
     )
     return tuple(
-        f"`{spec.image.rpartition('/')[2].partition(':')[2] or 'latest'}` now points to a "
-        f"different image: {spec.name} keeps its current image ({pinned[spec][7:19]}); "
-        + _describe_image_update(spec, state, is_restart=is_restart)
+        describe_kept_image(spec, pinned[spec], state, is_restart=is_restart)
         for spec, query in queries.items()
-        if results[query].digest not in ("", pinned[spec])
+        if results[query].digest not in ("", pinned[spec]) and not results[query].mirror_notice
+    )
+
+
+def describe_kept_image(
+    spec: Workload, digest: str, state: State, *, is_restart: bool = False
+) -> str:
+    """Return the warning for a workload that keeps `digest`, although its tag has moved."""
+    tag = spec.image.rpartition("/")[2].partition(":")[2] or "latest"
+    is_running = digest == workload_image_and_digest(state, spec.name)[1]
+    effect = "keeps its current image" if is_running else "returns to its earlier image"
+    advice = _describe_image_update(spec, state, is_restart=is_restart)
+    return (
+        f"`{tag}` now points to a different image: {spec.name} {effect} ({digest[7:19]}); {advice}"
     )
 
 
 def _describe_image_update(spec: Workload, state: State, *, is_restart: bool) -> str:
     setting = 'set `pull = "always"` in its manifest'
     if not is_restart:
-        return f"{setting} to use the latest"
+        return f"{'deploy it' if spec.pull == 'always' else setting} to use the latest"
     owner = state.services[spec.name].owner
     deploy = f"push a commit to source {owner}" if owner in state.sources else "run: mill deploy"
     return "to use the latest, " + (deploy if spec.pull == "always" else f"{setting}, and {deploy}")
@@ -201,31 +226,6 @@ async def resolve_current_digests(
         _DigestResolver(state, resolve, unseal), queries, TAG_CHECK_TIMEOUT_S
     )
     return {(query.image, query.auth_secret): result.digest for query, result in results.items()}
-
-
-def known_image_digest(spec: Workload, state: State) -> str:
-    """Return the digest of a spec's image if it is known without a registry lookup, or "".
-
-    It is part of the image reference, or pinned by a stored revision of the same spec. The live
-    revision takes precedence.
-    """
-    explicit = spec.image.partition("@")[2]
-    if explicit:
-        return explicit
-    service, task = state.services.get(spec.name), state.tasks.get(spec.name)
-    if spec.pull == "always":
-        return ""
-    if task is not None and is_same_declared_spec(spec, state.task_specs.get(task.spec_hash)):
-        return task.digest
-    if service is None:
-        return ""
-    matching = [
-        revision
-        for revision in service.revisions
-        if is_same_declared_spec(spec, state.specs.get(revision.spec_hash))
-    ]
-    best = max(matching, key=lambda r: (r.number == service.live, r.number), default=None)
-    return best.digest if best else ""
 
 
 def _is_local_image_lost(spec: Workload, digest: str, state: State) -> bool:
@@ -339,6 +339,7 @@ class _DigestResult(msgspec.Struct):
     reason: str = ""
     hint: str = ""
     final: bool = False
+    mirror_notice: str = ""
 
 
 class _DigestResolver(msgspec.Struct):
@@ -355,13 +356,15 @@ class _DigestResolver(msgspec.Struct):
         auth = _unseal_login(self.state, query.auth_secret, self.unseal)
         async with self.semaphore:
             try:
-                return _DigestResult(digest=await self.resolve(query.image, auth))
+                digest = await self.resolve(query.image, auth)
             except ImagePullError as error:
                 return _DigestResult(
                     reason=printable(error.reason), hint=error.hint, final=error.final
                 )
             except MillError as error:
                 return _DigestResult(reason=printable(error.what), hint=error.hint, final=True)
+        notice = digest.notice if isinstance(digest, MirroredDigest) else ""
+        return _DigestResult(digest=str(digest), mirror_notice=notice)
 
 
 def _unseal_login(state: State, name: str, unseal: UnsealSecret | None) -> str | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.executor.leader.admission.hotfix_review import add_hotfix_warnings
+from reconciler.executor.leader.admission.moved_images import follow_moved_tags
 from reconciler.executor.leader.admission.stack_identity import stack_record_to_store
 from reconciler.executor.leader.admission.stage_types import (
     PlannedDeploy,
@@ -23,6 +25,9 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
     intent, state = deploy.intent, deploy.state
     if intent.manifest:
         planned = _plan_manifest(deploy, intent.manifest)
+        if (followed := follow_moved_tags(deploy, planned)) != deploy:
+            planned = _plan_manifest(followed, intent.manifest)
+        planned = add_hotfix_warnings(planned, intent.manifest, state)
     else:
         planned = _plan_change(deploy, strategy)
     planned = add_secrets_to_plan(planned, intent.secrets, state)

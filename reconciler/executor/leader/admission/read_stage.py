@@ -27,6 +27,7 @@ from reconciler.executor.leader.admission.environments import (
     environment_of_request,
 )
 from reconciler.executor.leader.admission.git_reference_values import resolve_git_references
+from reconciler.executor.leader.admission.hotfix_variables import find_hotfix_variables
 from reconciler.executor.leader.admission.log_exports import (
     check_log_export_removable,
     qualify_log_export_name,
@@ -125,7 +126,12 @@ async def _parse_and_rename(
     sent: DeployRequest, state: State, dependencies: AdmissionDependencies
 ) -> _RenamedManifest:
     original = await parse_manifest(sent, dependencies)
+    inherited = find_hotfix_variables(original, state, sent)
+    if inherited.values:
+        sent = replace(sent, variables=inherited.values | sent.variables)
+        original = await parse_manifest(sent, dependencies)
     request, warnings = resolve_git_references(original, state, sent)
+    warnings += inherited.warnings
     if original.git_references:
         original = await parse_manifest(request, dependencies)
     original.require_valid()

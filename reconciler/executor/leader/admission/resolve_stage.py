@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.admission.declared_secrets import changed_route_secret_problems
@@ -77,7 +77,9 @@ async def resolve(
     manifest, declared = intent.manifest, intent.manifest.reading.manifest
     unseal = None if manifest.request.is_untrusted else dependencies.unseal
     ingress_warnings = _check_ingress(manifest, deploy, dependencies)
-    digests, image_warnings = await _choose_images(manifest, deploy, dependencies, built_digests)
+    digests, image_warnings, looked_up, promoted = await _choose_images(
+        manifest, deploy, dependencies, built_digests
+    )
     images = dependencies.image_volumes
     volumes = await images.volumes_by_service(
         declared.services, digests, state, unseal, read=inspect_images
@@ -102,7 +104,7 @@ async def resolve(
     for workload in (*(item.spec for item in services), *(item.spec for item in tasks)):
         warnings += filter(None, [new_seccomp_profile_warning(workload, state)])
     warnings += list_log_export_warnings(declared, state)
-    return ResolvedDeploy(intent, state, tuple(warnings), services, tasks)
+    return ResolvedDeploy(intent, state, tuple(warnings), services, tasks, looked_up, promoted)
 
 
 def _with_defaults(spec: _Spec, digests: Mapping[str, str], state: State) -> _Spec:
@@ -128,19 +130,30 @@ def _check_ingress(
     return [*warnings, *cert_warnings, *auth_warnings]
 
 
+class _ChosenImages(NamedTuple):
+    digests: dict[str, str]
+    warnings: list[str]
+    looked_up: frozenset[str]
+    promoted: frozenset[str]
+
+
 async def _choose_images(
     manifest: SubmittedManifest,
     deploy: AuthorizedDeploy,
     dependencies: AdmissionDependencies,
     built_digests: Mapping[str, str],
-) -> tuple[dict[str, str], list[str]]:
+) -> _ChosenImages:
     """Return the image digest of each workload, and warnings."""
     specs, state, request = deploy.intent.specs, deploy.state, manifest.request
     lookup, unseal, origin = dependencies.resolve, dependencies.unseal, request.origin
     promoted = find_promoted_images(specs, state, origin)
     unpromoted = [spec for spec in specs if spec.name not in promoted.digests]
     resolved = await resolve_images(
-        unpromoted, state, lookup, None if request.is_untrusted else unseal
+        unpromoted,
+        state,
+        lookup,
+        None if request.is_untrusted else unseal,
+        is_commit=origin.kind == "git",
     )
     digests = (
         resolved.digests
@@ -154,7 +167,7 @@ async def _choose_images(
         for failure in resolved.unresolved:
             digests.setdefault(failure.service, "")
             warnings.append(f"cannot resolve image {failure.image}: {failure.reason}")
-        return digests, warnings
+        return _ChosenImages(digests, warnings, resolved.looked_up, frozenset(promoted.digests))
     unresolved = resolved.unresolved
     if origin.kind == "git" and unresolved and not any(image.is_final for image in unresolved):
         # Nothing is wrong with the commit, so its source waits instead of failing.
@@ -165,7 +178,7 @@ async def _choose_images(
         warnings += await moved_tag_warnings(specs, state, lookup, unseal)
     reused = [spec for spec in unpromoted if spec.image not in built_digests]
     warnings += await outdated_image_reuse_warnings(reused, digests, state, origin, lookup, unseal)
-    return digests, warnings
+    return _ChosenImages(digests, warnings, resolved.looked_up, frozenset(promoted.digests))
 
 
 def _list_rewriting_warnings(

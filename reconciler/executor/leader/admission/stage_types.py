@@ -100,10 +100,16 @@ class AuthorizedDeploy(msgspec.Struct, frozen=True):
 
 
 class ResolvedDeploy(AuthorizedDeploy, frozen=True):
-    """The result of `resolve`. The digest of an image that must be built first is ""."""
+    """The result of `resolve`. The digest of an image that must be built first is "".
+
+    The workloads in `looked_up` have the image that their tag names now, and those in `promoted`
+    have the image of the earlier stage.
+    """
 
     services: Sequence[DesiredService]
     tasks: Sequence[DesiredTask]
+    looked_up: frozenset[str] = frozenset()
+    promoted: frozenset[str] = frozenset()
 
 
 class PlannedDeploy(msgspec.Struct, frozen=True):

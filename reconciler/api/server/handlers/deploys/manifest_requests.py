@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from msgspec.structs import replace
 
 from reconciler.api.calls.deploys import StartDeploy
@@ -14,9 +15,9 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
 )
 from reconciler.api.server.scope import services_allowed_for_token
-from reconciler.errors import Unprocessable
+from reconciler.errors import Malformed, Unprocessable
 from reconciler.executor.leader.admission.environments import find_environment_source
-from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, DeployRequest
+from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, CheckoutComparison, DeployRequest
 from reconciler.fsm.state_records import Source
 from reconciler.language.spec import Strategy
 
@@ -39,7 +40,7 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
     source = _requested_environment_source(ctx, call)
     return DeployRequest(
         files=files,
-        variables=dict(source.variables if source else ()) | _parse_variables(call.var),
+        variables=_parse_variables(call.var),
         environment_source=source.name if source else "",
         prune=call.prune,
         strategy=STRATEGIES.get(call.strategy),
@@ -50,7 +51,15 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         allowed_services=services_allowed_for_token(ctx),
         allowed_project=ctx.token.project if ctx.token else "",
         directory=call.directory[:MAX_DIRECTORY_CHARS],
+        checkouts=_parse_checkouts(call.checkout),
     )
+
+
+def _parse_checkouts(header: str) -> tuple[CheckoutComparison, ...]:
+    try:
+        return msgspec.json.decode(header or "[]", type=tuple[CheckoutComparison, ...])
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Malformed(f"invalid header mill-checkout: {error}", hint="omit it") from error
 
 
 def _requested_environment_source(ctx: RequestContext, call: ManifestCall) -> Source | None:

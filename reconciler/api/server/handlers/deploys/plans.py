@@ -33,6 +33,7 @@ from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.plans import (
     DeployPlanResponse,
+    HotfixBaseResponse,
     ServiceRollbackPlanResponse,
     SourceRollbackPlanResponse,
 )
@@ -43,6 +44,11 @@ from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     ScaleRequest,
     SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.hotfix_review import list_deployed_commits
+from reconciler.executor.leader.admission.hotfix_variables import (
+    find_hotfix_variables,
+    list_hotfix_sources,
 )
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.requests import DeployRequest
@@ -73,6 +79,27 @@ async def plan_deploy(ctx: RequestContext, call: plan_calls.PlanDeploy) -> Deplo
     request = _parse_dry_run_request(ctx, call)
     view = await cancel_on_disconnect(ctx.request, ctx.server_dependencies.deploys.plan(request))
     return DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
+
+
+async def find_hotfix_base(
+    ctx: RequestContext, call: plan_calls.FindHotfixBase
+) -> HotfixBaseResponse:
+    """Return what a client needs before it can send a hotfix: variables may select its files."""
+    plan_call = plan_calls.PlanDeploy(call.body, var=call.var, environment=call.environment)
+    request, deploys = parse_deploy_request(ctx, plan_call), ctx.server_dependencies.deploys
+    reading = await cancel_on_disconnect(
+        ctx.request, deploys.parse_manifest(request.files, request.variables, request.origin.token)
+    )
+    state = await ctx.read_cluster_state()
+    return HotfixBaseResponse(
+        index=state.index,
+        variables=find_hotfix_variables(reading, state, request).values,
+        commits={
+            source.name: tuple(commit.id for commit in commits)
+            for source in list_hotfix_sources(reading, state, request)
+            if (commits := list_deployed_commits(state, source))
+        },
+    )
 
 
 async def rehearse_deploy(ctx: RequestContext, call: rehearsal_calls.RehearseDeploy) -> Response:
@@ -319,6 +346,7 @@ async def deploy_commit_preview(ctx: RequestContext, call: calls.DeployCommitPre
 
 CALLS = bind(
     plan_calls.PlanDeploy.handled_by(plan_deploy),
+    plan_calls.FindHotfixBase.handled_by(find_hotfix_base),
     rehearsal_calls.RehearseDeploy.handled_by(rehearse_deploy),
     rehearsal_calls.RehearseService.handled_by(rehearse_service),
     plan_calls.PlanSourceCommit.handled_by(plan_source_commit),

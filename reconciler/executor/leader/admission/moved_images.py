@@ -1,0 +1,111 @@
+"""Keep a migration on the image of the workloads that share its tag, and announce moved tags. Pure.
+
+Only a plan tells which workloads move, because a commit may leave a hotfix running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission.image_resolver import describe_kept_image
+from reconciler.executor.leader.admission.running_workloads import (
+    RunningWorkload,
+    iter_running_workloads,
+)
+from reconciler.executor.leader.admission.stage_types import ResolvedDeploy
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import DesiredService, ServiceDiff
+from reconciler.plan.tasks import DesiredTask, TaskDiff
+
+
+def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeploy:
+    """Return the deploy with the migrations and warnings that its plan's new images require."""
+    state = deploy.state
+    diffs: list[ServiceDiff | TaskDiff] = [*plan.diffs, *plan.task_diffs]
+    moving = {
+        diff.spec.name: RunningWorkload(diff.spec, diff.owner, diff.digest, "")
+        for diff in diffs
+        if diff.spec
+        and diff.spec.build is None
+        and diff.digest not in ("", workload_image_and_digest(state, diff.spec.name)[1])
+    }
+    tags = {item.spec.image: item for name, item in moving.items() if name in deploy.looked_up}
+    chosen = deploy.looked_up | deploy.promoted
+    announced = {name: moving[name].digest for name in moving.keys() & chosen}
+    tasks, warnings = [], list(deploy.warnings)
+    for task in deploy.tasks:
+        if task.spec.run != "before" or task.spec.build or task.spec.name in chosen:
+            tasks.append(task)
+        elif (tag := tags.get(task.spec.image)) and tag.digest != task.digest:
+            tasks.append(replace(task, digest=tag.digest, replaces_hotfix=True))
+            announced[task.spec.name] = tag.digest
+            outdated = describe_kept_image(task.spec, task.digest, state)
+            warnings = [warning for warning in warnings if warning != outdated]
+        else:
+            tasks.append(_return_with_workloads(task, deploy, moving))
+    if announced:
+        removed = {diff.service for diff in plan.diffs if diff.spec is None}
+        removed |= {diff.task for diff in plan.task_diffs if diff.spec is None}
+        warnings += _describe_moves(deploy, announced)
+        warnings += _describe_kept_images(deploy, tags, {*moving, *announced, *removed})
+    return replace(deploy, tasks=tasks, warnings=tuple(warnings))
+
+
+def _return_with_workloads(
+    task: DesiredTask, deploy: ResolvedDeploy, moving: Collection[str]
+) -> DesiredTask:
+    """Give a migration the commit's image, if only a hotfix or a rollback has moved it away.
+
+    Its spec cannot show that, so it keeps its mark for as long as the other workloads keep theirs.
+    """
+    state, running = deploy.state, deploy.state.tasks.get(task.spec.name)
+    if deploy.intent.origin.kind != "git" or running is None:
+        return task
+    others: list[DesiredService | DesiredTask] = [*deploy.services]
+    others += [other for other in deploy.tasks if other.spec.run != "before"]
+    digests = {
+        other.spec.name: other.digest
+        for other in others
+        if other.spec.image == task.spec.image
+        and workload_image_and_digest(state, other.spec.name) == (task.spec.image, task.digest)
+    }
+    if not digests or task.digest in digests.values():
+        return task
+    digest = digests[min(digests)]
+    was_reverted = any(
+        (change.task, change.digest) == (running.name, digest)
+        for earlier in state.deploys.values()
+        if earlier.reverted_by
+        for change in earlier.tasks
+    )
+    have_all_moved = all(name in moving for name in digests)
+    if running.diverged or (was_reverted and have_all_moved):
+        return replace(task, digest=digest, replaces_hotfix=have_all_moved)
+    return task
+
+
+def _describe_moves(deploy: ResolvedDeploy, digests: Mapping[str, str]) -> Iterator[str]:
+    for spec in deploy.intent.specs:
+        image, old = workload_image_and_digest(deploy.state, spec.name)
+        if digests.get(spec.name, old) != old and image == spec.image and spec.pull != "always":
+            yield (
+                f"the tag {image} has moved, so the image of {spec.name} changes "
+                f"from {old[:19]} to {digests[spec.name][:19]}"
+            )
+
+
+def _describe_kept_images(
+    deploy: ResolvedDeploy, tags: Mapping[str, RunningWorkload], changed: Collection[str]
+) -> Iterator[str]:
+    """Name the workloads of the same manifest, source or project that stay on an older image."""
+    declared = {spec.name for spec in deploy.intent.specs}
+    for spec, owner, digest, _ in iter_running_workloads(deploy.state):
+        tag = tags.get(spec.image)
+        if tag is None or tag.digest == digest or spec.name in changed:
+            continue
+        is_same_stack = (owner, spec.project_name) == (tag.owner, tag.spec.project_name)
+        if is_same_stack or spec.name in declared:
+            yield describe_kept_image(spec, digest, deploy.state)

@@ -1,0 +1,86 @@
+"""Find the image that a workload keeps or returns to, whatever its tag names by now. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Revision
+from reconciler.language.spec import (
+    HealthCheckSpec,
+    ServiceSpec,
+    Workload,
+    can_update_without_replacing_containers,
+)
+from reconciler.plan.diff import is_same_declared_spec
+
+
+def known_image_digest(spec: Workload, state: State, *, is_commit: bool = False) -> str:
+    """Return the digest of a spec's image if it is known without a registry lookup, or "".
+
+    It is part of the image reference, or recorded for a revision that starts the same containers.
+    The live revision takes precedence, unless a commit returns from a manual change.
+    """
+    explicit = spec.image.partition("@")[2]
+    if explicit or spec.pull == "always":
+        return explicit
+    service, task = state.services.get(spec.name), state.tasks.get(spec.name)
+    if task is not None and _has_same_containers(spec, state.task_specs.get(task.spec_hash)):
+        return task.digest
+    if service is None:
+        return ""
+    committed = service.source_spec_hash if is_commit and service.diverged else ""
+
+    def rank(revision: Revision) -> tuple[bool, bool, bool, int]:
+        is_equal = is_same_declared_spec(spec, state.specs[revision.spec_hash])
+        is_live = revision.number == service.live
+        return is_equal and revision.spec_hash == committed, is_live, is_equal, revision.number
+
+    matching = [
+        revision
+        for revision in service.revisions
+        if _has_same_containers(spec, state.specs.get(revision.spec_hash))
+    ]
+    return max(matching, key=rank).digest if matching else ""
+
+
+def find_reverted_task_digest(spec: Workload, specs: Sequence[Workload], state: State) -> str:
+    """Return the digest that a task last had with these settings, or "".
+
+    If services among `specs` share the task's tag, one of them must have that digest too: an old
+    migration may fail on a newer schema.
+    """
+    if spec.name not in state.tasks or spec.pull == "always":
+        return ""
+    shared = {
+        known_image_digest(other, state)
+        for other in specs
+        if isinstance(other, ServiceSpec) and other.image == spec.image
+    }
+    digests = (
+        change.digest
+        for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True)
+        for change in deploy.tasks
+        if change.task == spec.name
+        and deploy.outcome == "deployed"
+        and (not shared or change.digest in shared)
+        and _has_same_containers(spec, state.task_specs.get(change.spec_hash))
+    )
+    return next(digests, "")
+
+
+def _has_same_containers(spec: Workload, other: Workload | None) -> bool:
+    if other is None or type(other) is not type(spec) or other.image != spec.image:
+        return False
+    return can_update_without_replacing_containers(_to_service(spec), _to_service(other))
+
+
+def _to_service(spec: Workload) -> ServiceSpec:
+    """Return a service with the same containers. A task's own attributes only say when it runs."""
+    if not isinstance(spec, ServiceSpec):
+        shared = {name: getattr(spec, name) for name in Workload.__struct_fields__}
+        spec = ServiceSpec(health=HealthCheckSpec(kind="running"), **shared)
+    return replace(spec, seccomp=spec.seccomp or "default")
