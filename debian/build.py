@@ -55,6 +55,7 @@ DEPENDS = (
     "tini",
     "e2fsprogs",
 )
+NEEDRESTART_PATH = "etc/needrestart/conf.d/mill.conf"
 COMPLETION_PATHS = {
     "bash": "usr/share/bash-completion/completions/mill",
     "zsh": "usr/share/zsh/vendor-completions/_mill",
@@ -315,6 +316,8 @@ def install_support_files(staging_dir: Path) -> None:
             "file:///opt/mill/docs", "man:mill(1) file:///usr/share/doc/mill"
         )
     )
+    (staging_dir / NEEDRESTART_PATH).parent.mkdir(parents=True)
+    shutil.copyfile(ROOT / "debian/needrestart.conf", staging_dir / NEEDRESTART_PATH)
     for shell, path in COMPLETION_PATHS.items():
         (staging_dir / path).parent.mkdir(parents=True, exist_ok=True)
         (staging_dir / path).write_text(
@@ -345,6 +348,7 @@ def build_deb(staging_dir: Path, options: PackageOptions, deb_path: Path) -> Non
     control = staging_dir / "DEBIAN"
     control.mkdir()
     (control / "control").write_text(CONTROL_TEMPLATE.format(**fields))
+    (control / "conffiles").write_text(f"/{NEEDRESTART_PATH}\n")
     for script in ("postinst", "prerm", "postrm"):
         shutil.copyfile(ROOT / "debian" / script, control / script)
         (control / script).chmod(0o755)
