@@ -67,6 +67,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "disk": [_module("tests.proof.disk --builds 300")],
         "ageing": [_module("tests.proof.ageing")],
         "fresh-servers": [_module("tests.packaging.fresh_server")],
+        "docker": [_module("tests.packaging.beside_docker")],
         "boxes": [_module("tests.vm.soak")],
         "vm": [_module("tests.vm.machine")],
         "ansible": [
