@@ -21,6 +21,7 @@ import msgspec
 import structlog
 
 from reconciler.edge.dns import control_messages
+from reconciler.edge.envoy.ingress_ports import IngressPortTracker
 from reconciler.edge.envoy.ipv6_listeners import Ipv6Listeners
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
 from reconciler.edge.envoy.supervisor import EnvoySupervisor
@@ -118,7 +119,7 @@ class EdgeController:
         self._nat = nat
         self._logins = logins
         self._certificates = certificates
-        self._supervisor = EnvoySupervisor(envoy, ads, on_change)
+        self._supervisor = EnvoySupervisor(envoy, ads, on_change, self._check_ports_again)
         self._hangs = HangDetector(
             {"Envoy": self._supervisor.check_response, "the DNS process": dns.check_response},
             on_change,
@@ -135,6 +136,9 @@ class EdgeController:
             self._on_ports_changed,
         )
         self._ipv6 = Ipv6Listeners(builder.ingress, self._supervisor.pids, self._on_ports_changed)
+        self.ingress_ports = IngressPortTracker(
+            builder.ingress, self._supervisor.pids, self._on_ports_changed
+        )
         self._table = EdgeRoutingTable()
         self._rejections = EnvoyRejections(certificates)
         self._avoided_networks: frozenset[str] = frozenset()
@@ -212,6 +216,11 @@ class EdgeController:
         self._builder.certificate = certificate
         self._republish.set()
 
+    def reload_nat_rules(self) -> None:
+        if self._nat:
+            self._nat.request_reload()
+            self._republish.set()
+
     def exclude_unreachable_networks(self, networks: frozenset[str]) -> None:
         """Stop sending new traffic to endpoints in these networks, unless a service has
         no others.
@@ -250,6 +259,7 @@ class EdgeController:
                 group.create_task(self._watch_drains())
                 group.create_task(self._ports.poll_unavailable_ports())
                 group.create_task(self._ipv6.poll_closed_ports())
+                group.create_task(self.ingress_ports.poll_occupied_ports())
                 if self._nat:
                     group.create_task(self._nat.run())
                 group.create_task(self._watch_state(ledger, state))
@@ -362,6 +372,12 @@ class EdgeController:
             challenges=acme_challenge_responses(state),
         )
 
+    def _check_ports_again(self) -> None:
+        """Find the ports that other programs have taken while Envoy was down."""
+        for ports in (self._ports, self._ipv6, self.ingress_ports):
+            ports.clear_open_ports_cache()
+        self._republish.set()
+
     def _on_ports_changed(self) -> None:
         self._republish.set()
         self._on_change()
@@ -413,6 +429,7 @@ class EdgeController:
             self._rejections.record_accepted(table)
         if result.nacks:
             self._ports.clear_open_ports_cache()
+            self.ingress_ports.clear_open_ports_cache()
             self._ipv6.record_rejections(result.nacks)
         return result
 
@@ -427,7 +444,7 @@ class EdgeController:
             self._rejections.find_unbuildable_routes(self._table)
             self._table = self._desired_table(state)
             resources = self._builder.build(self._table, specs)
-        return self._ipv6.add_to(resources, self._table.ports)
+        return self.ingress_ports.withhold_occupied(self._ipv6.add_to(resources, self._table.ports))
 
     @property
     def is_dns_isolated(self) -> bool:

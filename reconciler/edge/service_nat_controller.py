@@ -89,6 +89,10 @@ class ServiceNatController:
         self._update_tracker()
         self._replaced.update(state)
 
+    def request_reload(self) -> None:
+        """Make the next `apply` load all rules, because another program may have removed them."""
+        self._applied = None
+
     async def run(self) -> None:
         """Maintain the rules and the tracked connections, until cancelled."""
         async with asyncio.TaskGroup() as group:

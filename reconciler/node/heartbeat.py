@@ -22,6 +22,7 @@ from reconciler.executor.rpc.messages import (
     Heartbeat,
     MachineFault,
     MachineUsage,
+    OccupiedPort,
     VolumeSpaceReport,
 )
 from reconciler.ledger.replicated_state import Ledger
@@ -31,6 +32,7 @@ from reconciler.node.diagnostics import (
     HostMonitor,
     NetworkOverlapMonitor,
     PortUsageMonitor,
+    find_port_conflicts,
     split_unused_ports,
 )
 from reconciler.node.firewall_monitor import FirewallMonitor
@@ -170,7 +172,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             use=files.usage,
             certificate_expires_ms=self.identity_store.expires_ms,
             faults=(
-                *self.host_monitor.faults,
+                *self._list_host_faults(),
                 *self.name_servers.faults,
                 *blocked,
                 *self.tunnels.faults,
@@ -187,6 +189,14 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             failures=list_failure_reports(self.failures),
             closed_routes=tuple(ClosedRouteReport(*route) for route in closed_routes),
         )
+
+    def _list_host_faults(self) -> list[MachineFault]:
+        """Return the failed host checks, and the occupied ports, which the edge finds sooner."""
+        owners = {(port.protocol, port.port): port.by for port in self.port_monitor.ports_in_use}
+        keys = sorted(self.edge.ingress_ports.occupied.values())
+        occupied = [OccupiedPort(*key, owners.get(key, "")) for key in keys]
+        faults = *self.host_monitor.faults, *find_port_conflicts(occupied, keys)
+        return list({fault.name: fault for fault in faults}.values())
 
     def _outdated_companion_warnings(self) -> Iterator[str]:
         """Yield a warning, with the reason, for each companion process (log process, DNS, Envoy or

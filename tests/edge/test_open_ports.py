@@ -21,10 +21,16 @@ from reconciler.edge.envoy.process import PREDECESSOR_SUFFIX, EnvoyProcess
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AllocStatus
 from reconciler.language.spec import ListenPortSpec, ListenProtocol
-from tests.edge.backends import free_port, next_loopback_address
+from tests.edge.backends import KeepAliveClient, free_port, next_loopback_address
 from tests.edge.conftest import new_ingress
-from tests.edge.nodes import EdgeNode
-from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service
+from tests.edge.nodes import HOST, EdgeNode, start_web_service
+from tests.edge.states import (
+    FakeLedger,
+    service_spec,
+    with_alloc,
+    with_live_service,
+    with_next_index,
+)
 from tests.edge.test_raw_ports import NamedEchoServer, exchange
 from tests.support.wait import wait_until
 
@@ -158,6 +164,40 @@ async def test_port_in_use_by_another_program_warns_and_opens_once_free(
         async with asyncio.timeout(60):
             while await is_refused((node.ingress.address, db.port)):
                 await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize(
+    ("names", "after_crash"), [("https http3", False), ("http https", False), ("http", True)]
+)
+async def test_occupied_ingress_port_affects_nothing_else_and_opens_once_free(
+    node: EdgeNode, names: str, after_crash: bool
+) -> None:
+    vip, address = next_loopback_address(), node.ingress.address
+    web = await start_web_service(vip)
+    node.enable_https()
+    if after_crash:
+        node.start(FakeLedger(web.state))
+        await node.wait_until_confirmed()
+        await node.envoy.stop()
+    with contextlib.ExitStack() as programs:
+        for name in names.split():
+            protocol, port = node.ingress.ports_by_listener[name]
+            if protocol == "tcp":
+                programs.enter_context(socket.create_server((address, port)))
+            else:
+                programs.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((address, port))
+        if not after_crash:
+            node.start(FakeLedger(web.state))
+        await node.wait_until(lambda edge: set(edge.ingress_ports.occupied) == set(names.split()))
+        await node.apply_state(with_next_index(web.state))
+        await node.wait_until(lambda edge: not edge.last_error)
+        pid, caller = node.envoy.pid, KeepAliveClient(vip, web.backend.port, "x")
+        assert await caller.request() == (200, "web-aaaaaa")
+    await node.wait_until(lambda edge: not edge.ingress_ports.occupied)
+    await node.apply_state(with_next_index(node.log.state))
+    assert await node.client().request() == await caller.request()
+    assert (await node.https_client(HOST, node.authority.cert_pem.decode()).request()).serial
+    assert (node.envoy.pid, node.edge.last_error) == (pid, "")
 
 
 async def test_port_conflict_warning_names_new_owner(node: EdgeNode, db: RawPortService) -> None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import structlog
 from envoy.config.listener.v3 import listener_pb2
 
-from reconciler.edge.envoy.listeners import HTTP3_LISTENER, IPV6_SUFFIX, IngressConfig
+from reconciler.edge.envoy.listeners import IPV6_SUFFIX, IngressConfig
 from reconciler.edge.envoy.tcp_udp_ports import (
     ALLOW_IPV6_FRAGMENTS,
     PORT_NAME_PREFIX,
@@ -126,6 +126,9 @@ class Ipv6Listeners:
             self._on_change()
         return {**resources, LDS: listeners}
 
+    def clear_open_ports_cache(self) -> None:
+        self._open = {}
+
     def record_rejections(self, nacks: tuple[str, ...]) -> None:
         """Close the ports whose IPv6 listeners Envoy rejected, so that the next update succeeds."""
         for key, name in list(self._open.items()):
@@ -165,11 +168,7 @@ class Ipv6Listeners:
         ingress = self._ingress
         listeners: dict[str, PortKey] = {}
         if ingress.address == ALL_IPV4_ADDRESSES:
-            listeners = {
-                "http": ("tcp", ingress.http_port),
-                "https": ("tcp", ingress.https_port),
-                HTTP3_LISTENER: ("udp", ingress.https_port),
-            }
+            listeners = ingress.ports_by_listener
         if (ingress.raw_ports_address or ingress.address) == ALL_IPV4_ADDRESSES:
             listeners |= {raw_port_resource_name(p): (p.protocol, p.number) for p in ports}
         return listeners

@@ -45,6 +45,7 @@ from reconciler.edge.envoy.upstreams import (
     MAX_HEADER_COUNT,
     MAX_HEADERS_KB,
 )
+from reconciler.edge.listening_sockets import PortKey
 from reconciler.edge.routing_table import VirtualAddress
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 
@@ -81,6 +82,14 @@ class IngressConfig(msgspec.Struct, frozen=True):
     trusted_proxies: tuple[str, ...] = ()
     raw_ports_address: str = ""
     access_log_enabled: bool = False
+
+    @property
+    def ports_by_listener(self) -> dict[str, PortKey]:
+        return {
+            "http": ("tcp", self.http_port),
+            "https": ("tcp", self.https_port),
+            HTTP3_LISTENER: ("udp", self.https_port),
+        }
 
     def socket_address(self, port: int, address: str = "") -> dict[str, Any]:
         """Return Envoy's SocketAddress for a port of this ingress."""

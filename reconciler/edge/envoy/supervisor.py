@@ -66,7 +66,14 @@ class EnvoySupervisor:
     "". `on_change` is called if either changes.
     """
 
-    def __init__(self, envoy: EnvoyProcess, ads: AdsServer, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        envoy: EnvoyProcess,
+        ads: AdsServer,
+        on_change: Callable[[], None],
+        before_restart: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._before_restart = before_restart
         self._envoy = envoy
         self._ads = ads
         self._on_change = on_change
@@ -191,6 +198,7 @@ class EnvoySupervisor:
             log.warning("envoy_down", reason=self.error)
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, MAX_RESTART_DELAY_S)
+            self._before_restart()
 
     async def _wait_for_exit(self) -> bool:
         """Wait up to CHECK_INTERVAL_S for Envoy to exit. Return True if it did."""
