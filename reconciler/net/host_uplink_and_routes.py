@@ -50,6 +50,8 @@ TUNNEL_OVERHEAD_BYTES = 80
 
 _UPLINK_NAME_RE = re.compile(r"m[0-9a-z]{1,8}up")
 _IP_MTU = 14  # ip(7); Python has no constant for it
+_loaded_tables: dict[str, tuple[list[str], str]] = {}
+"""The last commands for each node's table on the machine, and their result."""
 
 
 async def ensure_machine_network(layout: NodeNetworkLayout, underlay: TunnelOverlay) -> None:
@@ -261,8 +263,7 @@ async def load_host_nft_table(
     """Load the machine's nftables rules in one transaction. If given, `hosts` are the peers that
     may send VXLAN packets.
 
-    The whole table is loaded each time, because reloading the machine's firewall flushes all
-    tables.
+    Does nothing if the table is still as the same commands left it.
     """
     add, table, uplink = (
         "add rule ip",
@@ -293,7 +294,18 @@ async def load_host_nft_table(
         lines.append(f"flush set ip {table} peers")
     if hosts:
         lines.append(f"add element ip {table} peers {{ {', '.join(sorted(set(hosts)))} }}")
-    await run_network_command("nft", "-f", "-", lines=tuple(lines))
+    if _loaded_tables.get(layout.node_netns) != (lines, await _list_table(table)):
+        await run_network_command("nft", "-f", "-", lines=tuple(lines))
+        if listing := await _list_table(table):
+            _loaded_tables[layout.node_netns] = lines, listing
+
+
+async def _list_table(table: str) -> str:
+    """Return the contents of one of the machine's nftables tables, or "" if it is missing."""
+    try:
+        return await run_network_command("nft", "list", "table", "ip", table)
+    except NetworkSetupError:
+        return ""
 
 
 # -- routes to the other nodes ---------------------------------------------------------------------

@@ -37,6 +37,7 @@ from reconciler.net.netns import (
     mac_from_ipv4,
     run_ip_commands,
 )
+from reconciler.net.network_inventory import list_detached_container_links
 from reconciler.net.port_reuse import enable_port_reuse
 
 
@@ -70,6 +71,15 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
         f"route replace local {layout.addresses.service_network} dev lo",
         f"route replace local {NAME_SERVER_ADDRESS} dev lo",
     )
+    detached = await asyncio.to_thread(list_detached_container_links, layout)
+    with contextlib.suppress(DeviceMissingError):  # a container has just been removed
+        await run_ip_commands(
+            layout.node_netns,
+            *(
+                f"link set {link} addrgenmode none master {layout.bridge_name} up"
+                for link in detached
+            ),
+        )
     await _update_running_containers(layout)
     match layout.overlay:
         case DevClusterHubOverlay():

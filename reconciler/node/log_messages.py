@@ -131,6 +131,7 @@ LOG_MESSAGES = {
     "own_call_failed": "unexpected error in a request that this node sent to itself",
     "peers_not_reached": "cannot set up the routes to containers on other nodes",
     "peers_not_watched": "cannot ping the other nodes to detect unreachable ones; retrying",
+    "network_repaired": "a part of the node's network was missing, and the agent restored it",
     "port_taken": "another program on this machine uses a port that the ingress needs",
     "ports_not_closed": "cannot close the firewall ports that were opened for this node",
     "preview_end_broke": "unexpected error while removing a preview",

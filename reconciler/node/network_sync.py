@@ -78,7 +78,12 @@ class NetworkPolicyController:
         self._on_change = on_change
         self._applied_state: State | None = None
         self._policy_applied = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self.error = ""
+
+    def request_reload(self) -> None:
+        """Load all rules again, because another program may have removed them."""
+        self._reload_requested.set()
 
     async def wait_for_container_firewall_rules(self, container: str) -> None:
         """Wait, up to a timeout, until the firewall rules include a container that is about to
@@ -122,8 +127,13 @@ class NetworkPolicyController:
                 self.error = error
                 self._on_change()
             await wait_for_first_completed(
-                ledger.wait_for_change(state), timeout_s=RETRY_DELAY_S if error else None
+                ledger.wait_for_change(state),
+                self._reload_requested.wait(),
+                timeout_s=RETRY_DELAY_S if error else None,
             )
+            if self._reload_requested.is_set():
+                self._reload_requested.clear()
+                applied = None
             state = ledger.state
 
 

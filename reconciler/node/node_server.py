@@ -116,7 +116,6 @@ from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
-from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
 from reconciler.net.drill_isolation import isolate_for_drill
 from reconciler.net.host_uplink_and_routes import SlirpUplink
@@ -146,6 +145,7 @@ from reconciler.node.membership_tracking import (
     wait_until_out_of_cluster,
 )
 from reconciler.node.name_server_check import NameServerMonitor
+from reconciler.node.network_repair import NetworkRepairer
 from reconciler.node.network_sync import (
     NetworkPolicyController,
     TunnelController,
@@ -320,6 +320,7 @@ class NodeServer:
         )
         self.name_servers = NameServerMonitor(list_name_servers, self.data / "dns-worked")
         self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
+        self.network = NetworkRepairer(self.layout, self._reload_network_rules)
         self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
         self._loopback_api_listeners: list[socket.socket] = []
 
@@ -339,7 +340,7 @@ class NodeServer:
         self.replica.add_applied_callback(self.applied_position.save)
         self.replica.add_applied_callback(self.ledger.notify_state_changed)
         self.replica.add_leadership_callback(self.leadership.on_leadership_changed)
-        await network_namespace_setup.ensure_node_network(self.layout)
+        await self.network.set_up()
         await self.logs.ensure_log_writer_running()
         await self.logs.upgrade_log_process()
         self.access_log_pipes = await open_access_log_pipes(self.logs)
@@ -512,11 +513,18 @@ class NodeServer:
             *self._list_network_loops(),
         ]
 
+    def _reload_network_rules(self) -> None:
+        self.tunnels.request_resync()
+        self.network_policy.request_reload()
+        if self.edge:
+            self.edge.reload_nat_rules()
+
     def _list_network_loops(self) -> list[SupervisedLoop]:
         if self.links is not None:  # on a real machine
             return [
                 SupervisedLoop("port probes", self.links.run, in_drill=True),
                 SupervisedLoop("network overlaps", self.overlap_monitor.run, in_drill=True),
+                SupervisedLoop("network repair", self.network.run, in_drill=True),
                 SupervisedLoop("tunnels", self.tunnels.run, in_drill=True),
                 SupervisedLoop("host checks", self.host_monitor.run, in_drill=True),
                 SupervisedLoop("name servers", self.name_servers.run, in_drill=True),

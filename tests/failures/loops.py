@@ -35,6 +35,7 @@ WITH_RARE_ITEMS = {
 """Loops that contain each item, but have none in that scenario. They fail there only as a whole."""
 
 WITHOUT_ITEMS = {
+    "network repair",
     *("alarm history", "name servers"),
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
@@ -45,6 +46,7 @@ WITHOUT_ITEMS = {
 """Loops whose pass is one operation, or reads nothing that a user has stored."""
 
 ONLY_ON_MACHINES = {
+    "network repair",
     *("keys", "spares", "undrain", "network overlaps", "tunnels", "host checks", "firewall"),
     *("port probes", "name servers"),
 }
