@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from reconciler.api.calls.plans import FindHotfixBase
-from reconciler.api.client import RequestRejectedError
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.plans import HotfixBaseResponse
 from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.cli.api_requests import send_call

@@ -525,7 +525,7 @@ def _deploy_detached(
     )
     if options.checkout:  # nobody follows the stream that has the hotfix's warnings
         with contextlib.suppress(MillError):  # the deploy has started all the same
-            for warning in send_call(settings, ShowDeploy(response.id)).value.warnings:
+            for warning in send_call(settings, ShowDeploy(response.id)).value.warnings or ():
                 warn(sanitize_line(warning), settings)
     started_message = f"  {response.id} started; follow it with: mill deploy-show {response.id} -f"
     print_result(settings, response, lambda: [response.id if settings.quiet else started_message])
