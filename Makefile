@@ -9,6 +9,7 @@
 # make unit      run the fast tests that need no containers
 # make test      run the checks and all tests; without root, those that need no privileges
 # make test LANES="edge git"  run only some lanes of the tests; an unknown name lists them
+# make coverage  run the tests with branch coverage, and list the refusals that never fired
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
 # make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
@@ -42,10 +43,10 @@ POSTGRES_PACKAGE = $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,postgresql
 BENCH_PACKAGES = buildah etcd-server nginx haproxy caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := $(POSTGRES_PACKAGE) mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
+SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client redis-server sqlite3 haproxy gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs zig envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
+.PHONY: help venv docs zig envoy-module package release screenshots demo test coverage format check unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
@@ -87,13 +88,15 @@ unit:
 	@$(INSTALL) --optional $(UNIT_PACKAGES)
 	@$(BIN)/python -m tests.runner.unit
 
-test:
+test: RUNNER := tests.runner.parallel
+coverage: RUNNER := tests.mutation.coverage_report
+test coverage:
 	@$(INSTALL) $(if $(CAN_RUN_CONTAINERS),$(TEST_PACKAGES),--optional $(UNPRIVILEGED_TEST_PACKAGES))
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
 	@$(if $(CAN_RUN_CONTAINERS),bash scripts/buildkit.sh)
 	@PYTHON="$(PYTHON)" bash scripts/docs.sh --install
-	@$(BIN)/python -m tests.runner.parallel --lanes "$(LANES)"
+	@$(BIN)/python -m $(RUNNER) --lanes "$(LANES)"
 
 bench:
 	@bash scripts/require-privileges.sh $@

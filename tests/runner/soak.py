@@ -56,6 +56,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
             _module("tests.sim.whole.leaderless"),
             _pytest("", "tests/machines/leaderless.py"),
         ],
+        "mutation": [_module("tests.mutation")],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module("tests.proof.rounds --rounds 50")],
         "pushes": [_module("tests.proof.pushes")],

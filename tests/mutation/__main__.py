@@ -1,0 +1,227 @@
+"""Make seeded random mistakes in the critical code, and run the tests that each could affect.
+
+A first run records which tests make each condition true or false. A mutant is killed if mypy
+rejects it, or if such a test fails with it and passes without it. Mutants run without privileges
+or a network, and can write only to a disposable directory, so container tests kill none.
+"""
+
+import argparse
+import ast
+import hashlib
+import json
+import os
+import queue
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, zip_longest
+from pathlib import Path
+
+from tests.mutation.areas import AREAS, list_area_files
+from tests.mutation.mutants import Mutant, add_probes, find_mutants
+from tests.mutation.probe import SELECTION_ENV, TRACE_ENV
+from tests.runner.parallel import CORES, ROOT
+
+TRACE_FILE = ROOT / "build/mutation-trace.json"
+TEST_DIRECTORIES = (
+    "alarms",
+    "api",
+    "cli",
+    "executor",
+    "fsm",
+    "git",
+    "node",
+    "plan",
+    "releases",
+    "ui",
+)
+FIRST_FILES = 3
+"""Most mutants die in the closest test files, which are quick to collect."""
+BUDGET_S = 60.0
+"""The recorded duration of the tests for one mutant. Further tests are left out."""
+
+
+class Sandbox:
+    """A copy of the checkout, whose tests see the rest of the machine read-only."""
+
+    def __init__(self, directory: Path) -> None:
+        self.tree = directory / "mill"
+        ignored = shutil.ignore_patterns(".venv", ".git", ".mill-dev", ".soak", "build", "dist")
+        shutil.copytree(ROOT, self.tree, ignore=ignored, symlinks=True)
+
+    def write(self, file: str, source: str) -> None:
+        path = self.tree / file
+        path.write_text(source)
+        for bytecode in path.parent.glob(f"__pycache__/{path.stem}.*"):
+            bytecode.unlink()
+
+    def run_module(self, *arguments: str, **env: str) -> subprocess.CompletedProcess:
+        with tempfile.TemporaryDirectory(dir=self.tree.parent) as scratch:
+            argv = [
+                *("bwrap", "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc"),
+                *(
+                    "--tmpfs",
+                    "/run",
+                    "--bind",
+                    scratch,
+                    "/tmp",
+                    "--ro-bind",
+                    sys.prefix,
+                    sys.prefix,
+                ),
+                *("--bind", self.tree, self.tree, "--chdir", self.tree, "--cap-drop", "ALL"),
+                *("--unshare-net", "--unshare-pid", "--unshare-ipc", "--die-with-parent"),
+                *(sys.executable, "-m", *arguments),
+            ]
+            env |= {"PATH": os.environ["PATH"], "HOME": "/tmp", "PYTHONPATH": str(self.tree)}
+            return subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+
+    def run_files(self, *arguments: str, **env: str) -> list[dict]:
+        """Run pytest, and return the probe's row for each test."""
+        trace = self.tree / "trace.jsonl"
+        trace.write_text("")
+        result = self.run_module(
+            *("pytest", "-q", "--tb=line", "-p", "tests.mutation.probe"),
+            *("-m", "not (containers or browser or soak)", *arguments),
+            **env | {TRACE_ENV: str(trace)},
+        )
+        if not trace.read_text():
+            print(f"no test ran: {result.stdout[-500:]}{result.stderr[-500:]}", flush=True)
+        return [json.loads(line) for line in trace.read_text().splitlines()]
+
+    def find_failure(self, tests: list[str]) -> str:
+        """Return the first of the tests that fails, or ""."""
+        selection = self.tree / "selection.json"
+        selection.write_text(json.dumps(tests))
+        files = dict.fromkeys(map(file_of, tests))
+        rows = self.run_files("-x", "--timeout=40", *files, **{SELECTION_ENV: str(selection)})
+        return next((row["test"] for row in rows if row["failed"]), "")
+
+    def trace(self, test_files: list[str]) -> list[dict]:
+        sources = {file: (self.tree / file).read_text() for file in list_area_files(self.tree)}
+        for file, source in sources.items():
+            self.write(file, add_probes(file, source))
+        rows = self.run_files("--continue-on-collection-errors", *test_files)
+        for file, source in sources.items():
+            self.write(file, source)
+        failed = [row["test"] for row in rows if row["failed"]]
+        print(f"traced {len(rows)} tests; left out, as they fail here: {failed}", flush=True)
+        return [row for row in rows if row["outcomes"] and not row["failed"]]
+
+    def find_killer(self, mutant: Mutant, rows: list[dict]) -> str:
+        """Return the test or check that notices a mutant, or "" if it survives."""
+        source = (self.tree / mutant.file).read_text()
+        for tests in select_tests(mutant, rows):
+            while tests:
+                self.write(mutant.file, mutant.apply(source))
+                failed = self.find_failure(tests)
+                self.write(mutant.file, source)
+                if not failed:
+                    break
+                if not self.find_failure([failed]):
+                    return failed
+                tests.remove(failed)
+        self.write(mutant.file, mutant.apply(source))
+        errors = self.run_module("mypy").stdout
+        self.write(mutant.file, source)
+        return "mypy" if f"{mutant.file}:" in errors else ""
+
+
+def file_of(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def select_tests(mutant: Mutant, rows: list[dict]) -> tuple[list[str], list[str]]:
+    """Return the tests in which a mutant changes a value: the closest ones, and the others."""
+    by_file, outcomes = defaultdict(list), mutant.changed_outcomes
+    for row in sorted(rows, key=lambda row: row["duration_s"]):
+        if not outcomes.isdisjoint(row["outcomes"]):
+            by_file[file_of(row["test"])].append(row)
+    words = set(Path(mutant.file).stem.split("_"))
+    files = sorted(by_file, key=lambda file: -sum(word.rstrip("s") in file for word in words))
+    first, rest, total_s = [], [], 0.0
+    for tests, names in ((first, files[:FIRST_FILES]), (rest, files[FIRST_FILES:])):
+        for row in sorted(chain(*map(by_file.get, names)), key=lambda row: row["duration_s"]):
+            if total_s < BUDGET_S:
+                tests.append(row["test"])
+                total_s += row["duration_s"]
+    return first, rest
+
+
+def draw_mutants(seed: int) -> list[Mutant]:
+    """Return all mutants in a random order, in which the areas take turns."""
+    by_area = {area: [] for area in AREAS}
+    for file, area in list_area_files(ROOT).items():
+        by_area[area] += find_mutants(file, ast.parse((ROOT / file).read_text()))
+    for mutants in by_area.values():
+        mutants.sort(key=lambda mutant: hashlib.sha256(f"{seed} {mutant.id}".encode()).digest())
+    return [mutant for mutant in chain(*zip_longest(*by_area.values())) if mutant]
+
+
+def trace_tests(run_all, reuse: bool) -> list[dict]:
+    """Return the probe's rows. With `reuse`, run only the files that changed since the last run."""
+    hashes = {
+        str(path.relative_to(ROOT)): hashlib.sha256(path.read_bytes()).hexdigest()
+        for directory in TEST_DIRECTORIES
+        for path in sorted(ROOT.glob(f"tests/{directory}/**/test_*.py"))
+    }
+    old_hashes, rows = json.loads(TRACE_FILE.read_text()) if reuse else ({}, [])
+    current = {file for file in hashes if hashes[file] == old_hashes.get(file)}
+    stale = [file for file in hashes if file not in current]
+    rows = [row for row in rows if file_of(row["test"]) in current]
+    print(f"tracing {len(stale)} test files", flush=True)
+    rows += chain(*run_all(Sandbox.trace, [stale[i : i + 30] for i in range(0, len(stale), 30)]))
+    TRACE_FILE.parent.mkdir(exist_ok=True)
+    TRACE_FILE.write_text(json.dumps([hashes, rows]))
+    return rows
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
+    parser.add_argument("ids", nargs="*", help="mutants to run instead of random ones")
+    parser.add_argument("--seed", type=int, default=2)
+    parser.add_argument("--count", type=int, default=50)
+    parser.add_argument("--jobs", type=int, default=CORES + 1)
+    parser.add_argument("--reuse", action="store_true", help="trace only changed test files")
+    options = parser.parse_args()
+    known = {mutant.id: mutant for mutant in draw_mutants(options.seed)}
+    if unknown := set(options.ids) - set(known):
+        parser.error(f"no such mutant: {' '.join(unknown)}")
+    mutants = [known[name] for name in options.ids or list(known)[: options.count]]
+    lines = Path(__file__).with_name("equivalent.txt").read_text().splitlines()
+    equivalent = {line.partition(" ")[0] for line in lines}
+    totals = Counter(killed=0, equivalent=0, survived=0)
+    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(options.jobs) as pool:
+        idle = queue.SimpleQueue()
+        for number in range(options.jobs):
+            idle.put(Sandbox(Path(directory, str(number))))
+
+        def run_all(work, items):
+            def run(item):
+                sandbox = idle.get()
+                try:
+                    return work(sandbox, item)
+                finally:
+                    idle.put(sandbox)
+
+            return pool.map(run, items)
+
+        rows = trace_tests(run_all, options.reuse)
+        killers = run_all(lambda sandbox, mutant: sandbox.find_killer(mutant, rows), mutants)
+        for mutant, killer in zip(mutants, killers, strict=True):
+            result = "equivalent" if mutant.id in equivalent else "survived"
+            detail = f"{sum(map(len, select_tests(mutant, rows)))} tests passed"
+            if killer:
+                result, detail = "killed", killer
+            totals[result] += 1
+            print(f"{result}: {mutant} ({detail})", flush=True)
+    summary = ", ".join(f"{count} {result}" for result, count in totals.items())
+    print(f"seed {options.seed}, {len(mutants)} of {len(known)} mutants: {summary}")
+    return int(10 * totals["survived"] > totals["killed"] + totals["survived"])
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,60 @@
+"""The code in which a mistake does most harm: that which deletes, permits and deploys."""
+
+from pathlib import Path
+
+AREAS = {
+    "delete": (
+        "executor/agent/backups/lineage.py",
+        "executor/agent/volumes.py",
+        "executor/leader/admission/preview_removal.py",
+        "executor/leader/volumes/backup_operations.py",
+        "executor/leader/volumes/move_and_delete.py",
+        "executor/leader/volumes/recovery_operations.py",
+        "executor/leader/volumes/restore_from_other_volume.py",
+        "executor/storage/image_pruning.py",
+        "fsm/apply_backups.py",
+        "fsm/apply_images.py",
+        "fsm/apply_volumes.py",
+        "git/sources/removed_source_cleanup.py",
+        "node/disk_cleanup.py",
+    ),
+    "permit": (
+        "api/server/*_permissions.py",
+        "api/server/auth.py",
+        "api/server/browser_session.py",
+        "api/server/handlers/tokens.py",
+        "api/server/oidc.py",
+        "api/server/scope.py",
+        "executor/leader/admission/*protect*.py",
+        "executor/leader/admission/authoriz*.py",
+        "executor/leader/admission/projects.py",
+        "executor/leader/admission/token_scope.py",
+        "fsm/apply_tokens.py",
+    ),
+    "deploy": (
+        "executor/leader/admission/git_commit_safety_checks.py",
+        "executor/leader/admission/image_promotion.py",
+        "executor/leader/admission/rollbacks.py",
+        "fsm/apply_release_gates.py",
+        "fsm/source_deploy_holds.py",
+        "fsm/successfully_deployed_commits.py",
+        "git/sources/commit_deployer.py",
+        "git/sources/release_gate_decisions.py",
+        "git/sources/sync_decisions.py",
+        "plan/releases/history.py",
+        "plan/releases/next_commit.py",
+        "plan/releases/retention.py",
+        "plan/releases/roll*.py",
+    ),
+}
+
+
+def list_area_files(root: Path) -> dict[str, str]:
+    """Return the area of each file, by its path in the checkout."""
+    files = {}
+    for area, patterns in AREAS.items():
+        for pattern in patterns:
+            paths = sorted(root.glob(f"reconciler/{pattern}"))
+            assert paths, f"no file matches {pattern}: update {__name__}"
+            files |= {str(path.relative_to(root)): area for path in paths}
+    return files

@@ -1,0 +1,35 @@
+"""A pytest plugin that records the outcomes of conditions in each test, or selects tests."""
+
+import json
+import os
+from pathlib import Path
+
+TRACE_ENV, SELECTION_ENV = "MILL_MUTATION_TRACE", "MILL_MUTATION_SELECTION"
+_outcomes = set()
+_reports = []
+
+
+def record(site, value):
+    _outcomes.add((site, bool(value)))
+    return value
+
+
+def pytest_collection_modifyitems(items):
+    if path := os.environ.get(SELECTION_ENV):
+        selected = set(json.loads(Path(path).read_text()))
+        items[:] = [item for item in items if item.nodeid in selected]
+
+
+def pytest_runtest_logreport(report):
+    _reports.append(report)
+    if report.when == "teardown":
+        row = {
+            "test": report.nodeid,
+            "failed": any(phase.failed for phase in _reports),
+            "duration_s": sum(phase.duration for phase in _reports),
+            "outcomes": [f"{site}={value}" for site, value in list(_outcomes)],
+        }
+        with Path(os.environ[TRACE_ENV]).open("a") as trace:
+            trace.write(json.dumps(row) + "\n")
+        _outcomes.clear()
+        _reports.clear()
