@@ -36,6 +36,7 @@ from reconciler.executor.agent.backups.restic_activity import ResticActivity, fi
 from reconciler.executor.storage.mount_table import MOUNTINFO_PATH, find_file_system
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
+from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.linux_syscalls import memfd_create
 
 OPEN_TIMEOUT_S = 60.0
@@ -500,7 +501,7 @@ async def _run_restic(
             await consume(chunk)
 
     with _backend_options(repository) as options:
-        process = await asyncio.create_subprocess_exec(
+        process = await start_disposable_process(
             "setpriv",
             "--pdeathsig",
             "KILL",
