@@ -91,6 +91,7 @@ def test_invalid_backup_location_is_rejected_with_explanation(raw: str, message:
         ('command = ["a"]; restore_file = "a"; restore_command = ["a"]', "mutually exclusive"),
         ("command = []", "must not be empty"),
         ('secret = "key"', "requires `to`"),
+        ('dump = "postgres"; pause = false', "only to a copy of files"),
         ("keep = 0", "1 to 365"),
         ('schedule = "daily"', "cron expression with five fields"),
         ('command = ["a"]; restore_file = "../etc/passwd"', "a file inside the volume"),

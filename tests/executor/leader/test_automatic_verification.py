@@ -11,16 +11,22 @@ from msgspec.structs import replace
 
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.volume_rules import evaluate_backup_alarms
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.volumes import automatic_verification
 from reconciler.executor.leader.volumes.automatic_verification import AutomaticVerificationLoop
 from reconciler.executor.rpc.messages import Heartbeat, MachineUsage, VolumeSpaceReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import BackupStore, EncryptedText
 from reconciler.language.spec import VERIFY_NEVER_MS, Device
-from reconciler.plan.backup_verification import find_backup_to_verify, find_verification_problem
+from reconciler.plan.backup_verification import (
+    find_backup_kept_beyond_limit,
+    find_backup_to_verify,
+    find_verification_problem,
+)
 from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import LoopClock
+from tests.executor.world import task as make_task
 from tests.plan.test_rebuild_with_old_data import back_up, rebuild
 from tests.plan.test_volume_recovery import database, running
 from tests.support.fake_replica import memory_ledger
@@ -196,3 +202,73 @@ async def test_no_test_is_attempted_until_a_restore_is_finished() -> None:
         assert await is_attempted()
     finally:
         loop.cancel()
+
+
+async def test_backup_after_a_migration_is_tested_at_most_once_a_day(site: Site) -> None:
+    async def migrate(*databases: str) -> None:
+        migration = make_task("migrate", "done", run="before", depends_on=databases)
+        await site.harness.cluster.has_ended(await site.harness.cluster.deploy(tasks=(migration,)))
+
+    await site.until_tested(await site.back_up())
+    await migrate("db")
+    assert not site.is_due(2), "no backup has the new schema yet"
+    assert await site.until_tested(await site.back_up()) == ""
+    assert not site.is_due(2)
+    await migrate("db")
+    await site.back_up()
+    assert [site.is_due(days) for days in (0, 1)] == [False, True]
+    await site.deploy(verify_ms=VERIFY_NEVER_MS)
+    assert not site.is_due(1)
+
+
+async def test_keep_spares_the_newest_verified_backup_only_while_tests_are_on(
+    backup_harness: BackupHarness,
+) -> None:
+    def list_stored() -> set[str]:
+        return {path.name[:8] for path in backup_harness.node.store.glob("volumes/db/snapshots/*")}
+
+    backup_harness.start_leader()
+    site, ledger = Site(backup_harness), backup_harness.cluster.ledger
+    await site.deploy(keep=1)
+    verified = await site.back_up()
+    for _ in range(2):
+        await backup_harness.run_job("verify")
+        assert find_backup_kept_beyond_limit(ledger.state, "db") == ""
+        newest = await site.back_up()
+        assert list_stored() == {verified, newest}
+        assert find_backup_kept_beyond_limit(ledger.state, "db") == verified
+        verified = newest
+    reason = automatic_verification.TOO_LARGE_REASON
+    too_large = {"db": replace(ledger.state.backups["db"], not_verified_reason=reason)}
+    assert find_backup_kept_beyond_limit(replace(ledger.state, backups=too_large), "db") == ""
+    await site.deploy(verify_ms=VERIFY_NEVER_MS)
+    assert {await site.back_up()} == list_stored()
+
+
+async def test_failed_load_in_a_real_restore_is_a_failed_test_and_blocks_no_restore(
+    backup_harness: BackupHarness,
+) -> None:
+    backup_harness.start_leader()
+    site = Site(backup_harness)
+    snapshot = await site.back_up()
+    site.runtime.injected_errors["start"] = [ContainerStartError("no shim", node_fault=True)]
+    assert (await backup_harness.run_job("restore")).phase == "failed"
+    assert backup_harness.cluster.ledger.state.backups["db"].newest_snapshot.fault == ""
+
+    site.runtime.failing_starts["db"] = 1
+    assert (await backup_harness.run_job("restore")).phase == "failed"
+    assert "does not start" in await site.until_tested(snapshot)
+    state = backup_harness.cluster.ledger.state
+    (alarm,) = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms)
+    assert "`restore_command`" in alarm.what
+    assert state.backups["db"].newest_snapshot.fault
+
+    assert (await backup_harness.run_job("restore")).phase == "done"
+    await wait_until(lambda: site.list_alarms() == [])
+
+
+async def test_dump_whose_service_cannot_start_in_isolation_fails_its_test(site: Site) -> None:
+    await site.deploy(restore_file="", restore_command=("load",))
+    site.runtime.failing_starts["db"] = 1
+    assert "empty volume and no network" in await site.until_tested(await site.back_up())
+    assert site.list_alarms() == ["backup:db:verify"]

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.agent.container_runtime_interface import ContainerNotRemovedError
 from reconciler.executor.agent.volumes import (
     NodeVolumeManager,
     SendVolumeRequest,
@@ -333,3 +334,72 @@ async def test_starting_container_cancels_a_copy_whose_receiver_is_silent(tmp_pa
         await mounts.reserve_for_container("db-2", (mount,))
     with pytest.raises(VolumeBusyError, match="its copy was cancelled"):
         await anext(chunks)
+
+
+async def test_move_names_the_other_volumes_and_limits_only_the_start_of_its_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes_service, "HEALTHY_TIMEOUT_S", -1.0)
+    logs = Volume(name="logs", path="/logs", size_bytes=10**9)
+    async with world(tmp_path, 2) as w:
+        await w.has_ended(await w.deploy(service("db", volumes=(DATA, logs))))
+        fail_probes(w, "db", "node-2")
+        first, *_, last = await move_volume(w, "node-2")
+        assert first.message == "with logs"
+        assert (last.phase, last.node, volume_record(w).node) == ("failed", "node-2", "node-2")
+        assert "db is not healthy" in last.reason
+
+
+async def test_moving_volume_cannot_be_deleted_or_sent_elsewhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world(tmp_path) as w:
+        first = await deploy_db(w)
+        await w.has_ended(await w.deploy(remove=("db",)))
+        async with stalled_copy(tmp_path, monkeypatch):
+            await w.ledger.propose_command(c.MoveVolumes(("data",), "node-2"))
+        with pytest.raises(MillError, match="cannot delete the volume: volume data is moving"):
+            await VolumeOperations(w.ledger, w.volumes).delete("data")
+        with pytest.raises(Conflict, match="is moving to node-2"):
+            await move_volume(w, "node-3")
+        assert (read_rows(w), volume_record(w).move.to) == ([first], "node-2")
+
+
+async def test_older_copy_cannot_be_deleted_during_a_restore(tmp_path: Path) -> None:
+    async with world(tmp_path, 2) as w:
+        await deploy_db(w)
+        copy, operations = volume_dir(w), VolumeOperations(w.ledger, w.volumes)
+        await move_volume(w)
+        job = {"job": "j", "volume": "data"}
+        await w.ledger.propose_command(c.BeginBackupJob(kind="restore", node="node-2", **job))
+        with pytest.raises(Conflict, match="is being restored"):
+            await operations.delete(copy.name)
+        assert (copy / "rows").exists()
+        await w.ledger.propose_command(c.EndBackupJob(**job))
+        await w.ledger.propose_command(c.BeginBackupJob(kind="backup", node="node-2", **job))
+        await operations.delete(copy.name)
+        assert not copy.exists()
+
+
+async def test_volume_whose_container_does_not_stop_is_not_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes_service, "STOP_TIMEOUT_S", 0.1)
+    async with world(tmp_path, 2) as w:
+        alloc = await deploy_db(w)
+        w.nodes["node-1"].runtime.injected_errors["stop"] = [MillError("still running")] * 100
+        *_, last = await move_volume(w)
+        assert f"still in use by {alloc}" in last.reason
+        assert (volume_record(w).node, read_rows(w)) == ("node-1", [alloc])
+        assert not volume_dirs_by_node(w).get("node-2")
+
+
+async def test_volume_moves_off_a_disk_on_which_its_container_cannot_be_removed(
+    tmp_path: Path,
+) -> None:
+    async with world(tmp_path, 2) as w:
+        alloc, runtime = await deploy_db(w), w.nodes["node-1"].runtime
+        runtime.injected_errors["stop"] = [ContainerNotRemovedError("read-only")] * 100
+        runtime.mounts.release_for_container(alloc)  # as the real runtime does before that error
+        assert (await move_volume(w))[-1].phase == "done"
+        assert (volume_record(w).node, read_rows(w)[0]) == ("node-2", alloc)
