@@ -29,10 +29,14 @@ from bench.single_server import (
 from tests.machines.cluster import create_demo_registry
 
 MEMORY = Figure(
-    "memory of a whole idle server with ten services, without the services' own",
+    "memory of a whole idle server with ten services from git, without the services' own",
     "MB",
     (Baseline(SWARM_NAME),),
+    limit=335,
     is_headline=True,
+)
+MEMORY_WITHOUT_GIT = Figure(
+    "memory of that server without a git source", "MB", (Baseline(SWARM_NAME),), limit=285
 )
 IDLE_S = 35.0
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -42,9 +46,10 @@ _REGION_RE = re.compile(r"^([0-9a-f]+)-([0-9a-f]+) .*?^Rss: +(\d+)", re.MULTILIN
 
 @dataclass(frozen=True)
 class IdleServers:
-    """The two servers of a round."""
+    """The servers of a round."""
 
     mill: Server
+    mill_without_git: Server
     swarm: Server
     measure_at: float
     cleanup: ExitStack
@@ -85,22 +90,29 @@ def measure_memory_mb(server: Server) -> dict[str, float]:
 def start_servers(directory: Path, images: Path, cleanup: ExitStack) -> IdleServers:
     """Start a server of each kind, and request each service's page once."""
     swarm = cleanup.enter_context(swarm_server(directory / "swarm"))
-    mill = cleanup.enter_context(mill_server(directory / "mill", images))
-    for server in (mill, swarm):
+    mill = cleanup.enter_context(mill_server(directory / "mill", images, from_git=True))
+    without_git = cleanup.enter_context(mill_server(directory / "plain", images))
+    for server in (mill, without_git, swarm):
         wait_until_serving(server)
-    return IdleServers(mill, swarm, time.monotonic() + IDLE_S, cleanup)
+    return IdleServers(mill, without_git, swarm, time.monotonic() + IDLE_S, cleanup)
 
 
 def finish_round(servers: IdleServers) -> None:
     """Wait until the servers have been idle for long enough, record them, and remove them."""
     time.sleep(max(0.0, servers.measure_at - time.monotonic()))
     totals_mb = []
-    for name, server in (("mill", servers.mill), (SWARM_NAME, servers.swarm)):
+    for name, server in (
+        ("mill", servers.mill),
+        ("mill without git", servers.mill_without_git),
+        (SWARM_NAME, servers.swarm),
+    ):
         memory_mb = measure_memory_mb(server)
         totals_mb.append(sum(memory_mb.values()))
         parts = ", ".join(f"{program} {mb:.0f}" for program, mb in memory_mb.items())
         print(f"{name}: {totals_mb[-1]:.0f} MB ({parts})", flush=True)
-    MEMORY.record(*totals_mb)
+    mill_mb, without_git_mb, swarm_mb = totals_mb
+    MEMORY.record(mill_mb, swarm_mb)
+    MEMORY_WITHOUT_GIT.record(without_git_mb, swarm_mb)
     servers.cleanup.close()
 
 

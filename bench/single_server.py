@@ -15,6 +15,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -31,6 +32,7 @@ from bench.swarm import (
     start_engine,
 )
 from reconciler.net.socket_handover import create_ipv4_socket_in_netns
+from tests.git.git_fixtures import GitWorkTree
 from tests.images.compile import compile_server
 from tests.machines.cluster import LabCluster, lab_cluster, read_command_line
 from tests.machines.lab import Lab
@@ -52,6 +54,11 @@ service "{name}" {{
   health {{ path = "/health" }}
   route "{name}.example.com" {{ path = "/" }}
 }}
+"""
+GIT_SERVER_CODE = """
+import pathlib, sys
+from tests.git.git_fixtures import GitServer
+print(GitServer(pathlib.Path(sys.argv[1])).url_for_directory("app"), flush=True)
 """
 CADDY_SITE = "http://{name}.example.com {{\n  reverse_proxy {name}:{port}\n}}\n"
 
@@ -80,8 +87,9 @@ class MillServer:
     def __init__(self, cluster: LabCluster) -> None:
         self.cluster, self.lab = cluster, cluster.lab
         self._systemctl = cluster.directory / "bin" / "systemctl"
+        self._git_server_pid = 0
 
-    def create(self) -> None:
+    def create(self, from_git: bool = False) -> None:
         """Create the node, and deploy the services."""
         self._systemctl.parent.mkdir()
         with self._systemctl_on_path():
@@ -90,7 +98,19 @@ class MillServer:
             MILL_SERVICE.format(name=name, port=PORT, memory_mib=MEMORY_LIMIT_MIB)
             for name in SERVICES
         )
-        self.cluster.deploy_successfully(1, manifest)
+        if from_git:
+            self._deploy_from_git(manifest.replace("REG", self.cluster.registry))
+        else:
+            self.cluster.deploy_successfully(1, manifest)
+
+    def _deploy_from_git(self, manifest: str) -> None:
+        root, log = self.cluster.directory / "git", self.cluster.directory / "git.log"
+        root.mkdir()
+        GitWorkTree(root / "app").commit({"app.mill": manifest})
+        argv = [sys.executable, "-c", GIT_SERVER_CODE, str(root)]
+        self._git_server_pid = self.lab.spawn(1, argv, log).pid
+        self.cluster.wait_until(lambda: log.read_text().endswith("/app\n"))
+        self.cluster.mill(1, "git", "add", "prod", log.read_text().strip())
 
     def stop_agent(self) -> None:
         """Stop only the agent, as `systemctl stop mill` does."""
@@ -116,7 +136,9 @@ class MillServer:
             self.cluster.start_agent(1)
 
     def list_processes(self) -> dict[int, str]:
-        return _name_processes(self.cluster.processes(1))
+        names = _name_processes(self.cluster.processes(1))
+        names.pop(self._git_server_pid, None)
+        return {pid: name for pid, name in names.items() if not name.startswith("git")}
 
     def _systemctl_on_path(self) -> contextlib.AbstractContextManager[object]:
         """Return a context in which a new agent inherits the directory of the fake systemctl."""
@@ -124,14 +146,16 @@ class MillServer:
 
 
 @contextlib.contextmanager
-def mill_server(directory: Path, images: Path, tree: Path | None = None) -> Iterator[MillServer]:
+def mill_server(
+    directory: Path, images: Path, tree: Path | None = None, *, from_git: bool = False
+) -> Iterator[MillServer]:
     """Yield a mill server with the services. It runs the code in `tree`, or this checkout."""
     with lab_cluster(1, directory, images, fork_cli=True) as cluster:
         cluster.agent_nice = 0  # the same priority as dockerd
         if tree is not None:
             cluster.trees[1] = tree
         server = MillServer(cluster)
-        server.create()
+        server.create(from_git)
         yield server
 
 
