@@ -123,7 +123,7 @@ class AlarmKind(StrEnum):
         "a service keeps restarting", _SERVICE, concerns_revision=True, command_intro="Logs:"
     )
     OOM = "oom", AlarmTraits(
-        "a service, or one of its processes, was killed for exceeding its memory limit",
+        "a service, or one of its processes, was killed for lack of memory",
         _SERVICE,
         concerns_revision=True,
         command_intro="Logs:",
