@@ -484,11 +484,20 @@ async def _stop_run_if_interrupted(
             raise
 
 
+async def _start_run(
+    settings: CliSettings, client: Client, body: StartTaskRunRequest
+) -> Reply[TaskRunResponse]:
+    reply = await send_call_with(client, StartTaskRun(body))
+    for warning in reply.value.warnings or ():
+        warn(warning, settings)
+    return reply
+
+
 def _spawn_run(
     settings: CliSettings, body: StartTaskRunRequest, *, wait: bool, announce: bool
 ) -> int:
     async def work(client: Client) -> int:
-        started, raw = await send_call_with(client, StartTaskRun(body))
+        started, raw = await _start_run(settings, client, body)
         if announce:
             print_result(settings, raw, lambda: [_format_started_run(settings, started)])
         if not wait:
@@ -522,12 +531,14 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
 
     async def work(client: Client) -> int:
         try:
-            started = await client.call(StartTaskRun(msgspec.structs.replace(body, piped=True)))
+            started, _ = await _start_run(
+                settings, client, msgspec.structs.replace(body, piped=True)
+            )
         except MillError as error:
             if error.status != Unprocessable.status:
                 raise
             # An older node rejects `piped`; other errors recur.
-            started = await client.call(StartTaskRun(body))
+            started, _ = await _start_run(settings, client, body)
         if started.status == "pending" and started.reason:
             warn(started.reason, settings)
         async with _stop_run_if_interrupted(settings, client, started.id):
@@ -569,7 +580,7 @@ def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
     from reconciler.cli.terminal import attach_stdio_to_exec_session, encode_terminal_resize_frame
 
     async def work(client: Client) -> int:
-        started = await client.call(StartTaskRun(body))
+        started, _ = await _start_run(settings, client, body)
         async with _stop_run_if_interrupted(settings, client, started.id):
             if not await _wait_until_started(client, started.id):
                 return _report_run_exit(settings, (await _fetch_run(client, started.id)).value)

@@ -28,16 +28,18 @@ from reconciler.api.types.rows import (
 )
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
-from reconciler.fsm.apply_tasks import latest_run_per_workload
+from reconciler.fsm.apply_tasks import latest_run_per_workload, runs_of_workload
 from reconciler.fsm.commands import SetTaskSchedulePause
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
+from reconciler.fsm.unknown_runs import may_be_running
 from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
 from reconciler.util.containment import map_contained
 
 MAX_LISTED_RUNS = 200
 """How many of the newest runs a list contains."""
+MAX_OVERLAP_WARNINGS = 3
 MAX_WAIT_S = 60.0
 MAX_REASON_CHARS = 200
 
@@ -121,7 +123,24 @@ async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun)
     run = await _task_operations(ctx).start_on_demand_run(
         body, ctx.token_id, f"{ctx.token_id} {key}", request_id
     )
-    return _run_response(ctx, run)
+    warnings = _list_overlap_warnings(ctx.local_cluster_state, run)
+    return msgspec.structs.replace(_run_response(ctx, run), warnings=warnings or UNSET)
+
+
+def _list_overlap_warnings(state: State, run: TaskRun) -> tuple[str, ...]:
+    """Name the task's other runs in progress, since `overlap` holds back only scheduled ones."""
+    if run.name not in state.tasks:
+        return ()
+    others = [
+        other
+        for other in sorted(runs_of_workload(state, run.name), key=_newest_first_key)
+        if other.id != run.id and may_be_running(state, other)
+    ]
+    return tuple(
+        f"run {other.id} of {run.name} {'may be' if other.is_unknown else 'is'} in progress too; "
+        f"to stop the new run: mill kill {run.id}"
+        for other in others[:MAX_OVERLAP_WARNINGS]
+    )
 
 
 async def stop_task_run(ctx: RequestContext, call: task_run_calls.StopTaskRun) -> TaskRunResponse:
