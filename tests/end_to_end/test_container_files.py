@@ -79,3 +79,23 @@ async def test_container_gets_manifest_files_and_secret_never_reaches_disk(
     assert len(find_files_containing(SECRET, in_memory)) == 1
     await cluster.deploy("", prune=True)
     await eventually(lambda: find_files_containing(SECRET, in_memory) == [])
+
+
+@pytest.mark.parametrize(
+    ("user", "reason"),
+    [("app\0", "LOGIN: secret user contains a NUL"), ("app-user", "the image has no file /***")],
+    ids=["nul", "quoted by runc"],
+)
+async def test_start_error_shows_no_secret(
+    cluster: EndToEndCluster, user: str, reason: str
+) -> None:
+    password = "only-in-this-error"
+    async with cluster.client() as client:
+        await client.set_secret("user", user)
+        await client.set_secret("password", password)
+    steps = await cluster.deploy(
+        f'service "app" {{\n image = "REG/web:v1"; cpu = 0.1; entrypoint = ["/{password}"]\n'
+        'env { LOGIN = "${secret(user)}:${secret(password)}" }\n}'
+    )
+    assert reason in steps[-1][1].reason
+    assert password not in str(steps)

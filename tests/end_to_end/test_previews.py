@@ -21,11 +21,13 @@ from reconciler.api.types.sources import (
     GitSourceResponse,
 )
 from reconciler.api.types.volumes import SetBackupStoreRequest
+from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.busybox import find_busybox
+from tests.net.test_preview_isolation import STAND_IN, listen_at_stand_in
 from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
@@ -60,7 +62,7 @@ def publish_busybox(registry: str) -> None:
     program = find_busybox().read_bytes()
     files = [
         LayerFile(f"bin/{name}", program, mode=0o755)
-        for name in ("sh", "cat", "sleep", "test", "wget", "httpd")
+        for name in ("sh", "cat", "sleep", "test", "wget", "httpd", "nc")
     ]
     push_image(
         f"http://{registry}",
@@ -152,6 +154,13 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
 
     await eventually(reached_preview_web)  # as `web`, which outside the preview means production
     assert "service=web " in read_volume_file(cluster, "rows", "met")
+
+    config = load_node_config(cluster.dev.data_dir / "node-1" / "node.json")
+    with listen_at_stand_in(config.network_layout.node_netns):
+        connect = "--", "nc", STAND_IN, "80", "-e", "sh", "-c", "echo reached >&2"
+        assert "reached" in await run_mill(cluster, "exec", "db", *connect)
+        for command in ("exec", "run"):
+            assert "refused" in await run_mill(cluster, command, "db-feature-login", *connect)
 
     async def is_rejected() -> bool:
         return "not allowed to use secret pay.key" in (await client.source("shop-pay")).reason

@@ -87,10 +87,12 @@ from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.language.spec import ExtraHostsEntry
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout
+from reconciler.net.preview_isolation import isolate_preview_container
 from reconciler.net.probe_sockets import open_health_check_socket, open_probe_socket
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.containment import contain
 from reconciler.util.processes import process_age_s
+from reconciler.util.secret_masking import mask_secrets
 from reconciler.versioned_structs import copy_shared_fields
 
 if TYPE_CHECKING:
@@ -200,8 +202,15 @@ class NodeContainerRuntime:
 
     async def start(self, request: StartRequest) -> tuple[str, ...]:
         """Prepare the image, network and logs and start the container, stopping any earlier
-        incarnation.
+        incarnation. Raises ContainerStartError, whose message has none of the container's secrets.
         """
+        try:
+            return await self._prepare_and_start(request)
+        except ContainerStartError as error:
+            reason = self._mask_secrets(error.what, request)
+            raise ContainerStartError(reason, node_fault=error.node_fault) from None
+
+    async def _prepare_and_start(self, request: StartRequest) -> tuple[str, ...]:
         setup: list[asyncio.Task[object]] = []
         try:
             if request.restarts or request.local_restarts:
@@ -358,11 +367,16 @@ class NodeContainerRuntime:
             await self._isolate_for_drill()
         if request.network:
             await self._wait_for_network_policy(request.alloc)
-        if request.address:
-            return await network_namespace_setup.ensure_container_network(
-                self._layout, request.alloc, request.address
+        if not request.address:
+            return await network_namespace_setup.ensure_isolated_network(
+                self._layout, request.alloc
             )
-        return await network_namespace_setup.ensure_isolated_network(self._layout, request.alloc)
+        path = await network_namespace_setup.ensure_container_network(
+            self._layout, request.alloc, request.address
+        )
+        if request.is_preview:
+            await isolate_preview_container(self._layout, request.alloc)
+        return path
 
     async def wait_for_exit(self, alloc: str) -> ContainerExit:
         """Wait for the container to exit. A missing container counts as killed."""
@@ -477,7 +491,8 @@ class NodeContainerRuntime:
             try:
                 code, output = await run_probe_command(self._client, request.alloc, argv, timeout_s)
             except ContainerRuntimeError as error:
-                raise OSError(translate_runc_error(error.what)) from error
+                reason = self._mask_secrets(translate_runc_error(error.what), request)
+                raise OSError(reason) from None
             if code is None:
                 raise TimeoutError
             return code, output
@@ -629,7 +644,26 @@ class NodeContainerRuntime:
     def _decrypt_auth(self, auth: EncryptedSecret | None) -> str | None:
         return decrypt_secret_value(self._key, auth.name, auth) if auth else None
 
+    def _mask_secrets(self, message: str, request: StartRequest) -> str:
+        parts = [part for variable in request.env for part in variable.value]
+        parts += [part for file in request.files for part in file.content]
+        values = []
+        for part in parts:
+            if isinstance(part, EncryptedSecret):
+                with contextlib.suppress(MillError):  # then the runtime never got the value
+                    values.append(self._resolve_value_part(part))
+        return mask_secrets(message, values)
+
     def _resolve_env(self, request: StartRequest) -> tuple[str, ...]:
+        """Raise Unprocessable for a NUL, which runc would refuse by quoting the whole variable."""
+        for variable in request.env:
+            for part in variable.value:
+                if isinstance(part, EncryptedSecret) and "\0" in self._resolve_value_part(part):
+                    raise Unprocessable(
+                        f"cannot set the variable {variable.key}: secret {part.name} contains a "
+                        "NUL byte, as UTF-16 text does",
+                        hint=f"store it as UTF-8 with: mill secret set {part.name}",
+                    )
         return tuple(
             f"{variable.key}={''.join(self._resolve_value_part(p) for p in variable.value)}"
             for variable in request.env

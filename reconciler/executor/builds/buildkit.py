@@ -84,6 +84,8 @@ from reconciler.util.disposable_processes import start_disposable_process
 
 CHUNK_BYTES = 1 << 20
 MAX_LINE_CHARS = 1_000
+_VARIABLE_IN_RUNC_ERROR_RE = re.compile(r'(runc run failed: .*?"[^"=]*=).*')
+"""runc quotes a variable that it refuses, and the value may be a build secret."""
 COMMIT_ARG = "SOURCE_COMMIT"
 """The ARG that passes the commit of a source to its Dockerfile."""
 _CONTROL_SERVICE = "/moby.buildkit.v1.Control"
@@ -350,7 +352,7 @@ class _StatusWatcher:
 def _render_line(line: bytes) -> str:
     """Decode a line, keeping only the last update of a progress bar that redraws it."""
     text = line.decode(errors="replace").rstrip("\r")
-    return text.rpartition("\r")[2][:MAX_LINE_CHARS]
+    return _VARIABLE_IN_RUNC_ERROR_RE.sub(r'\1***"', text.rpartition("\r")[2][:MAX_LINE_CHARS])
 
 
 def explain_build_error(

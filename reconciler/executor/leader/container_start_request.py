@@ -203,6 +203,7 @@ def _base_start_request(
         auth=encrypted_registry_credentials(state, spec.registry_auth),
         stop_timeout_ms=stop_timeout_ms,
         drill=state.drill,
+        is_preview=spec.preview_alias is not None,
         **copy_shared_fields(spec, StartRequest, *_EXPLICIT_FIELDS),
     )
 

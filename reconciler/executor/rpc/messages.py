@@ -189,6 +189,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     """Discard the files that earlier starts wrote outside their volumes."""
     needs_permit: bool = added_in_format(12, False)
     """Start the container only with a recent StartPermit."""
+    is_preview: bool = added_in_format(1, False)
+    """Keep the container from link-local addresses. An older agent ignores this."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):

@@ -925,3 +925,17 @@ async def test_context_leaves_the_build_disk_and_steps_stay_cached(
         )
         assert (step.error, "RUN cat /kept (cached)" in output) == ("", True), output
         await wait_until(lambda: measure_used_bytes() < limit, "the context is deleted", 30)
+
+
+@module_event_loop
+async def test_secret_with_a_nul_is_readable_as_a_file_and_in_no_error(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    dockerfile = (
+        "FROM images.mill/base:v1\nRUN --mount=type=secret,id=npm test -s /run/secrets/npm\n"
+        "RUN --mount=type=secret,id=npm,env=TOKEN echo\n"
+    )
+    build = ImageBuildSpec(secrets=("npm",))
+    failed, output = await build_dockerfile(builder, tmp_path / "a", dockerfile, build, "nobody\0x")
+    assert "env=TOKEN" in failed.error
+    assert "nobody" not in failed.error + output

@@ -1,0 +1,69 @@
+"""Previews reach no link-local address but mill's name server, on a real kernel.
+
+The stand-in for a metadata service has an unused address, in a namespace that the test has made.
+"""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import pytest
+
+from reconciler.net.addresses import NAME_SERVER_ADDRESS
+from reconciler.net.netns import NETNS_DIR, create_socket_in_namespace, run_ip_commands
+from reconciler.net.preview_isolation import isolate_preview_container
+from tests.net.lab_network import TIMEOUT_S, bind_socket
+from tests.net.test_network_policy import (
+    DEFAULT_ON_NODE_1,
+    PORT,
+    SHOP_ON_NODE_1,
+    SHOP_ON_NODE_2,
+    ListeningContainers,
+    containers,
+)
+
+__all__ = ["containers"]
+pytestmark = pytest.mark.containers
+
+STAND_IN = "169.254.77.7"
+
+
+@contextmanager
+def listen_at_stand_in(netns: str) -> Iterator[None]:
+    subprocess.run(["ip", "-n", netns, "addr", "add", STAND_IN, "dev", "lo"], check=True)
+    try:
+        with closing(bind_socket(str(NETNS_DIR / netns), STAND_IN, port=PORT)):
+            yield
+    finally:
+        subprocess.run(["ip", "-n", netns, "addr", "del", STAND_IN, "dev", "lo"], check=True)
+
+
+async def test_only_the_preview_loses_link_local_addresses_beyond_its_node(
+    containers: ListeningContainers,
+) -> None:
+    node, outside = containers.layouts
+    preview, production = containers.paths[SHOP_ON_NODE_1], containers.paths[DEFAULT_ON_NODE_1]
+    await run_ip_commands(node.node_netns, f"route add {STAND_IN} via {outside.overlay_address}")
+    allowed = {NAME_SERVER_ADDRESS, SHOP_ON_NODE_2, DEFAULT_ON_NODE_1}
+    with (
+        listen_at_stand_in(outside.node_netns),
+        closing(bind_socket(node.node_netns_path, NAME_SERVER_ADDRESS, port=PORT)),
+        closing(bind_socket(outside.node_netns_path, STAND_IN, socket.SOCK_DGRAM, PORT)),
+        closing(create_socket_in_namespace(preview, socket.AF_INET, socket.SOCK_DGRAM)) as client,
+    ):
+        assert await containers.reachable_addresses(preview, STAND_IN)
+        for _ in range(2):
+            await isolate_preview_container(node, "c-2")
+        assert await containers.reachable_addresses(preview, STAND_IN, *allowed) == allowed
+        assert await containers.reachable_addresses(production, STAND_IN)
+
+        await run_ip_commands(node.container_netns("c-2"), "addr add 10.77.1.99/24 dev eth0")
+        client.settimeout(TIMEOUT_S)
+        client.bind(("10.77.1.99", 0))
+        client.connect((STAND_IN, PORT))
+        client.send(b"from a second address")
+        with pytest.raises(ConnectionRefusedError):
+            client.recv(1)
