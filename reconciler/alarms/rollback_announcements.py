@@ -140,13 +140,14 @@ def _has_failed_before_switch(deploy: Deploy) -> bool:
 
 def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:
     hold, user = deploy.hold, deploy.origin.author or deploy.origin.token
-    release = next(
-        (item.release for item in history.rollbacks if item.deploy.id == deploy.id), None
-    )
-    commit = release.commit if release else hold.replaced if hold else ""
-    described = describe_commit(release.deploy.origin) if release else commit[:7]
+    rollback = next((item for item in history.rollbacks if item.deploy.id == deploy.id), None)
+    described = hold.replaced[:7] if hold else ""
+    if rollback is not None:
+        described = rollback.release.description
     if hold is not None and hold.commit:
-        text = f"{described or 'its release'} was rolled back to {hold.commit[:7]}"
+        target = history.releases.get(hold.release)
+        restored = target.description if target and target.base else hold.commit[:7]
+        text = f"{described or 'its release'} was rolled back to {restored}"
     else:
         names = [change.service for change in deploy.changes if change.action != "unchanged"]
         text = format_name_list(names) + (f" of {described}" if described else "")

@@ -130,7 +130,7 @@ def _suggest_command(state: State, source: Source) -> str:
 
 def _find_revert_of_head(state: State, source: Source) -> Deploy | None:
     """Return the automatic rollback because of which a source is failing, if there is one."""
-    releases = find_release_history(state, source.name).releases.values()
+    releases = find_release_history(state, source.name).commit_releases
     release = next((item for item in reversed(releases) if item.commit == source.head), None)
     if source.status != "failing" or release is None or not release.is_reverted:
         return None

@@ -7,6 +7,7 @@ import textwrap
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from reconciler.api.types.releases import ReleaseRow
     from reconciler.api.types.sources import SourceRow
 
 MAX_CLAUSE_CHARS = 120
@@ -46,3 +47,8 @@ def summarize_source(source: SourceRow) -> str:
 def _list_names(names: list[str]) -> str:
     omitted = len(names) - MAX_LISTED_NAMES
     return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")
+
+
+def format_release_name(release: ReleaseRow) -> str:
+    """Return a release's short commit, or a name such as `hotfix d-12`."""
+    return f"hotfix {release.id}" if release.hotfix else release.commit[:7]

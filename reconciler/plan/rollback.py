@@ -27,22 +27,18 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import TaskSpec, Workload, container_secret_names
 from reconciler.plan.deploy_plan import DeployPlan
-from reconciler.plan.diff import DesiredService, ServiceDiff
+from reconciler.plan.diff import MANUAL_OWNER, DesiredService, ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.releases.history import (
     Release,
-    WorkloadVersion,
     find_release_history,
-    get_version,
     has_taken_effect,
     list_deploys_of_source,
 )
 from reconciler.plan.releases.migrations import list_migration_warnings
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
-from reconciler.plan.releases.rollback_targets import (
-    find_source_rollback_target,
-    list_rolled_back_services,
-)
+from reconciler.plan.releases.rollback_targets import list_rolled_back_services
+from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
 
@@ -56,7 +52,6 @@ class CommitRollback(msgspec.Struct, frozen=True):
     `revisions` are keyed by service. `remove` names services and tasks.
     """
 
-    target: Release
     desired_services: tuple[DesiredService, ...]
     revisions: dict[str, Revision]
     remove: tuple[str, ...]
@@ -64,14 +59,8 @@ class CommitRollback(msgspec.Struct, frozen=True):
     desired_tasks: tuple[DesiredTask, ...]
 
 
-def plan_commit_rollback(
-    state: State, source: Source, to: str, *, keeps_secrets: bool = False
-) -> CommitRollback:
-    """Plan the rollback to a release id or an abbreviated commit; "" means the previous release.
-
-    Raises NotFound for a commit that was not deployed, and Conflict if its revisions are gone.
-    """
-    target = find_source_rollback_target(state, source.name, to, keeps_secrets=keeps_secrets)
+def plan_commit_rollback(state: State, source: Source, target: Release) -> CommitRollback:
+    """Plan the rollback to a release. Raises Conflict if its revisions are gone."""
     releases = find_release_history(state, source.name)
     history = [r.deploy for r in releases.releases.values() if not r.deploy.reverted_by]
     warnings = [
@@ -80,6 +69,10 @@ def plan_commit_rollback(
     ]
     position = history.index(target.deploy)
     until, since = history[: position + 1], history[position + 1 :]
+    warnings += _list_hotfix_warnings(state, releases.live, target, since)
+    hotfixed = {*target.hotfixed, *(releases.live.hotfixed if releases.live else ())}
+    # Without the hotfixes, the changes of these deploys say what git has added and removed.
+    until, since = ([d for d in part if d.origin.kind == "git"] for part in (until, since))
     desired_services, revisions, remove = [], {}, []
     for name, service in sorted(state.services.items()):
         if service.owner != source.name or not service.live:
@@ -96,23 +89,39 @@ def plan_commit_rollback(
         elif revision is not None:
             revisions[name] = revision
             desired_services.append(_desired_service_for(state, service, revision))
-        elif after:
+        elif after or name in hotfixed:
             raise Conflict(
                 f"cannot roll back to {target.commit[:7]}: the revision of {name} from "
                 "that commit is no longer kept",
                 hint="choose a newer commit, or use git revert and push",
             )
-    restored = list(_restored(state, source, until, since))
+    restored = list(_restored(state, source, target, until, since))
     present = {*state.services, *(wish.spec.name for wish in restored)}
     tasks, removed_tasks, task_warnings = _plan_task_rollback(state, source.name, target, since)
     return CommitRollback(
-        target,
         (*desired_services, *restored),
         revisions,
         (*remove, *removed_tasks),
         (*warnings, *task_warnings, *_not_restored_warnings(present, until, since)),
         tuple(tasks),
     )
+
+
+def _list_hotfix_warnings(
+    state: State, live: Release | None, target: Release, since: Sequence[Deploy]
+) -> Iterator[str]:
+    """Name the hotfixes that a rollback undoes or keeps, and the workloads that they have added."""
+    running = {v.release for v in live.workloads.values() if v.hotfixes} if live else set()
+    for deploy in since:
+        if deploy.id not in running:
+            continue
+        yield f"this rollback undoes hotfix {deploy.id}"
+        for name, change in list_changes(deploy).items():
+            workload = state.services.get(name) or state.tasks.get(name)
+            if change.action == "create" and workload and workload.owner == MANUAL_OWNER:
+                yield f"{name} belongs to no source and stays; remove it with: mill delete {name}"
+    if names := ", ".join(target.hotfixed):
+        yield f"the hotfix of {names} runs after this rollback; include it in the next commit"
 
 
 def _plan_task_rollback(
@@ -163,7 +172,7 @@ def _with_retained_spec(
 
 
 def _restored(
-    state: State, source: Source, until: Sequence[Deploy], since: Sequence[Deploy]
+    state: State, source: Source, target: Release, until: Sequence[Deploy], since: Sequence[Deploy]
 ) -> Iterator[DesiredService]:
     """Yield the services that later commits removed, as they were, if they can still start."""
     # The first removal of each service has the revisions that are closest to the target.
@@ -172,7 +181,9 @@ def _restored(
         after = _changes_to_service(since, name)
         if name in state.services or name in state.tasks or after[0].action == "create":
             continue
-        revision = _find_retained_revision(state, service, _changes_to_service(until, name))
+        revision = find_revision_of_release(state, service, target) or _find_retained_revision(
+            state, service, _changes_to_service(until, name)
+        )
         if revision is None and after[0].action == "remove" and not service.diverged:
             revision = service.find_revision(service.live)  # its deploy is no longer recorded
         if revision and _can_start(state, state.spec_of_revision(revision), revision.digest):
@@ -209,12 +220,15 @@ def _find_retained_revision(
 
 def _desired_service_for(state: State, service: Service, revision: Revision) -> DesiredService:
     """Return the desired service for a rollback to `revision`, keeping the current replica count if
-    a user set it manually.
+    a user has scaled the service.
     """
     spec, live = state.spec_of_revision(revision), state.live_spec(service.name)
     sourced = state.specs.get(service.source_spec_hash)
+    release = find_release_history(state, service.owner).live
+    if release and (version := release.services.get(service.name)) and version.hotfixes:
+        sourced = state.specs.get(version.spec_hash)
     scaled = any(
-        deploy.origin.kind in ("scale", "manual")
+        deploy.origin.kind == "scale"
         for retained in service.revisions
         if retained.number > revision.number and (deploy := state.deploys.get(retained.deploy))
     )

@@ -33,10 +33,10 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.language.spec import Workload
-from reconciler.plan.releases.history import get_version
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.rolled_back import find_rolled_back_build
+from reconciler.plan.releases.versions import get_version
 from reconciler.plan.resource_reservations import (
     compute_deploy_resource_claims,
     is_preview_workload,

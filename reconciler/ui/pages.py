@@ -282,7 +282,11 @@ async def _load_sources(
 
     def build_view(source: SourceRow) -> view_models.SourceView:
         view = view_models.build_source_view(
-            state, source, stages.get(source.name), plans.get(source.name)
+            state,
+            source,
+            stages.get(source.name),
+            plans.get(source.name),
+            details_by_source[source.name].releases,
         )
         offers = details_by_source[source.name].offers
         offer = offers.get(source.rollback_to.id) if source.rollback_to else None

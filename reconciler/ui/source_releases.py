@@ -10,6 +10,7 @@ import msgspec
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
+from reconciler.api.source_display import format_release_name
 from reconciler.api.types.plans import SourceRollbackPlanResponse
 from reconciler.api.types.releases import ReleaseRow
 from reconciler.api.types.sources import SourceRow
@@ -103,13 +104,13 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
     if plan.earlier_rollback:
         steps[:0], warnings = warnings[:1], warnings[1:]
     return ActionButton(
-        name=f"Roll back to {target.commit[:7]}",
+        name=f"Roll back to {format_release_name(target)}",
         path=f"/sources/{name}/rollback/{target.id}/{plan.release}",
         expected=None,
         asks_reason=True,
         can_keep_secrets=bool(plan.secrets),
         command=f"mill git rollback {name} --to {target.id}",
-        submit_label=f"Roll back {name} to {target.commit[:7]}",
+        submit_label=f"Roll back {name} to {format_release_name(target)}",
         changes=tuple(changes),
         steps=(*steps, *warnings),
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -191,9 +191,14 @@ class SourceView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_source_view(
-    state: ClusterSnapshot, source: SourceRow, stage: StageRow | None, plan: PlanResult | None
+    state: ClusterSnapshot,
+    source: SourceRow,
+    stage: StageRow | None,
+    plan: PlanResult | None,
+    release_ids: Iterable[str],
 ) -> SourceView:
     """Prepare a source for display. `plan` is that of the commit that waits at its gates."""
+    ids = {*release_ids, *(row.id for row in (source.release, source.rollback_to) if row)}
     commits = [
         SourceDeploy(
             build_deploy_view(state, deploy),
@@ -201,6 +206,7 @@ def build_source_view(
         )
         for deploy in state.deploys
         if deploy.origin.source == source.name
+        or deploy.id in ids
         or (source.hold and source.hold.undone_by and source.hold.undone_by == deploy.reverted_by)
     ]
     is_explained = bool(source.status == "gated" and source.gated) or any(

@@ -78,6 +78,11 @@ def test_rollback_withdraws_all_commits_until_the_next_deploy() -> None:
     assert list_verified("c", 999, *deploys, deploy(600, "c")) == "c"
 
 
+def test_rollback_that_never_switched_withdraws_no_commit() -> None:
+    rollback = deploy(400, "", "rollback", outcome="rolled_back", committed=False)
+    assert list_verified("b", 999, deploy(0, "a"), deploy(200, "b"), rollback) == "ba"
+
+
 def test_running_commit_counts_after_its_deploy_was_trimmed() -> None:
     assert list_verified("b", 999, deploy(0, "a")) == "ba"
 

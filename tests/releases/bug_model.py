@@ -16,14 +16,27 @@ import msgspec
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.admission.change_requests import RestartRequest
 from reconciler.executor.leader.cluster_backup import DecryptedBackup, restore_backup
+from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.plan import watches
-from reconciler.plan.releases import source_removal
+from reconciler.plan.releases import running, source_removal
 from tests.plan.cluster import PlanningCluster
-from tests.releases.model import KEY, WATCH_MS, Commit, World, create_world, require
+from tests.releases.model import (
+    HOTFIX,
+    KEY,
+    MANIFEST,
+    WATCH_MS,
+    Commit,
+    World,
+    create_world,
+    make_digest,
+    require,
+)
 
 HELD_BEHIND_GATES = "push bug; pass-watch staging; approve prod; rollback prod"
 """The start of a search with gates, in which a release alone takes three events."""
@@ -200,9 +213,87 @@ class BugWorld(World):
         await self.poll_sources("production")
 
 
+class HotfixWorld(BugWorld):
+    """A world in which a hotfix repairs the running bugs, or adds one, and may be discarded.
+
+    `hotfixes` has the bugs of each. `good` are the versions that have run and were neither rolled
+    back nor discarded, oldest first. Here, every watch passes unless it finds a loud bug.
+    """
+
+    hotfixes: tuple[frozenset[Bug], ...] = ()
+    good: tuple[int, ...] = (0,)
+
+    def find_running_bugs(self, source: str = "prod") -> frozenset[Bug]:
+        version = self.find_running(source)
+        return self.bugs[version] if version < HOTFIX else self.hotfixes[version - HOTFIX]
+
+    def find_task_version(self, source: str, _commit: int) -> int | None:
+        return self.find_running(source)
+
+    def describe(self) -> object:
+        return self.hotfixes, self.good, super().describe()
+
+    def list_events(self, max_commits: int) -> Iterator[str]:
+        is_held = self.facts["prod"].is_held
+        if len(self.commits) + len(self.hotfixes) < max_commits:
+            yield from ("push fix" if self.bugs[-1] else "push bug", "push readme")
+            yield from (
+                ("hotfix fix",) if self.find_running_bugs() else ("hotfix bug", "hotfix loud")
+            )
+        if self.find_running("prod") >= HOTFIX and not is_held:
+            yield "discard prod"
+        if len(self.good) > 1:
+            yield "rollback prod"
+        if is_held and not self.bugs[-1]:
+            yield "resume prod"
+
+    def check_state(self) -> None:
+        super().check_state()
+        if (version := self.find_running("prod")) != self.good[-1]:
+            self.good += (version,)
+
+    async def hotfix(self, kind: str) -> None:
+        version = HOTFIX + len(self.hotfixes)
+        self.hotfixes += (frozenset(() if kind == "fix" else {Bug(version, kind == "loud")}),)
+        image = f'image = "registry.test/web@{make_digest(version)}"'
+        text = MANIFEST % {"suffix": "", "image": image}
+        await self.start(DeployRequest(files={"app.mill": text.encode()}))
+        if kind == "loud":
+            await self.fail_watch("prod")
+            self.removed |= self.hotfixes[-1]
+
+    async def discard(self, source: str) -> None:
+        names = running.list_workloads_of_same_hotfix(self.state, source, "web")
+        commit = await self.read_commit(None, "", source, self.commits[-1].sha)
+        await LeaderLoopSupervisor._start_commit_deploy(
+            self, self.state.sources[source], commit, SyncOptions(discards=tuple(names))
+        )
+        require(not self.state.tasks["report"].diverged, 4, "a part of the hotfix still runs")
+        while self.good[-1] >= HOTFIX:
+            self.removed |= self.hotfixes[self.good[-1] - HOTFIX]
+            self.good = self.good[:-1]
+
+    async def rollback(self, source: str, to: str = "") -> None:
+        self.good = tuple(version for version in self.good if version != self.good[-1])
+        expected = self.good[-1]
+        # Undoing a fix asks for its bug.
+        self.removed -= (
+            self.bugs[expected] if expected < HOTFIX else self.hotfixes[expected - HOTFIX]
+        )
+        try:
+            await super().rollback(source, to)
+        except MillError as error:
+            require(False, 4, f"the last good release is out of reach: {error}")
+        require(
+            self.find_running(source) == expected, 8, "another release than the last good one runs"
+        )
+
+
 async def run_events(events: str, *, is_gated: bool = False) -> World:
     """Return the world after some events. It has bugs if they push one."""
     kind = BugWorld if "bug" in events else World
+    if kind is BugWorld and "hotfix" in events:
+        kind = HotfixWorld
     world = await create_world(is_gated=is_gated or "staging" in events, kind=kind)
     for event in events.split("; "):
         await world.run_event(event)

@@ -16,7 +16,7 @@ from functools import partial
 import pytest
 import structlog
 
-from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, run_events
+from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, HotfixWorld, run_events
 from tests.releases.model import Exploration, World, create_world, explore
 from tests.releases.mutants import MUTANTS
 
@@ -32,10 +32,13 @@ STARTS: dict[str, Callable[[], Awaitable[World]]] = {
     "with gates": partial(create_world, is_gated=True),
     "bugs without gates": partial(create_world, is_gated=False, kind=BugWorld),
     "bugs with gates": partial(run_events, HELD_BEHIND_GATES),
+    "bugs with hotfixes": partial(create_world, is_gated=False, kind=HotfixWorld),
 }
 
 
 def _choose_start(mutant: str) -> str:
+    if mutant.startswith("forget"):
+        return "bugs with hotfixes"
     if mutant.startswith(("release", "restore_without_watches")):
         return "bugs with gates"
     if mutant.startswith(("mark", "restore", "end_hold", "end_watch_by", "pass", "revert")):

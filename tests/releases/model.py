@@ -283,6 +283,11 @@ class World:
         allocs = self.state.active_allocs_of_service(f"web{_suffix(source)}")
         return next((int(alloc.digest[7:], 16) for alloc in allocs if alloc.live), None)
 
+    def find_task_version(self, source: str, commit: int) -> int | None:
+        """Return the task's version in the running release. The hotfix changes only the service."""
+        version = self.find_running(source)
+        return self.commits[commit].version if version == HOTFIX else version
+
     def find_watch(self, source: str) -> Deploy | None:
         deploys = self.state.deploys_in_post_deploy_watch()
         return next((d for d in deploys if d.find_service_change(f"web{_suffix(source)}")), None)
@@ -501,11 +506,9 @@ class World:
         deploy = await self._roll_back(source, SourceRollbackRequest(source, to, ADA), bool(to))
         is_told = "already" in deploy.warnings[0] and "ada" in deploy.warnings[0]
         require(is_told == was_held, 7, "a second rollback does not mention the first")
-        task = self.state.tasks["report"]
-        require(
-            task.digest == make_digest(self.find_running(source)), 4, "a task is not rolled back"
-        )
         facts, commit = self.facts[source], self.find_commit(deploy.hold.commit).number
+        expected = make_digest(self.find_task_version(source, commit))
+        require(self.state.tasks["report"].digest == expected, 4, "a task is not rolled back")
         self.update(source, commit=commit, approved=facts.approved - {facts.commit})
         if facts.watched and self.find_running(source) == before:
             # The watch is that of an earlier rollback, and its failure does not undo this one.

@@ -144,6 +144,14 @@ def revert_rotated_secret(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def forget_hotfixes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(history._Replay, "_add_hotfix", lambda *_: None)
+
+
+def forget_discards(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(history._Replay, "_discard_hotfixes", lambda *_: None)
+
+
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -166,5 +174,7 @@ MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         end_watch_by_restart,
         pass_watch_after_reboot,
         revert_rotated_secret,
+        forget_hotfixes,
+        forget_discards,
     )
 }

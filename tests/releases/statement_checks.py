@@ -131,7 +131,7 @@ class StatementChecker:
         announced = [
             line
             for line in lines
-            if re.match(r"(prod|staging): .* rolled back (to \w+ )?by ada", line)
+            if re.match(r"(prod|staging): .* rolled back (to (hotfix \S+ on )?\w+ )?by ada", line)
         ]
         if not len(rollbacks) - uncertain <= len(announced) <= len(rollbacks):
             world.report("7-announcement", f"{len(rollbacks)} rollbacks, but the messages: {lines}")

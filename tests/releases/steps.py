@@ -16,7 +16,7 @@ from reconciler.fsm.deploy_ids import deploy_number, make_restored_id, make_rest
 from tests.releases.forge import Files, StoryCommit
 from tests.releases.html import Element, parse_html
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY, Version
-from tests.releases.world import COMMIT_RE, ApprovedPlan, StoryWorld, find_form, label_of
+from tests.releases.world import COMMIT_RE, ApprovedPlan, Deploy, StoryWorld, find_form, label_of
 
 EXIT_UNAVAILABLE = 3
 NOTIFICATION_WAIT_S = 35
@@ -239,7 +239,9 @@ def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
     else:
         to = _choose_older_release(world, source) if "to" in options else ""
         result = world.run(world.ada, f"mill git rollback {source}{to and f' --to {to}'}")
-        preview = "".join(re.findall(r"rolling \w+ back to \w+", result.text)[:1])
+        preview = "".join(
+            re.findall(r"rolling \w+ back to (?:hotfix \S+ on )?\w+", result.text)[:1]
+        )
         if was_held and preview and "already rolled back" not in result.text:
             world.report("5-second-rollback", f"{source} is held, but: {result.text}")
     if target := _finish_rollback(
@@ -252,10 +254,22 @@ def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
             row for row in world.reader.get_json("/v1/tasks")["tasks"] if row["name"] == name
         )
         is_undone = world.list_deploys()[-1]["origin"]["kind"] == "watch"
-        if not is_undone and not re.search(rf":{target.files.worker}(@|$)", task["image"]):
+        worker = world.running_version(world.service_name(source, "worker"))
+        tag = (
+            worker.tag
+            if worker and "worker" in _list_announced_hotfixes(deploy)
+            else target.files.worker
+        )
+        if not is_undone and not re.search(rf":{tag}(@|$)", task["image"]):
             world.report(
                 "2-rollback-task", f"after a rollback to {target}, {name} is {task['image']}"
             )
+
+
+def _list_announced_hotfixes(rollback: Deploy) -> set[str]:
+    """Return the roles that run a hotfix after a rollback, according to its warnings."""
+    names = re.findall(r"the hotfix of (.*) runs after", "\n".join(rollback.get("warnings", ())))
+    return set(re.findall(r"\w+", " ".join(names)))
 
 
 def _choose_older_release(world: StoryWorld, name: str) -> str:
@@ -296,12 +310,15 @@ def _finish_rollback(
         source.held = (source.held or set()) | changed
         source.held_since = deploy_number(deploys[0]["id"])
     started = {start.service: start for start in world.list_starts_of(deploys[0])}
-    named = re.search(COMMIT_RE, preview)
+    named = re.search(
+        COMMIT_RE, deploys[0]["origin"]["subject"] if "hotfix" in preview else preview
+    )
     target = world.forge.find(named[0]) if named else None
     for service in services:
         start = started.get(service)
         old, new = before[service], start.version if start else world.running_version(service)
-        if target and new and not world.is_version_of(target, service, new):
+        is_hotfix = service.partition("-")[0] in _list_announced_hotfixes(deploys[0])
+        if target and new and not is_hotfix and not world.is_version_of(target, service, new):
             world.report("2-rollback-target", f'after "{preview}", {service} runs {new}')
         if start and old and start.replaces == {old} and old != new:
             source.undone_versions.add((service, old))

@@ -54,3 +54,5 @@ def test_failed_manual_deploy_names_its_migration(world: StoryWorld) -> None:
     alarms = world.ada.read("mill alarms")
     assert "the migration migrate ran" in alarms
     assert "impact: none" not in alarms
+    page = world.ada.open_page(f"/deploys/{world.list_deploys()[-1]['id']}")
+    assert "is not undone" in page.text

@@ -9,7 +9,7 @@ import pytest
 import structlog
 
 from reconciler.errors import Conflict
-from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, run_events
+from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, HotfixWorld, run_events
 from tests.releases.exhaust import drop_event
 from tests.releases.model import BrokenPromiseError, create_world, explore
 from tests.releases.mutants import MUTANTS
@@ -44,6 +44,8 @@ FAULTS = {
     "end_watch_by_restart": (5, "push loud-bug; rotate-and-restart prod"),
     "pass_watch_after_reboot": (5, "push loud-bug; reboot prod"),
     "revert_rotated_secret": (1, "push loud-bug; rotate-and-restart prod; fail-watch prod"),
+    "forget_hotfixes": (8, "push bug; hotfix fix; push fix; rollback prod"),
+    "forget_discards": (8, "push bug; push fix; hotfix bug; discard prod; rollback prod"),
 }
 """For each mutant, the promise that it breaks, and events that the search finds for it."""
 
@@ -72,6 +74,12 @@ async def test_bug_stays_out_after_its_rollback_in_any_order_of_events() -> None
     result = await explore(await create_world(is_gated=False, kind=BugWorld), 6, max_commits=4)
     assert not result.failure
     assert result.worlds > 300
+
+
+async def test_rollback_reaches_the_last_good_release_in_any_order_with_hotfixes() -> None:
+    result = await explore(await create_world(is_gated=False, kind=HotfixWorld), 5, max_commits=4)
+    assert not result.failure
+    assert result.worlds > 150
 
 
 async def test_bug_stays_out_while_commits_pass_the_gates_in_any_order() -> None:

@@ -46,6 +46,9 @@ class StageRollbackRow(msgspec.Struct, frozen=True, kw_only=True):
     to: str
     services: tuple[str, ...] = ()
     undone_by: str = ""
+    replaced_hotfix: str = ""
+    """The id of the release that was rolled back, if it is a hotfix."""
+    to_hotfix: str = ""
 
 
 class StageRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,7 +59,7 @@ class StageRow(msgspec.Struct, frozen=True, kw_only=True):
     lacks; it is null if that is not known. `has_drift` means that something was changed outside
     git. `health` is `healthy` if every replica is healthy, and no service has an alarm. `waiting`
     is the commit at the `gates`. `rolled_back` lists the head and that commit, if they were rolled
-    back.
+    back. `hotfixes` run on top of `live`.
     """
 
     source: str
@@ -72,6 +75,7 @@ class StageRow(msgspec.Struct, frozen=True, kw_only=True):
     gates: tuple[PipelineGateRow, ...] = ()
     rolled_back: tuple[str, ...] = ()
     release: ReleaseRow | UnsetType = UNSET
+    hotfixes: tuple[ReleaseRow, ...] = ()
     watch: WatchResultRow | UnsetType = UNSET
     waiting: PipelineCommitRow | UnsetType = UNSET
     rollback: StageRollbackRow | UnsetType = UNSET

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from reconciler.api.calls.deploys import RollbackSource
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
+from reconciler.api.source_display import format_release_name
 from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
@@ -114,7 +115,7 @@ def rollback_source(
         if dry_run:
             print_result(settings, raw, lambda: _format_rollback_plan(plan))
             return 0
-        target = plan.target.commit[:SHORT_COMMIT_CHARS]
+        target = format_release_name(plan.target)
         confirm_plan(_format_rollback_plan(plan), sanitize_line(f"Roll {name} back to {target}?"))
         body = replace(body, to=plan.target.id, expected_release=plan.release or UNSET)
     call = RollbackSource(name, body, strategy=strategy or "", wait=True)
@@ -232,10 +233,13 @@ async def _check_commit_survived_watch(client: Client, source: SourceRow, commit
             hint="upgrade the cluster, or omit --watch",
         ) from error
     hint = f"check the source with: mill git show {source.name}"
-    release = next((item for item in releases if item.commit == commit), None)
+    is_hotfix = source.release and source.release.hotfix
+    release = next((item for item in releases if item.commit == commit and not item.hotfix), None)
     if release is not None and release.state == "rolled_back":
         reason = "it was rolled back" + (f": {release.reason}" if release.reason else "")
-    elif source.applied != commit or (release is not None and release.state != "live"):
+    elif source.applied != commit or (
+        release is not None and release.state != "live" and not is_hotfix
+    ):
         reason = "a newer commit replaced it"
     elif source.hold or any(row.kind != "scale" for row in source.out_of_sync or ()):
         reason = describe_out_of_sync_services(source) or source.reason

@@ -64,10 +64,10 @@ def list_hotfixes(settings: CliSettings) -> None:
 @pass_settings
 @accept_short_names("workload", "changes", "service")
 def discard_hotfix(settings: CliSettings, service: str) -> None:
-    """Discard a hotfix and deploy the version in git.
+    """Discard a whole hotfix and redeploy from git.
 
     Arguments:
-      SERVICE: Service with a hotfix
+      SERVICE: Any service it changed
 
     Examples:
       mill hotfix discard web
@@ -77,6 +77,7 @@ def discard_hotfix(settings: CliSettings, service: str) -> None:
         DiscardHotfix(service),
         lambda response: (
             f"{sanitize_line(response.name)}: hotfix discarded, redeploying from its source; "
-            "check with: mill deploys"
+            + "".join(f"{sanitize_line(text)}; " for text in response.warnings or ())
+            + "check with: mill deploys"
         ),
     )

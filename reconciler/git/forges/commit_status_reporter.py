@@ -159,7 +159,7 @@ def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
 
 def find_final_status(state: State, source: Source, commit: str) -> CommitStatus:
     """Return the status of a commit that was pending, and that its source has moved on from."""
-    releases = find_release_history(state, source.name).releases.values()
+    releases = find_release_history(state, source.name).commit_releases
     states = {release.state for release in releases if release.commit == commit}
     if commit in source.quarantined or states == {"rolled_back"}:
         return CommitStatus(commit, "failing", "rolled back")

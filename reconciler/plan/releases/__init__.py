@@ -1,12 +1,12 @@
 """Define a release, and answer every question about releases. Pure.
 
 A release is everything that a source had deployed at one time: the commit, its variables, and the
-version of each service, task and declared secret. It is derived from the deploy records. A hotfix,
-a scaling or a single service's rollback is a difference from the live release.
+version of each service, task and declared secret. It is derived from the deploy records. A commit
+or a hotfix makes one. A scaling or a single service's rollback is a difference from the live one.
 
 | question | module |
 |---|---|
-| Which releases are there? | `history` |
+| Which releases are there? | `history`, with `versions`, `failures` and `watch_tracker` |
 | What is a source's status, and which commit is live? | `status` |
 | Which commit may be deployed next? | `next_commit`, `promotion` |
 | Has a commit passed its watch? | `watch_results` |
@@ -15,6 +15,7 @@ a scaling or a single service's rollback is a difference from the live release.
 | What would deploying a commit change? | `changes` |
 | Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |
 | Has any part of a commit been rolled back before? | `rolled_back` |
+| Which migrations stay applied? | `migrations` |
 | What is lost with a source that is removed? | `source_removal` |
 | How did the last attempt at a commit end? | `commit_deploys` |
 | What should the operator do next? | `next_step` |

@@ -28,9 +28,10 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
 from reconciler.language.spec import referenced_resources
-from reconciler.plan.releases.history import WorkloadVersion, get_version, has_taken_effect
+from reconciler.plan.releases.history import has_taken_effect
 from reconciler.plan.releases.migrations import list_migrations_run_by
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.util.clock import format_rfc3339
 
 MAX_SUMMARY_NAMES = 3

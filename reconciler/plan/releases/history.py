@@ -1,4 +1,4 @@
-"""Derive the releases of a source from the deploy records."""
+"""Derive the releases of a source from the deploy records, in a single replay."""
 
 from __future__ import annotations
 
@@ -11,85 +11,30 @@ from msgspec.structs import replace
 
 from reconciler.fsm.deploy_ids import BEFORE_ALL_DEPLOYS, deploy_number, deploy_order
 from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
+from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     PinnedSecretVersion,
-    Revision,
     ServiceChange,
     SourceDeployHold,
-    Task,
     TaskChange,
 )
-from reconciler.language.spec import TaskSpec, Workload
-from reconciler.plan.same_version import hash_built_spec, is_same_version, is_same_version_and_scale
+from reconciler.plan.releases.failures import FailedVersion, FailureTracker, RolledBackSecret
+from reconciler.plan.releases.versions import (
+    WorkloadVersion,
+    get_version,
+    list_changes,
+    list_versions,
+)
+from reconciler.plan.releases.watch_tracker import CommitWatch, WatchTracker
 
 RELEASES_FORMAT = 8
 """The first data format that stores a release's inputs, and keeps good releases."""
+HOTFIX_RELEASES_FORMAT = 13
+"""The first data format that records discarded hotfixes, and keeps the tasks of earlier ones."""
 
 ReleaseState = Literal["live", "replaced", "rolled_back"]
-
-
-class WorkloadVersion(msgspec.Struct, frozen=True):
-    """A version of a service or task. `spec` is None once it has been pruned.
-
-    In a release, `release` is the id of the release that introduced the version, and `recorded_by`
-    that of the last one with a new spec for it. `was_running` means that it already ran when it
-    was introduced, as a hotfix or under another owner.
-    """
-
-    spec_hash: str
-    digest: str
-    spec: Workload | None = None
-    built_spec_hash: str = ""
-    release: str = ""
-    recorded_by: str = ""
-    was_running: bool = False
-
-    @property
-    def identity(self) -> tuple[str, str]:
-        return self.spec_hash, self.digest
-
-    @property
-    def runs_only_in_deploys(self) -> bool:
-        """Whether this is a task such as a migration, which has no effect between deploys."""
-        return isinstance(self.spec, TaskSpec) and bool(self.spec.run) and not self.spec.schedule
-
-    def has_same_settings(self, other: WorkloadVersion) -> bool:
-        """Return True if the images are the same, and the specs differ at most in build inputs."""
-        if self.digest != other.digest:
-            return False
-        if self.spec_hash == other.spec_hash:
-            return True
-        built = self.built_spec_hash or hash_built_spec(self.spec)
-        return bool(self.digest and built) and built == (
-            other.built_spec_hash or hash_built_spec(other.spec)
-        )
-
-    def is_same_as(self, other: WorkloadVersion) -> bool:
-        """Return True if replacing one with the other would change nothing that runs."""
-        return self.has_same_settings(other) or (
-            self.spec is not None
-            and other.spec is not None
-            and is_same_version_and_scale(self.spec, self.digest, other.spec, other.digest)
-        )
-
-    def is_same_at_any_scale(self, other: WorkloadVersion) -> bool:
-        """Return True if the two differ at most in their number of replicas."""
-        return self.has_same_settings(other) or (
-            self.spec is not None
-            and other.spec is not None
-            and is_same_version(self.spec, self.digest, other.spec, other.digest)
-        )
-
-
-def get_version(
-    state: State, record: ServiceChange | TaskChange | Revision | Task
-) -> WorkloadVersion:
-    """Return the version that a change deploys, or that a revision or a task runs."""
-    spec = state.specs.get(record.spec_hash) or state.task_specs.get(record.spec_hash)
-    built = record.built_spec_hash if isinstance(record, ServiceChange | TaskChange) else ""
-    return WorkloadVersion(record.spec_hash, record.digest, spec, built)
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,6 +44,9 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     `rolled_back_by`, the id of a deploy, are set in the state `rolled_back`. `is_reverted` means
     that this rollback was automatic. `kept_secrets` are the later versions with which a rollback
     has returned to the release.
+
+    A hotfix has a `base`: the release of the commit that was live. If it `is_discarded`, its state
+    is `rolled_back` too. A commit's release includes the hotfixes that it has kept.
     """
 
     deploy: Deploy
@@ -109,6 +57,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     rolled_back_by: str = ""
     is_reverted: bool = False
     kept_secrets: tuple[PinnedSecretVersion, ...] = ()
+    base: Release | None = None
+    is_discarded: bool = False
 
     @property
     def id(self) -> str:
@@ -116,16 +66,35 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def commit(self) -> str:
-        return self.deploy.origin.commit
+        return (self.base or self).deploy.origin.commit
+
+    @property
+    def workloads(self) -> dict[str, WorkloadVersion]:
+        return {**self.services, **self.tasks}
+
+    @property
+    def hotfixed(self) -> list[str]:
+        """The services and tasks that run a hotfix in this release."""
+        return sorted(name for name, version in self.workloads.items() if version.hotfixes)
+
+    @property
+    def description(self) -> str:
+        """A phrase such as `1a2b3c4 "Raise the pool"`, or `hotfix d-12 on 1a2b3c4`."""
+        if self.base:
+            return f"hotfix {self.id} on {self.commit[:7]}"
+        return describe_commit(self.deploy.origin)
 
     @property
     def variables(self) -> dict[str, str] | None:
         """The source's variables, or None if the deploy did not record them."""
-        return dict(self.deploy.inputs.variables) if self.deploy.inputs else None
+        inputs = (self.base or self).deploy.inputs
+        return dict(inputs.variables) if inputs else None
 
     @property
     def secrets(self) -> tuple[PinnedSecretVersion, ...]:
         """The version of each secret that the commit reads from a file."""
+        if self.base:
+            return self.base.kept_secrets or self.base.secrets
         return self.deploy.secret_versions
 
     def differs_from_earlier(self, earlier: Release) -> bool:
@@ -171,6 +140,7 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     that its watch has undone, until a commit or another rollback follows. `failed_rollbacks`
     are all that were undone. `marked_versions` are the versions that rollbacks of single services
     went back past, or failed to return to, unless a commit has deployed them again.
+    `decisive_deploys` have overruled an earlier record, or hold the result of a service's watch.
     """
 
     releases: dict[str, Release] = {}
@@ -180,6 +150,20 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     undone_rollback: Deploy | None = None
     failed_rollbacks: tuple[ManualRollback, ...] = ()
     marked_versions: tuple[tuple[str, WorkloadVersion], ...] = ()
+    watches: dict[str, CommitWatch] = {}
+    failed_versions: Sequence[FailedVersion] = ()
+    rolled_back_secrets: Mapping[PinnedSecretVersion, RolledBackSecret] = {}
+    decisive_deploys: frozenset[str] = frozenset()
+
+    @property
+    def commit_releases(self) -> list[Release]:
+        """The releases that are not hotfixes, oldest first."""
+        return [release for release in self.releases.values() if not release.base]
+
+    @property
+    def live_commit_release(self) -> Release | None:
+        """The live release or, if that is a hotfix, its base."""
+        return self.live and (self.live.base or self.live)
 
     def is_version_marked(self, service: str, version: WorkloadVersion) -> bool:
         """Return True if a service's version is one of `marked_versions`."""
@@ -191,7 +175,7 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
         if not self.rollbacks:
             return []
         last = max(
-            (deploy_number(r.id) for r in self.releases.values() if not r.is_reverted),
+            (deploy_number(r.id) for r in self.commit_releases if not r.is_reverted),
             default=BEFORE_ALL_DEPLOYS,
         )
         return [item for item in self.rollbacks if deploy_number(item.deploy.id) > last]
@@ -203,8 +187,13 @@ def find_release_history(state: State, source: str) -> ReleaseHistory:
 
 
 def find_release_of_deploy(state: State, deploy: Deploy) -> Release | None:
-    """Return the release that a deploy made, or None if it deployed no commit."""
-    return find_release_history(state, deploy.origin.source).releases.get(deploy.id)
+    """Return the release that a deploy made, or None if it is neither a commit nor a hotfix."""
+    histories = (
+        find_release_history(state, name) for name in sorted(list_sources_of_deploy(deploy))
+    )
+    return next(
+        (item.releases[deploy.id] for item in histories if deploy.id in item.releases), None
+    )
 
 
 def list_deploys_of_source(state: State, source: str) -> list[Deploy]:
@@ -215,6 +204,17 @@ def list_deploys_of_source(state: State, source: str) -> list[Deploy]:
 def is_commit_deploy(deploy: Deploy, source: str) -> bool:
     origin = deploy.origin
     return origin.kind == "git" and origin.source == source and bool(origin.commit)
+
+
+def list_hotfix_workloads(deploy: Deploy, source: str) -> list[str]:
+    """Return the services and tasks of a source that a manual deploy has changed."""
+    if deploy.origin.kind != "manual":
+        return []
+    return [
+        name
+        for name, change in list_changes(deploy).items()
+        if change.owner == source and change.diverged and change.action == "update"
+    ]
 
 
 def has_taken_effect(deploy: Deploy) -> bool:
@@ -260,7 +260,7 @@ def _index_deploys(key: _DeploysKey) -> _DeployIndex:
 
 
 class _Replay:
-    """Goes through a source's deploys in order, and tracks which release is live."""
+    """Goes through a source's deploys in order, and tracks its releases, watches and failures."""
 
     def __init__(self, state: State, source: str) -> None:
         self._state, self._source = state, source
@@ -273,21 +273,16 @@ class _Replay:
         self._failed_rollbacks: list[ManualRollback] = []
         self._marked_versions: list[tuple[str, WorkloadVersion]] = []
         self._reverted: list[Deploy] = []
+        self._rolled_back_services: dict[str, ServiceChange] = {}
+        self._decisive: set[str] = set()
+        self._watches, self._failures = WatchTracker(source), FailureTracker(state)
 
     def run(self, deploys: Iterable[Deploy]) -> ReleaseHistory:
-        for deploy in filter(has_taken_effect, deploys):
-            if deploy.reverted_by:
-                self._reverted.append(deploy)
-            if is_commit_deploy(deploy, self._source):
-                self._add_release(deploy)
-            elif deploy.origin.kind == "rollback":
-                undone = self._undone_rollback
-                if undone is None or deploy_number(undone.reverted_by) < deploy_number(deploy.id):
-                    self._undone_rollback = deploy if deploy.reverted_by else None
-                if self._live:
-                    self._add_rollback(deploy)
-            elif deploy.reverts:
-                self._add_revert(deploy)
+        for deploy in deploys:
+            if deploy.origin.kind == "git" and deploy.origin.source == self._source:
+                self._failures.add_commit(deploy)
+            if has_taken_effect(deploy):
+                self._add_switch(deploy)
         if self._live:
             self._releases[self._live] = replace(self._releases[self._live], state="live")
         return ReleaseHistory(
@@ -298,7 +293,31 @@ class _Replay:
             self._undone_rollback,
             tuple(self._failed_rollbacks),
             tuple(self._marked_versions),
+            self._watches.results,
+            self._failures.versions,
+            self._failures.secrets,
+            frozenset(self._decisive | {d.id for d in self._watches.last_watches.values()}),
         )
+
+    def _add_switch(self, deploy: Deploy) -> None:
+        if deploy.reverted_by:
+            self._reverted.append(deploy)
+        if is_commit_deploy(deploy, self._source):
+            self._add_release(deploy)
+        elif deploy.origin.kind == "rollback":
+            undone = self._undone_rollback
+            if undone is None or deploy_number(undone.reverted_by) < deploy_number(deploy.id):
+                self._undone_rollback = deploy if deploy.reverted_by else None
+            if self._live:
+                self._add_rollback(deploy)
+        elif deploy.reverts:
+            self._add_revert(deploy)
+        elif self._live and (names := list_hotfix_workloads(deploy, self._source)):
+            self._add_hotfix(deploy, set(names))
+        versions = (*self._services.values(), *self._tasks.values())
+        self._watches.add(deploy, has_hotfix=any(version.hotfixes for version in versions))
+        if not deploy.reverted_by and self._failures.add_success(deploy):
+            self._decisive.add(deploy.id)
 
     def _add_release(self, deploy: Deploy) -> None:
         # A change that is `diverged` is a hotfix that the commit keeps.
@@ -311,25 +330,101 @@ class _Replay:
         )
         failed = self._find_reverted_deploy_in(deploy, services.keys())
         if failed is None:
+            self._discard_hotfixes(deploy, self._list_discarded_workloads(release))
+            for name in services:
+                self._rolled_back_services.pop(name, None)
             self._live, self._undone_rollback = deploy.id, None
             self._services, self._tasks = release.services, release.tasks
             self._unmark_versions(deploy)
         else:
-            release = replace(
-                release,
-                state="rolled_back",
-                reason=failed.failure.reason if failed.failure else "",
-                rolled_back_by=failed.reverted_by,
-                is_reverted=True,
-            )
+            release = _mark_as_reverted(release, failed)
             # A hotfix that the commit took over has nothing to revert to, and keeps running.
-            undone = {c.service for c in failed.changes if c.action != "unchanged"}
-            undone |= {c.task for c in failed.tasks if c.action != "unchanged"}
+            undone = _list_changed_names(failed)
             services = {n: c for n, c in services.items() if n not in undone}
             tasks = {n: c for n, c in tasks.items() if n not in undone}
             self._services = self._with_changes(self._services, deploy, services)
             self._tasks = self._with_changes(self._tasks, deploy, tasks)
         self._releases[deploy.id] = release
+
+    def _add_hotfix(self, deploy: Deploy, names: set[str]) -> None:
+        failed = None
+        for other in self._reverted:
+            # The failure of a watch that was running undoes later changes of its workloads too.
+            is_watched = deploy_number(deploy.id) < deploy_number(other.reverted_by)
+            if is_watched and other.origin.kind != "restart":
+                if names <= _list_changed_names(other):
+                    failed = other
+                else:
+                    names -= _list_changed_names(other)
+        live = self._releases[self._live]
+        services = {c.service: c for c in deploy.changes if c.service in names}
+        tasks = {c.task: c for c in deploy.tasks if c.task in names}
+        running = self._with_restored(
+            self._services,
+            {n: c for n, c in self._rolled_back_services.items() if n not in names},
+            [release.services for release in self._releases.values()],
+        )
+        release = Release(
+            deploy=deploy,
+            services=self._with_changes(running, deploy, services),
+            tasks=self._with_changes(self._tasks, deploy, tasks),
+            base=replace(live.base or live, kept_secrets=live.kept_secrets or live.secrets),
+        )
+        if failed is not None:
+            self._releases[deploy.id] = _mark_as_reverted(release, failed)
+            return
+        self._releases[deploy.id], self._live = release, deploy.id
+        self._services = self._with_changes(self._services, deploy, services)
+        self._tasks = release.tasks
+        for name in services:
+            self._rolled_back_services.pop(name, None)
+        self._unmark_versions(deploy)
+
+    def _list_discarded_workloads(self, release: Release) -> list[str]:
+        """Return the workloads whose hotfix a commit's deploy discards.
+
+        Before format 13, only the result shows that: the version in git has not changed, and is
+        back. The end of a hold has that result too, but says nothing against the hotfix.
+        """
+        deploy, names = release.deploy, []
+        live = self._releases.get(self._live)
+        follows_rollback = live is not None and any(
+            deploy_order(item.deploy) > deploy_number((live.base or live).id)
+            for item in (*self._rollbacks, *self._failed_rollbacks)
+        )
+        for name, change in list_changes(deploy).items():
+            old = self._services.get(name) or self._tasks.get(name)
+            if old is None or not old.hotfixes or change.diverged:
+                continue
+            new = get_version(self._state, change)
+            is_back = old.overrides is not None and old.overrides.spec_hash == new.spec_hash
+            is_requested = deploy.inputs is not None and name in deploy.inputs.discarded
+            if (is_requested or (is_back and not follows_rollback)) and not old.is_same_as(new):
+                names.append(name)
+        return names
+
+    def _discard_hotfixes(self, deploy: Deploy, names: Iterable[str]) -> None:
+        """Mark the hotfixes of these workloads, and take them out of all later releases."""
+        for name in names:
+            ids = (self._services.get(name) or self._tasks[name]).hotfixes
+            self._decisive.add(deploy.id)
+            for release in list(self._releases.values()):
+                if release.id not in ids:
+                    self._releases[release.id] = replace(
+                        release,
+                        services=_without_hotfixes(release.services, name, ids),
+                        tasks=_without_hotfixes(release.tasks, name, ids),
+                    )
+                elif release.state != "rolled_back":
+                    self._releases[release.id] = replace(
+                        release,
+                        state="rolled_back",
+                        reason="the hotfix was discarded",
+                        rolled_back_by=deploy.id,
+                        is_discarded=True,
+                    )
+            self._services = _without_hotfixes(self._services, name, ids)
+            self._tasks = _without_hotfixes(self._tasks, name, ids)
 
     def _find_reverted_deploy_in(self, deploy: Deploy, services: Iterable[str]) -> Deploy | None:
         """Return the reverted deploy whose versions a commit contains, which may be its own.
@@ -367,7 +462,11 @@ class _Replay:
             old, new = result.pop(name, None), get_version(self._state, change)
             if change.action == "remove":
                 continue
-            is_same = old is not None and old.is_same_as(new)
+            hotfixes = old.hotfixes if old else ()
+            old = old and old.committed
+            if change.diverged:
+                new = replace(new, hotfixes=(*hotfixes, deploy.id), overrides=old)
+            is_same = old is not None and not change.diverged and old.is_same_as(new)
             result[name] = replace(
                 new,
                 release=old.release if old and is_same else deploy.id,
@@ -384,10 +483,14 @@ class _Replay:
         """
         releases = list(self._releases.values())
         self._services = self._with_restored(
-            self._services, {c.service: c for c in deploy.changes}, [r.services for r in releases]
+            self._services,
+            {c.service: c for c in deploy.changes if not c.diverged},
+            [r.services for r in releases],
         )
         self._tasks = self._with_restored(
-            self._tasks, {c.task: c for c in deploy.tasks}, [r.tasks for r in releases]
+            self._tasks,
+            {c.task: c for c in deploy.tasks if not c.diverged},
+            [r.tasks for r in releases],
         )
 
     def _with_restored(
@@ -398,7 +501,7 @@ class _Replay:
     ) -> Mapping[str, WorkloadVersion]:
         for name, change in changes.items():
             running = get_version(self._state, change)
-            if change.diverged or name not in versions or versions[name].is_same_as(running):
+            if name not in versions or versions[name].is_same_as(running):
                 continue
             candidates = (other[name] for other in reversed(released) if name in other)
             if version := next(filter(running.is_same_as, candidates), None):
@@ -409,12 +512,21 @@ class _Replay:
         live, hold, target = self._releases[self._live], deploy.hold, None
         if hold is not None and hold.commit:
             target = self._releases.get(hold.release) or next(
-                (r for r in reversed(self._releases.values()) if r.commit == hold.commit), None
+                (
+                    r
+                    for r in reversed(self._releases.values())
+                    if r.commit == hold.commit and not r.base
+                ),
+                None,
             )
         rollbacks = self._failed_rollbacks if deploy.reverted_by else self._rollbacks
         rollbacks.append(ManualRollback(deploy, live, target))
+        if not deploy.reverted_by:
+            self._failures.add_rollback(deploy, live.commit, live.secrets)
         if hold is None or not hold.commit:
             self._mark_versions(deploy, live)
+            if not deploy.reverted_by:
+                self._rolled_back_services |= {c.service: c for c in deploy.changes}
         # Do not return to a reverted target: its own watch continued, and has rolled it back.
         elif not deploy.reverted_by and not (target and target.is_reverted):
             self._return_to_release(deploy, hold, target)
@@ -430,7 +542,7 @@ class _Replay:
         for change in rollback.changes:
             name, target = change.service, get_version(self._state, change)
             versions = [release.services[name] for release in releases if name in release.services]
-            # If the target is no release, such as a hotfix, only the live version is known as bad.
+            # If the target is in no recorded release, only the live version is known as bad.
             count = next((n for n, v in enumerate(versions) if v.is_same_at_any_scale(target)), 1)
             marked = versions[:count]
             if rollback.reverted_by:
@@ -441,13 +553,13 @@ class _Replay:
             self._marked_versions += [(name, version) for version in marked]
 
     def _unmark_versions(self, deploy: Deploy) -> None:
-        for change in deploy.changes if self._marked_versions else ():
-            version = get_version(self._state, change)
-            self._marked_versions = [
-                (name, other)
-                for name, other in self._marked_versions
-                if change.diverged or name != change.service or not other.is_same_as(version)
-            ]
+        for name, version in list(self._marked_versions):
+            change = deploy.find_service_change(name)
+            if change is None or (change.diverged and deploy.origin.kind != "manual"):
+                continue
+            if version.is_same_as(get_version(self._state, change)):
+                self._marked_versions.remove((name, version))
+                self._decisive.add(deploy.id)
 
     def _return_to_release(
         self, deploy: Deploy, hold: SourceDeployHold, target: Release | None
@@ -463,6 +575,7 @@ class _Replay:
         self._unmark_versions(deploy)
         live = self._releases[self._live]
         kept = () if deploy.secret_versions else live.kept_secrets or live.secrets
+        self._rolled_back_services = {}
         self._live = target.id if target else ""
         self._services = target.services if target else {}
         # Before format 10, a rollback left the tasks as they were.
@@ -471,5 +584,46 @@ class _Replay:
         if target is not None:
             tasks |= {name: v for name, v in target.tasks.items() if name in restored}
             self._releases[target.id] = replace(
-                target, state="replaced", reason="", rolled_back_by="", kept_secrets=kept
+                target,
+                state="replaced",
+                reason="",
+                rolled_back_by="",
+                kept_secrets=kept,
+                is_discarded=False,
             )
+            # Before 0.13.0, a rollback to a commit dropped the hotfixes that the commit had kept.
+            dropped = [
+                name
+                for name, running in list_versions(self._state, deploy).items()
+                if (version := target.services.get(name) or target.tasks.get(name))
+                and version.overrides
+                and version.overrides.is_same_at_any_scale(running)
+                and not version.is_same_at_any_scale(running)
+            ]
+            self._discard_hotfixes(deploy, dropped)
+
+
+def _mark_as_reverted(release: Release, failed: Deploy) -> Release:
+    return replace(
+        release,
+        state="rolled_back",
+        reason=failed.failure.reason if failed.failure else "",
+        rolled_back_by=failed.reverted_by,
+        is_reverted=True,
+    )
+
+
+def _list_changed_names(deploy: Deploy) -> set[str]:
+    return {name for name, change in list_changes(deploy).items() if change.action != "unchanged"}
+
+
+def _without_hotfixes(
+    versions: Mapping[str, WorkloadVersion], name: str, ids: Sequence[str]
+) -> Mapping[str, WorkloadVersion]:
+    """Return `versions` with a workload's committed version in place of one of these hotfixes."""
+    if name not in versions or versions[name].release not in ids:
+        return versions
+    result = dict(versions)
+    if committed := result.pop(name).overrides:
+        result[name] = committed
+    return result

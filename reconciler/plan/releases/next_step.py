@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Service, Source
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import ManualRollback, find_release_history
 from reconciler.plan.releases.running import find_service_difference
+from reconciler.plan.releases.versions import list_versions
 
 MAX_SUGGESTED_COMMAND_CHARS = 300
 _AGE_UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"))
@@ -56,20 +57,28 @@ def describe_undone_rollback(state: State, source: str, rollback: Deploy) -> str
         if deploy_number(deploy.id) < deploy_number(rollback.id)
     }
     live = find_release_history(replace(state, deploys=earlier), source).live if commit else None
+    running = live.commit[:7] if live else "the version that it replaced"
+    if live and live.base:
+        running = f"hotfix {live.id}"
     return (
         f"the rollback {f'to {commit[:7]}' if commit else f'of {names}'} failed and was undone: "
-        f"{live.commit[:7] if live else 'the version that it replaced'} is running again"
+        f"{running} is running again"
     )
 
 
 def is_head_rolled_back(state: State, source: Source) -> bool:
     """Return True if a held source's head, with its present settings, is what was rolled back."""
     history = find_release_history(state, source.name)
-    releases = [item.release for item in history.rollbacks_since_last_release]
-    releases += [item for item in history.releases.values() if item.state == "rolled_back"]
+    releases = [
+        item.release.base or item.release
+        for item in history.rollbacks_since_last_release
+        if not _undoes_only_hotfixes(state, item)
+    ]
+    releases += [item for item in history.commit_releases if item.state == "rolled_back"]
     at_head = [release for release in releases if release.commit == source.head]
     if not at_head:
-        replaced = source.hold.replaced if source.hold else ""
+        is_recorded = any(item.release.base for item in history.rollbacks_since_last_release)
+        replaced = source.hold.replaced if source.hold and not is_recorded else ""
         return bool(source.head) and source.head in (replaced, *source.quarantined)
     # Of the other settings, a release records nothing; a pending change of them is a new attempt.
     last = max(deploy_number(release.id) for release in at_head)
@@ -77,6 +86,19 @@ def is_head_rolled_back(state: State, source: Source) -> bool:
     return not (source.redeploy_index and source.redeploy_index > last) or any(
         release.variables == variables != (history.live.variables if history.live else None)
         for release in at_head
+    )
+
+
+def _undoes_only_hotfixes(state: State, rollback: ManualRollback) -> bool:
+    """Return True if a rollback from a hotfix has not gone back past the hotfix's commit."""
+    base, target = rollback.release.base, rollback.target
+    if base is None:
+        return False
+    if target is not None:
+        return (target.base or target).id == base.id
+    return all(
+        name in base.services and base.services[name].is_same_at_any_scale(version)
+        for name, version in list_versions(state, rollback.deploy).items()
     )
 
 
@@ -174,6 +196,14 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             f"{cause}push a fix and resume the source",
             f"mill deploy-show {undone.reverted_by}",
         )
+    last = history.rollbacks[-1].target if history.rollbacks else None
+    needs_fix = not is_new or is_head_rolled_back(state, source)
+    if last and needs_fix and (hotfixes := [n for n in hold.services if n in last.hotfixed]):
+        # A revert or a resume would deploy the version that needed the hotfix.
+        advice = (
+            f"push a fix that includes the hotfix of {', '.join(hotfixes)}, and resume the source"
+        )
+        return NextStep(situation, advice, f"mill git show {name}")
     if source.head and not is_head_rolled_back(state, source):
         advice = _advise_on_head(source, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
+from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
 from reconciler.language.spec import ServiceSpec
@@ -17,9 +18,9 @@ from reconciler.plan.releases.history import (
     Release,
     ReleaseHistory,
     find_release_history,
-    get_version,
 )
 from reconciler.plan.releases.running import is_revision_of_release
+from reconciler.plan.releases.versions import get_version
 from reconciler.plan.same_version import is_same_version
 
 MAX_LISTED_COMMITS = 5
@@ -57,13 +58,29 @@ def _has_failed(history: ReleaseHistory, release: Release) -> bool:
         for later in history.releases.values()
         if later.state == "rolled_back" and deploy_number(later.id) > deploy_number(release.id)
         # A commit that was only undone with another deploy's watch has not failed itself.
-        if later.deploy.reverted_by or not later.is_reverted
+        if later.deploy.reverted_by or not (later.is_reverted or later.is_discarded)
     ]
-    return any(deploy_number(by) > since and _is_same(failed, release) for by, failed in failures)
+    return any(
+        deploy_number(by) > since
+        and (_is_same(failed, release) or _has_same_hotfix(release, failed))
+        for by, failed in failures
+    )
 
 
 def _is_same(release: Release, earlier: Release) -> bool:
     return not release.differs_from_earlier(earlier)
+
+
+def _has_same_hotfix(release: Release, other: Release) -> bool:
+    """Return True if `other` is a hotfix that also runs in `release`, perhaps on another commit."""
+    if other.base is None or deploy_number(other.id) < deploy_number(release.id):
+        return False
+    hotfixes = {name: v for name, v in release.workloads.items() if v.hotfixes}
+    return all(
+        name in hotfixes and hotfixes[name].is_same_as(version)
+        for name, version in other.workloads.items()
+        if version.release == other.id
+    )
 
 
 def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list[str]:
@@ -76,10 +93,16 @@ def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list
 
 
 def find_source_rollback_target(
-    state: State, source: str, to: str = "", *, keeps_secrets: bool = False
+    state: State,
+    source: str,
+    to: str = "",
+    *,
+    keeps_secrets: bool = False,
+    is_allowed: Callable[[Release], bool] = bool,
 ) -> Release:
     """Return the release that `to` names by its id or commit, or by default the previous good one.
-    With `keeps_secrets`, that skips the releases which differ only in secrets.
+    With `keeps_secrets`, that skips the releases which differ only in secrets. It also skips those
+    that the user may not deploy, according to `is_allowed`.
 
     Raises NotFound or Unprocessable for a wrong `to`, and Conflict if there is no earlier release.
     """
@@ -92,7 +115,7 @@ def find_source_rollback_target(
         else "use git revert and push, or mill rollback SERVICE"
     )
     if not to:
-        for target in list_earlier_good_releases(history):
+        for target in filter(is_allowed, list_earlier_good_releases(history)):
             if not keeps_secrets or (
                 history.live and history.live.has_other_workloads_than(target)
             ):
@@ -100,7 +123,11 @@ def find_source_rollback_target(
         if history.failed_rollbacks or any(r.state == "rolled_back" for r in releases):
             hint = f"a release that has failed or was rolled back needs --to; {hint}"
         raise Conflict(f"source {source} has no earlier commit to roll back to", hint=hint)
-    matches = [release for release in releases if release.id == to or release.commit.startswith(to)]
+    matches = [
+        release
+        for release in releases
+        if release.id == to or (not release.base and release.commit.startswith(to))
+    ]
     if len({release.commit for release in matches}) > 1:
         raise Unprocessable(
             f"cannot roll back: the abbreviated git commit {to} is ambiguous",
@@ -124,6 +151,28 @@ def check_live_release(state: State, source: str, expected: str, operation: str)
         )
 
 
+def check_rollback_not_overtaken(
+    arrival: State, state: State, *, source: str = "", services: Collection[str] = ()
+) -> None:
+    """Raise Conflict if the source or one of the services was rolled back by a deploy that had not
+    finished in the state `arrival`. Going back once more is not what the user has asked for.
+    """
+    for deploy in state.deploys.values():
+        known = arrival.deploys.get(deploy.id)
+        is_rollback = deploy.committed and deploy.origin.kind in ("rollback", "watch")
+        if not is_rollback or (known and known.is_finished):
+            continue
+        if source in list_sources_of_deploy(deploy) or any(
+            map(deploy.find_service_change, services)
+        ):
+            user = "mill" if deploy.reverts else deploy.origin.author or deploy.origin.token
+            raise Conflict(
+                f"cannot roll back {source or ', '.join(services)}: it was already rolled back by "
+                f"{user or 'another user'} in deploy {deploy.id}, while this request waited",
+                hint=f"to go back further, use --to; see: mill deploy-show {deploy.id}",
+            )
+
+
 def find_origin_of_automatic_rollback(state: State, failed: Deploy) -> DeployTrigger | None:
     """Return the origin to record for the deploy that reverts `failed`: the commit that runs again.
 
@@ -139,7 +188,7 @@ def find_origin_of_automatic_rollback(state: State, failed: Deploy) -> DeployTri
         for deploy in state.deploys.values()
         if deploy_number(deploy.id) < deploy_number(failed.id)
     }
-    previous = find_release_history(replace(state, deploys=deploys), source).live
+    previous = find_release_history(replace(state, deploys=deploys), source).live_commit_release
     if previous is None:
         return None
     return DeployTrigger(
@@ -227,16 +276,22 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
 
 
 def _is_revision_marked(state: State, service: Service, revision: Revision) -> bool:
-    """Return True if a user's rollback went back past a revision, or failed to return to it."""
+    """Return True if a user has discarded a revision, gone back past it, or failed to return."""
     history = find_release_history(state, service.owner)
-    if revision.number == service.live or not (history.rollbacks or history.failed_rollbacks):
+    has_discards = any(release.is_discarded for release in history.releases.values())
+    if revision.number == service.live or not (
+        history.rollbacks or history.failed_rollbacks or has_discards
+    ):
         return False
     releases = [
         release
         for release in reversed(history.releases.values())
         if not release.is_reverted
-        and is_revision_of_release(state, service.name, revision, release)
+        and is_revision_of_release(state, service.name, revision, release, with_hotfixes=True)
     ]
+    if releases and (newest := releases[0].services[service.name]).hotfixes:
+        # Only the last time that this hotfix was deployed counts.
+        releases = [r for r in releases if r.services[service.name].release == newest.release]
     return history.is_version_marked(service.name, get_version(state, revision)) or (
         bool(releases) and all(_has_failed(history, release) for release in releases)
     )

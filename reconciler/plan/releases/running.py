@@ -10,7 +10,8 @@ import msgspec
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
-from reconciler.plan.releases.history import Release, find_release_history, get_version
+from reconciler.plan.releases.history import Release, find_release_history
+from reconciler.plan.releases.versions import WorkloadVersion, get_version
 
 DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]
 
@@ -56,16 +57,17 @@ def find_release_of_revision(state: State, service: Service, revision: Revision)
     A restart, a scaling and a rollback run the version of a commit too.
     """
     history = find_release_history(state, service.owner)
-    own = history.releases.get(revision.deploy)
+    own, commits = history.releases.get(revision.deploy), history.commit_releases
     candidates = [
-        history.live if revision.number == service.live else None,
-        own,
-        *(r for r in reversed(history.releases.values()) if r.state != "rolled_back"),
-        *(r for r in reversed(history.releases.values()) if r.state == "rolled_back"),
+        history.live_commit_release if revision.number == service.live else None,
+        own and (own.base or own),
+        *(r for r in reversed(commits) if r.state != "rolled_back"),
+        *(r for r in reversed(commits) if r.state == "rolled_back"),
     ]
     for release in candidates:
         if release is not None and is_revision_of_release(state, service.name, revision, release):
-            first = history.releases[release.services[service.name].release]
+            version = release.services[service.name]
+            first = history.releases[(version.committed or version).release]
             # Only a hotfix outlives a change of its secrets without a new version.
             is_same = is_revision_of_release(state, service.name, revision, first)
             return first if is_same else release
@@ -84,11 +86,15 @@ def _find_release_of_previous_owner(
     return None
 
 
-def is_revision_of_release(state: State, name: str, revision: Revision, release: Release) -> bool:
-    """Return True if a revision has the release's version and declared secrets, whatever its
-    number of replicas.
+def is_revision_of_release(
+    state: State, name: str, revision: Revision, release: Release, *, with_hotfixes: bool = False
+) -> bool:
+    """Return True if a revision has the release's committed version and declared secrets, whatever
+    its number of replicas. `with_hotfixes` compares it with the version that ran instead.
     """
     version = release.services.get(name)
+    if version is not None and not with_hotfixes:
+        version = version.committed
     if version is None or version.digest != revision.digest:
         return False
     if _has_other_secrets(revision, release):
@@ -157,8 +163,9 @@ def find_service_difference(state: State, service: Service) -> Difference | None
             is_live = is_revision_of_release(state, name, live, history.live)
             return None if is_live else Difference(name, "commit")
         version = history.services.get(name)
-        if version and history.live and history.releases[version.release].is_reverted:
-            is_newer = deploy_number(version.release) > deploy_number(history.live.id)
+        commit = history.live_commit_release
+        if version and commit and history.releases[version.release].is_reverted:
+            is_newer = deploy_number(version.release) > deploy_number(commit.id)
             return Difference(name, "commit") if is_newer else None
         return None
     deploys = list(_list_manual_changes(state, service))
@@ -198,11 +205,11 @@ def _list_manual_changes(state: State, service: Service) -> Iterator[Deploy]:
 
 
 def list_workloads_running_release(state: State, source: Source) -> list[str]:
-    """Return the sorted names of the services and tasks that run the source's live release."""
+    """Return the sorted names of the services and tasks that run the source's live commit."""
     history = find_release_history(state, source.name)
 
     def runs_release(service: Service) -> bool:
-        difference, live = find_service_difference(state, service), history.live
+        difference, live = find_service_difference(state, service), history.live_commit_release
         if difference is None or difference.kind == "scale":
             return True
         revision = service.find_revision(service.live)
@@ -212,6 +219,7 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
 
     def runs_task(name: str) -> bool:
         task, version = state.tasks[name], history.live.tasks.get(name) if history.live else None
+        version = version and version.committed
         if version is None:
             return not task.diverged and task.deploy not in history.releases
         return version.is_same_as(get_version(state, task))
@@ -224,3 +232,31 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
         ]
         + [name for name, t in state.tasks.items() if t.owner == source.name and runs_task(name)]
     )
+
+
+def list_running_hotfixes(state: State, source: str) -> list[Release]:
+    """Return the hotfixes of which a source still runs any part, oldest first."""
+    ids = {version.release for version in _find_running_hotfix_versions(state, source).values()}
+    return [r for r in find_release_history(state, source).releases.values() if r.id in ids]
+
+
+def list_workloads_of_same_hotfix(state: State, source: str, name: str) -> list[str]:
+    """Return `name`, and the other workloads that still run a part of its hotfixes, sorted."""
+    versions = _find_running_hotfix_versions(state, source)
+    ids = versions[name].hotfixes if name in versions else ()
+    return sorted({name, *(other for other, item in versions.items() if item.release in ids)})
+
+
+def _find_running_hotfix_versions(state: State, source: str) -> dict[str, WorkloadVersion]:
+    live = find_release_history(state, source).live
+    if live is None:
+        return {}
+    return {
+        name: version
+        for name, version in live.workloads.items()
+        if version.hotfixes
+        and (workload := state.services.get(name) or state.tasks.get(name))
+        and workload.diverged
+        and (running := state.live_revision(name) or state.tasks.get(name))
+        and version.is_same_at_any_scale(get_version(state, running))
+    }

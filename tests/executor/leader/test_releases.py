@@ -325,3 +325,51 @@ async def test_commands_stay_readable_for_older_nodes(shop: Shop):
     await shop.forget_old_history()
     assert min_data_format_version_for(rollback.start).format <= 7
     assert shop.state.format <= 7
+
+
+async def test_version_that_failed_its_deploy_stays_out_after_a_trim(shop: Shop):
+    await shop.release(1)
+    shop.fail(await shop.start(app(2), FILES[FIRST]))
+    await shop.forget_old_history()
+    with pytest.raises(VersionAlreadyRolledBackError):
+        await shop.release(2)
+
+
+async def test_failed_secret_stays_out_if_its_commit_also_adopted_a_hotfix(shop: Shop):
+    await shop.release(1)
+    await shop.harness.deploy(service_manifest("worker", extra='user = "2"'))
+    shop.fail(await shop.start(app(1, worker=2), FILES[SECOND]))
+    with pytest.raises(VersionAlreadyRolledBackError, match="value of secret"):
+        await shop.release(2, SECOND, worker=2)
+
+
+@pytest.mark.parametrize(("data_format", "user"), [(12, 1), (13, 2)])
+async def test_rollback_skips_a_discarded_hotfix(shop: Shop, data_format: int, user: int):
+    """Only format 13 can tell a discard from a commit that also changes the service."""
+    set_format(shop.harness, data_format)
+    await shop.release(1, worker=9)
+    await shop.release(1)
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
+    discard = await shop.push(app(1, worker=user), FILES[FIRST], discards=("worker",))
+    assert min_data_format_version_for(discard.start).format <= data_format
+    await shop.roll_back()
+    assert shop.state.live_spec("worker").user == ("9" if user == 1 else "1")
+
+
+async def test_hold_of_an_earlier_version_that_dropped_a_kept_hotfix_keeps_its_state(shop: Shop):
+    """0.12.0 returned to a commit without the hotfix that the commit had kept."""
+    set_format(shop.harness, 12)
+    first = await shop.release(1)
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
+    second = await shop.release(2)
+    await shop.release(3)
+    commits = {key: item for key, item in shop.state.deploys.items() if item.origin.kind == "git"}
+    state, shop.harness.cluster.state = shop.state, replace(shop.state, deploys=commits)
+    await shop.roll_back()
+    shop.harness.cluster.state = replace(shop.state, deploys=state.deploys | shop.state.deploys)
+    set_format(shop.harness, 13)
+    history = find_release_history(shop.state, "shop")
+    assert (history.live.commit, history.live.hotfixed) == (second, [])
+    assert shop.state.sources["shop"].hold.commit == second
+    await shop.roll_back()
+    assert (shop.label(), shop.state.live_spec("worker").user) == (first, "1")

@@ -213,7 +213,7 @@ def _find_refusal(
 def _warn_about_undeclared_variables(before: State, after: State) -> Iterator[str]:
     """Yield a warning for each source that gets a variable which its running commit rejects."""
     for name in sorted(before.sources.keys() & after.sources.keys()):
-        old, live = before.sources[name], find_release_history(before, name).live
+        old, live = before.sources[name], find_release_history(before, name).live_commit_release
         added = dict(after.sources[name].variables).keys() - dict(old.variables).keys()
         declared = live.deploy.inputs.declared_variables if live and live.deploy.inputs else None
         unknown = sorted(added - {*(declared or ()), *PREVIEW_VARIABLES, *GIT_PLACEHOLDERS})

@@ -33,7 +33,7 @@ from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.change_history import list_cluster_changes
-from reconciler.plan.releases.history import get_version
+from reconciler.plan.releases.versions import get_version
 
 DEFAULT_CHANGES = 50
 COMMIT_READ_TIMEOUT_S = 10.0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from reconciler.api.calls import hotfixes as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
@@ -15,7 +17,7 @@ from reconciler.fsm.state_records import FieldChange, Service, Task
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
-from reconciler.plan.releases.running import find_service_difference
+from reconciler.plan.releases.running import find_service_difference, list_workloads_of_same_hotfix
 from reconciler.util.containment import map_contained
 
 
@@ -36,7 +38,7 @@ async def list_hotfixes(ctx: RequestContext, _call: calls.ListHotfixes) -> Hotfi
 
 
 async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> DeletedResourceResponse:
-    """Redeploy one service or task from its git source, discarding its hotfix (manual change)."""
+    """Discard a workload's hotfix, and redeploy everything that it changed from the git source."""
     name = call.service
     service = ctx.local_cluster_state.services.get(name) or ctx.local_cluster_state.tasks.get(name)
     if service is None:
@@ -45,8 +47,14 @@ async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> Dele
         raise Conflict(f"{name} has no hotfix", hint="list them with: mill hotfix list")
     source = ctx.local_cluster_state.sources.get(service.owner)
     check_token_may_redeploy(ctx.token, source, f"discard the hotfix of {name}")
-    await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=(name,)))
-    return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
+    names = list_workloads_of_same_hotfix(ctx.local_cluster_state, service.owner, name)
+    await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=tuple(names)))
+    others = ", ".join(other for other in names if other != name)
+    return DeletedResourceResponse(
+        index=ctx.local_cluster_state.index,
+        name=name,
+        warnings=(f"the same hotfix is also discarded for {others}",) if others else UNSET,
+    )
 
 
 def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:

@@ -40,7 +40,7 @@ from reconciler.plan.pipelines import (
 )
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import find_branch_head, find_undone_hold
-from reconciler.plan.releases.running import list_differences_from_git
+from reconciler.plan.releases.running import list_differences_from_git, list_running_hotfixes
 from reconciler.plan.releases.status import find_live_commit, find_source_status
 from reconciler.plan.releases.watch_results import find_watches_of_commits
 
@@ -102,6 +102,7 @@ class PipelineRowBuilder:
             gates=_list_gates(source, waiting or None),
             rolled_back=tuple(c for c in candidates if is_commit_rolled_back(state, source, c)),
             release=build_release_row(live) if live else UNSET,
+            hotfixes=tuple(map(build_release_row, list_running_hotfixes(state, name))),
             watch=build_watch_result_row(watch.deploy, watch.services) if watch else UNSET,
             waiting=PipelineCommitRow(
                 commit=waiting.commit, subject=waiting.subject, author=waiting.author
@@ -123,7 +124,7 @@ class PipelineRowBuilder:
         if not commit:
             return None
         for source in stages:
-            for release in find_release_history(self._state, source.name).releases.values():
+            for release in find_release_history(self._state, source.name).commit_releases:
                 if release.commit == commit:
                     row = build_release_row(release)
                     return PipelineCommitRow(commit=commit, subject=row.subject, author=row.author)
@@ -145,6 +146,10 @@ class PipelineRowBuilder:
         state = self._state
         if hold := source.hold:
             undone = find_undone_hold(state, source)
+            history = find_release_history(state, source.name)
+            rollbacks = history.failed_rollbacks if undone else history.rollbacks
+            old = next((item.release for item in reversed(rollbacks) if item.deploy.hold), None)
+            new = history.releases.get(hold.release)
             return StageRollbackRow(
                 is_automatic=False,
                 by=hold.by,
@@ -152,11 +157,13 @@ class PipelineRowBuilder:
                 reason=hold.reason,
                 replaced=self._describe_commit(hold.replaced, stages),
                 to=hold.commit,
+                replaced_hotfix=old.id if old and old.base else "",
+                to_hotfix=new.id if new and new.base else "",
                 services=() if hold.commit else hold.services,
                 undone_by=undone.reverted_by if undone else "",
             )
         status, live = find_source_status(state, source), find_live_commit(state, source)
-        releases = find_release_history(state, source.name).releases.values()
+        releases = find_release_history(state, source.name).commit_releases
         release = next((item for item in reversed(releases) if item.commit == source.head), None)
         if status.status != "failing" or release is None or not release.is_reverted:
             return UNSET

@@ -11,11 +11,15 @@ from reconciler.plan.releases.history import Release
 
 def build_release_row(release: Release) -> ReleaseRow:
     origin, variables = release.deploy.origin, release.variables
+    hotfix = tuple(
+        name for name in release.hotfixed if release.workloads[name].release == release.id
+    )
     return ReleaseRow(
         id=release.id,
         commit=release.commit,
-        subject=origin.subject,
-        author=origin.author,
+        subject=f"with a hotfix of {', '.join(hotfix)}" if hotfix else origin.subject,
+        hotfix=hotfix or UNSET,
+        author=origin.author or origin.token,
         at=responses.format_rfc3339(release.deploy.started_ms),
         state=release.state,
         secrets={pin.name: pin.version for pin in release.secrets},

@@ -61,7 +61,8 @@ from reconciler.plan.releases.status import (
     find_live_commit,
     list_source_conditions,
 )
-from reconciler.plan.releases.watch_results import CommitWatch, find_watches_of_commits
+from reconciler.plan.releases.watch_results import find_watches_of_commits
+from reconciler.plan.releases.watch_tracker import CommitWatch
 
 
 def build_source_row(source: Source, state: State, backend: ApiServerDependencies) -> SourceRow:

@@ -383,7 +383,7 @@ class _DeclaredSecretsPlanner:
         secret, path = self._state.secrets.get(name), declaration.sops_file
         if secret is None:
             return
-        live = find_release_history(self._state, secret.source).live
+        live = find_release_history(self._state, secret.source).live_commit_release
         inputs = live.deploy.inputs if live else None
         deployed = dict(inputs.secret_entries).get(name) if inputs else None
         if live is None or deployed is None:

@@ -14,7 +14,7 @@ from reconciler.executor.leader.admission.authorization import (
 )
 from reconciler.executor.leader.admission.git_commit_safety_checks import record_spec_hash_from_git
 from reconciler.executor.leader.admission.stage_types import PlannedDeploy
-from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, MAX_KEY_CHARS
+from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, MAX_KEY_CHARS, DeployRequest
 from reconciler.fsm.apply_deploys import CONCURRENT_DEPLOYS_FORMAT, RETAINED_REVISIONS
 from reconciler.fsm.apply_helpers import add_running_deploy
 from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
@@ -23,10 +23,13 @@ from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange
+from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_canonical_spec
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.first_starts import get_health_deadline_ms
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.history import HOTFIX_RELEASES_FORMAT
 from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
@@ -150,6 +153,8 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         start = replace(
             start, spares=_unaffected_watched_deploys(state, start, deploy_claims, specs_by_hash)
         )
+    if manifest is not None and state.all_nodes_support_format(HOTFIX_RELEASES_FORMAT):
+        start = _with_hotfix_records(start, manifest.request, state)
     size_bytes = len(
         encode_log_entry(LogEntry(_MAX_TIMESTAMP_MS, replace(start, key=_LONGEST_IDEMPOTENCY_KEY)))
     )
@@ -166,6 +171,21 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         *_bind_secret_commands(specs_by_hash.values(), state),
     )
     return AdmittedDeploy(start, stores, plan.view, deploy_claims, unbuilt)
+
+
+def _with_hotfix_records(start: StartDeploy, request: DeployRequest, state: State) -> StartDeploy:
+    """Add the task versions that a hotfix must keep, or the hotfixes that a commit discards."""
+    if start.origin.kind == "manual":
+        owners = sorted({change.owner for change in start.tasks} & state.sources.keys())
+        kept = tuple((owner, list_task_versions_to_keep(state, owner)) for owner in owners)
+        return replace(start, kept_tasks_by_source=kept)
+    source = state.sources.get(start.origin.source)
+    if source is None or start.inputs is None:
+        return start
+    names = set(request.discards) - set(list_rollbacks_replaced_by_next_commit(source))
+    if request.discard_hotfix:
+        names = set(list_workloads_with_hotfix(state, source.name))
+    return replace(start, inputs=replace(start.inputs, discarded=tuple(sorted(names))))
 
 
 def _unaffected_watched_deploys(

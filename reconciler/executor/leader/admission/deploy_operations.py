@@ -29,6 +29,7 @@ from reconciler.executor.leader.admission.preview_removal import (
     evict_preview,
 )
 from reconciler.executor.leader.admission.read_stage import find_previews_to_evict, parse_manifest
+from reconciler.executor.leader.admission.rollbacks import check_request_not_overtaken
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
@@ -331,9 +332,14 @@ class DeployOperations(msgspec.Struct, frozen=True):
 
         Cancellation is safe: the request leaves the queue and nothing is partly written.
         """
+        arrival = self.ledger.state
 
         async def admit(state: State) -> AdmittedDeploy:
-            return await self.admission.admit(state, request, build.digests if build else {})
+            check_request_not_overtaken(request, arrival, state)
+            admitted = await self.admission.admit(state, request, build.digests if build else {})
+            # Admission may have planned with a newer state.
+            check_request_not_overtaken(request, arrival, self.ledger.state)
+            return admitted
 
         is_preemptible = isinstance(request, DeployRequest) and is_preview(
             self.ledger.state, request.owner

@@ -18,13 +18,13 @@ from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
-from reconciler.plan.releases.history import WorkloadVersion, get_version
 from reconciler.plan.releases.next_step import find_undone_hold, hint_for_held_source
 from reconciler.plan.releases.rolled_back import (
     RolledBackPart,
     list_failed_versions,
     list_rolled_back_parts,
 )
+from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.tasks import TaskDiff
 
 # Changes that a commit may make only with a user's confirmation.

@@ -59,7 +59,7 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
     else:
         return ()
     specs = [item.spec for item in iter_running_workloads(state) if item.owner == source.name]
-    live = find_release_history(state, source.name).live
+    live = find_release_history(state, source.name).live_commit_release
     warnings = (
         *(live.deploy.warnings if live else ()),
         *_build_detector(state, own_domain, ()).describe_remaining_hosts(specs),

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.admission.change_requests import (
+    AnyDeployRequest,
     RollbackRequest,
     SourceRollbackRequest,
 )
-from reconciler.executor.leader.admission.source_protection import keep_running_secrets
+from reconciler.executor.leader.admission.source_protection import (
+    can_restore_hotfixes,
+    keep_running_secrets,
+)
 from reconciler.executor.leader.admission.stage_types import DeployIntent
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
@@ -26,7 +32,9 @@ from reconciler.plan.diff import DesiredService, latest_secret_versions
 from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
 from reconciler.plan.releases.rollback_targets import (
     check_live_release,
+    check_rollback_not_overtaken,
     find_service_rollback_target,
+    find_source_rollback_target,
 )
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.releases.status import find_live_commit
@@ -130,11 +138,18 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     if source is None:
         raise NotFound(f"source {name} not found", hint="list them with: mill git list")
     check_live_release(state, name, request.expected_release, f"cannot roll back {name}")
-    rollback_plan = plan_commit_rollback(
-        state, source, request.commit, keeps_secrets=request.keep_secrets
+    find_target = partial(
+        find_source_rollback_target, state, name, request.commit, keeps_secrets=request.keep_secrets
     )
-    release, history = rollback_plan.target, find_release_history(state, name)
-    is_newest = release.id == next(reversed(history.releases))
+    release = find_target(is_allowed=partial(can_restore_hotfixes, state, request.origin, name))
+    skipped = []
+    if (previous := find_target()).id != release.id:
+        skipped.append(f"{previous.description} is skipped: only an admin may restore its hotfix")
+    rollback_plan = plan_commit_rollback(state, source, release)
+    history = find_release_history(state, name)
+    live = history.live
+    only_undoes_hotfix = bool(live and live.base and live.base.id == (release.base or release).id)
+    is_newest = release.id == history.commit_releases[-1].id and not only_undoes_hotfix
     if source.hold is not None and release.commit == source.head and is_newest:
         raise Conflict(
             f"cannot roll back to the newest commit: {source.head[:7]} is the head of "
@@ -143,10 +158,14 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         )
     for service, revision in rollback_plan.revisions.items():
         _check_pinned_secrets_exist(service, revision, state, versions=False)
-    target = describe_commit(release.deploy.origin)
-    if history.live and history.live.commit == release.commit and history.live != release:
+    target = release.description
+    if live and live.commit == release.commit and live.id != release.id and not only_undoes_hotfix:
         target += f" with its earlier settings (release {release.id})"
-    secrets = plan_secret_rollback(state, name, () if request.keep_secrets else release.secrets)
+    # A hotfix changes no secret, so undoing it keeps those that an earlier rollback has kept.
+    keeps_secrets = request.keep_secrets or (
+        only_undoes_hotfix and live is not None and live.secrets != release.secrets
+    )
+    secrets = plan_secret_rollback(state, name, () if keeps_secrets else release.secrets)
     restored_state = state_with_secret_changes(state, secrets.changes)
     origin = replace(request.origin, subject=f"{name} back to {target}")
     intent = DeployIntent(
@@ -177,11 +196,22 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         ),
         warnings=(
             f"rolling {name} back to {target}",
+            *skipped,
             *rollback_plan.warnings,
-            _format_hold_notice(name),
+            f"after this rollback, source {name} is held until you resume it"
+            if only_undoes_hotfix or release.base
+            else _format_hold_notice(name),
         ),
     )
     return keep_running_secrets(state, intent)
+
+
+def check_request_not_overtaken(request: AnyDeployRequest, arrival: State, state: State) -> None:
+    """Raise Conflict for a rollback without a named target if another one has overtaken it."""
+    if isinstance(request, SourceRollbackRequest) and not request.commit:
+        check_rollback_not_overtaken(arrival, state, source=request.name)
+    elif isinstance(request, RollbackRequest) and request.to is None:
+        check_rollback_not_overtaken(arrival, state, services=(request.name, *request.also))
 
 
 def require_live_service(state: State, name: str) -> tuple[Service, Revision, ServiceSpec]:

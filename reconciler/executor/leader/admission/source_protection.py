@@ -28,11 +28,12 @@ from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff, latest_secret_versions
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.commit_deploys import list_removed_services
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rollback_targets import list_good_revisions
 from reconciler.plan.releases.rolled_back import find_rolled_back_secrets
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.releases.versions import get_version
 from reconciler.plan.same_version import is_same_version, without_build_inputs
 
 GATES_FORMAT = 7
@@ -140,6 +141,12 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
                 hold.source,
                 "choose another commit with --to, or push a fix",
             )
+        if not can_restore_hotfixes(state, planned.intent.origin, hold.source, release):
+            raise SourceProtectedError(
+                "return to a hotfix that no current admin has deployed",
+                hold.source,
+                "choose another commit with --to, or push a fix",
+            )
     for diff in planned.plan.diffs:
         if diff.owner not in protected or diff.action not in ("create", "update"):
             continue
@@ -159,6 +166,23 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
                 diff.owner,
                 "ask an admin to roll back, or revert the commit",
             )
+
+
+def can_restore_hotfixes(
+    state: State, origin: DeployTrigger, source: str, release: Release
+) -> bool:
+    """Return False if a user may not return to a release, because that would start a hotfix in a
+    protected source without any admin's decision.
+    """
+    if not is_protected(state.sources.get(source)) or is_started_by_admin(state, origin):
+        return True
+    for name, version in release.workloads.items():
+        running = state.live_revision(name) or state.tasks.get(name)
+        if not version.hotfixes or (running and version.is_same_as(get_version(state, running))):
+            continue
+        if not is_started_by_admin(state, state.deploys[version.release].origin):
+            return False
+    return True
 
 
 def _iter_used_pins(state: State, name: str) -> Iterator[PinnedSecretVersion]:

@@ -104,7 +104,7 @@ class StageTrafficRecorder:
         allocs = _list_routed_allocs(state, stage)
         counts = await self._collect(state, allocs)
         state = self._ledger.state
-        live = find_release_history(state, stage).live
+        live = find_release_history(state, stage).live_commit_release
         if live is None or live.id != release.id or not {name, stage} <= state.sources.keys():
             return  # some of these requests were for the next release
         differences = list_differences_from_git(state, state.sources[stage])
@@ -148,7 +148,7 @@ def _list_staged_releases(state: State) -> dict[str, Release]:
         name: release
         for name, source in state.sources.items()
         if source.gates and source.gates.after
-        if (release := find_release_history(state, source.gates.after).live)
+        if (release := find_release_history(state, source.gates.after).live_commit_release)
         if release.commit != find_live_commit(state, source)
         if state.all_nodes_support_format(STAGE_TRAFFIC_FORMAT)
     }
@@ -158,7 +158,7 @@ def _find_first_release_with_same_workloads(state: State, release: Release) -> R
     """Return the release whose requests count for `release`, which may have changed nothing."""
     first = release
     for earlier in reversed(
-        find_release_history(state, release.deploy.origin.source).releases.values()
+        find_release_history(state, release.deploy.origin.source).commit_releases
     ):
         if deploy_number(earlier.id) < deploy_number(first.id):
             if first.deploy.changes or first.deploy.tasks or earlier.state == "rolled_back":

@@ -223,6 +223,8 @@ async def plan_source_rollback(
             strategy=STRATEGIES.get(call.strategy),
         ),
     )
+    if admitted.start.hold:  # the target may depend on the caller's rights
+        to = admitted.start.hold.release or to
     target, live = (
         find_source_rollback_target(state, name, to, keeps_secrets=call.keep_secrets),
         find_release_history(state, name).live,

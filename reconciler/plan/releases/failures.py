@@ -1,0 +1,161 @@
+"""Track the versions and secret values that have failed, as part of the replay in `history`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    Deploy,
+    PinnedSecretVersion,
+    Revision,
+    ServiceChange,
+    TaskChange,
+)
+from reconciler.plan.releases.versions import (
+    WorkloadVersion,
+    get_version,
+    list_changes,
+    list_versions,
+)
+
+
+class FailedVersion(msgspec.Struct, frozen=True):
+    """A version of the service or task `name`, and the deploy that failed with it."""
+
+    name: str
+    version: WorkloadVersion
+    deploy: Deploy
+
+    def is_repeated_by(self, name: str, version: WorkloadVersion) -> bool:
+        """Return True if deploying `version` would repeat this failure.
+
+        Before the switch, a setting such as `strategy` or `depends_on` may have been the cause.
+        """
+        return name == self.name and (
+            self.version.is_same_as(version)
+            if self.deploy.reverted_by
+            else self.version.has_same_settings(version)
+        )
+
+
+class RolledBackSecret(msgspec.Struct, frozen=True):
+    """The rollback of a secret version. `commit` is set if a user rolled it back, and `services`
+    if the version is still the current one and only these services went back.
+    """
+
+    deploy: Deploy
+    commit: str = ""
+    services: frozenset[str] = frozenset()
+
+
+class FailureTracker:
+    """The versions and secret values of a source that have failed, and have not succeeded since.
+
+    A value is blamed only if nothing else was rolled back with it: keys are rotated because the old
+    one is revoked. The first value of a secret does not count: there is no better one to keep.
+    """
+
+    def __init__(self, state: State) -> None:
+        self.versions: list[FailedVersion] = []
+        self.secrets: dict[PinnedSecretVersion, RolledBackSecret] = {}
+        self._state = state
+        self._last_changes: dict[str, ServiceChange | TaskChange] = {}
+
+    def add_commit(self, deploy: Deploy) -> None:
+        """Record a commit's failure, unless it was cancelled or had an external cause."""
+        failure = deploy.failure
+        if (
+            not deploy.is_finished
+            or failure is None
+            or failure.has_external_cause
+            or failure.cancelled
+        ):
+            return
+        versions, culprit = list_versions(self._state, deploy), failure.service
+        changed = self._list_changed_workloads(deploy) if deploy.secrets else ()
+        if changed and culprit not in changed:
+            # The failed service only restarted for a secret, so blame the changed workloads.
+            versions = {name: versions[name] for name in changed if name in versions}
+        elif culprit:
+            versions = {culprit: versions[culprit]} if culprit in versions else {}
+        self.versions += [FailedVersion(name, item, deploy) for name, item in versions.items()]
+        if not changed:
+            self.secrets |= dict.fromkeys(_list_rotations(deploy), RolledBackSecret(deploy))
+
+    def add_rollback(
+        self, deploy: Deploy, commit: str, pins: Iterable[PinnedSecretVersion]
+    ) -> None:
+        """Record a user's rollback away from a commit with the secret versions `pins`."""
+        if self._list_changed_workloads(deploy):
+            return
+        replaced = {pin.name for pin in _list_rotations(deploy)}
+        for pin in pins:
+            services = frozenset(
+                change.service
+                for change in deploy.changes
+                if any(other.name == pin.name and other != pin for other in change.secrets)
+            )
+            if pin.name in replaced:
+                self.secrets[pin] = RolledBackSecret(deploy, commit)
+            elif services:
+                self.secrets[pin] = RolledBackSecret(deploy, commit, services)
+
+    def add_success(self, deploy: Deploy) -> bool:
+        """Forget the failures that a successful deploy overrules, and return True if it has any."""
+        count = len(self.versions) + len(self.secrets)
+        self._last_changes |= list_changes(deploy)
+        if self.versions and deploy.outcome == "deployed":
+            versions = list_versions(self._state, deploy)
+            self.versions = [
+                failed
+                for failed in self.versions
+                if failed.name not in versions
+                or not failed.is_repeated_by(failed.name, versions[failed.name])
+                # A deploy during the watch has not shown that the version works.
+                or deploy_number(deploy.id) < deploy_number(failed.deploy.reverted_by)
+            ]
+        self.secrets = {
+            pin: item for pin, item in self.secrets.items() if not _overrules(deploy, pin, item)
+        }
+        return len(self.versions) + len(self.secrets) < count
+
+    def _list_changed_workloads(self, deploy: Deploy) -> list[str]:
+        """Return the services and tasks that a deploy changed in more than their secrets."""
+        state = self._state
+        previous: dict[str, ServiceChange | TaskChange | Revision] = {**self._last_changes}
+        for change in deploy.changes:
+            service = state.services.get(change.service)
+            if revision := service and service.find_revision(change.from_revision):
+                previous[change.service] = revision
+        return [
+            name
+            for name, change in list_changes(deploy).items()
+            if change.action != "unchanged"
+            and not (
+                change.action == "update"
+                and name in previous
+                and get_version(state, change).is_same_as(get_version(state, previous[name]))
+            )
+        ]
+
+
+def _list_rotations(deploy: Deploy) -> list[PinnedSecretVersion]:
+    return [PinnedSecretVersion(c.name, c.version) for c in deploy.secrets if c.action == "update"]
+
+
+def _overrules(deploy: Deploy, pin: PinnedSecretVersion, item: RolledBackSecret) -> bool:
+    """Return True if a successful deploy ends the rollback of a secret's version."""
+    if deploy is item.deploy or deploy.origin.kind not in ("git", "rollback", "watch"):
+        return False
+    if pin in _list_rotations(deploy):
+        return True
+    # After a user's rollback, the branch has dropped the value. Committing it is a retry.
+    if deploy.origin.kind == "git" and item.commit and pin not in deploy.secret_versions:
+        return True
+    return not deploy.reverts and any(
+        change.service in item.services and pin in change.secrets for change in deploy.changes
+    )

@@ -1,0 +1,107 @@
+"""Compare the versions of services and tasks, and read them from deploys."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Revision, ServiceChange, Task, TaskChange
+from reconciler.language.spec import TaskSpec, Workload
+from reconciler.plan.same_version import hash_built_spec, is_same_version, is_same_version_and_scale
+
+
+class WorkloadVersion(msgspec.Struct, frozen=True):
+    """A version of a service or task. `spec` is None once it has been pruned.
+
+    In a release, `release` is the id of the release that introduced the version, and `recorded_by`
+    that of the last one with a new spec for it. `was_running` means that it already ran when it
+    was introduced, as a hotfix or under another owner.
+
+    A hotfix's version has `hotfixes`: the ids of the hotfixes of this workload since its last
+    commit, oldest first. `overrides` is that commit's version, if it is still recorded.
+    """
+
+    spec_hash: str
+    digest: str
+    spec: Workload | None = None
+    built_spec_hash: str = ""
+    release: str = ""
+    recorded_by: str = ""
+    was_running: bool = False
+    hotfixes: tuple[str, ...] = ()
+    overrides: WorkloadVersion | None = None
+
+    @property
+    def committed(self) -> WorkloadVersion | None:
+        """The version according to git."""
+        return self.overrides if self.hotfixes else self
+
+    @property
+    def identity(self) -> tuple[str, str]:
+        return self.spec_hash, self.digest
+
+    @property
+    def runs_only_in_deploys(self) -> bool:
+        """Whether this is a task such as a migration, which has no effect between deploys."""
+        return isinstance(self.spec, TaskSpec) and bool(self.spec.run) and not self.spec.schedule
+
+    def has_same_settings(self, other: WorkloadVersion) -> bool:
+        """Return True if the images are the same, and the specs differ at most in build inputs."""
+        if self.digest != other.digest:
+            return False
+        if self.spec_hash == other.spec_hash:
+            return True
+        built = self.built_spec_hash or hash_built_spec(self.spec)
+        return bool(self.digest and built) and built == (
+            other.built_spec_hash or hash_built_spec(other.spec)
+        )
+
+    def is_same_as(self, other: WorkloadVersion) -> bool:
+        """Return True if replacing one with the other would change nothing that runs."""
+        return self.has_same_settings(other) or (
+            self.spec is not None
+            and other.spec is not None
+            and is_same_version_and_scale(self.spec, self.digest, other.spec, other.digest)
+        )
+
+    def is_same_at_any_scale(self, other: WorkloadVersion) -> bool:
+        """Return True if the two differ at most in their number of replicas."""
+        return self.has_same_settings(other) or (
+            self.spec is not None
+            and other.spec is not None
+            and is_same_version(self.spec, self.digest, other.spec, other.digest)
+        )
+
+
+def get_version(
+    state: State, record: ServiceChange | TaskChange | Revision | Task
+) -> WorkloadVersion:
+    """Return the version that a change deploys, or that a revision or a task runs."""
+    spec = state.specs.get(record.spec_hash) or state.task_specs.get(record.spec_hash)
+    built = record.built_spec_hash if isinstance(record, ServiceChange | TaskChange) else ""
+    return WorkloadVersion(record.spec_hash, record.digest, spec, built)
+
+
+class ChangeSet(Protocol):
+    """A deploy, or the plan of one."""
+
+    @property
+    def changes(self) -> tuple[ServiceChange, ...]: ...
+
+    @property
+    def tasks(self) -> tuple[TaskChange, ...]: ...
+
+
+def list_changes(deploy: ChangeSet) -> dict[str, ServiceChange | TaskChange]:
+    return {**{c.service: c for c in deploy.changes}, **{c.task: c for c in deploy.tasks}}
+
+
+def list_versions(state: State, deploy: ChangeSet) -> dict[str, WorkloadVersion]:
+    """Return the version of each service and task that a plan or deploy creates or updates."""
+    started = ("create", "update")
+    return {
+        **{c.service: get_version(state, c) for c in deploy.changes if c.action in started},
+        **{c.task: get_version(state, c) for c in deploy.tasks if c.action in started},
+    }
