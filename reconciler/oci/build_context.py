@@ -83,11 +83,11 @@ class DockerignoreMatcher:
             for line in patterns
         ]
         self._always_included = frozenset(always_included)
-        self._has_exceptions = any(not excludes for excludes, _ in self._rules)
+        self._exceptions = [
+            _normalize_pattern(line[1:].strip()) for line in patterns if line.startswith("!")
+        ]
         self.explicitly_included = frozenset(
-            _normalize_pattern(line[1:].strip())
-            for line in patterns
-            if line.startswith("!") and not _WILDCARD_RE.search(line)
+            pattern for pattern in self._exceptions if not _WILDCARD_RE.search(pattern)
         )
         """The paths that `!` rules without wildcards include again."""
 
@@ -109,10 +109,18 @@ class DockerignoreMatcher:
     def can_skip_directory(self, directory: str) -> bool:
         """Return True if everything inside `directory` is ignored."""
         return (
-            not self._has_exceptions
-            and self(directory)
+            self(directory)
+            and not any(_may_match_inside(pattern, directory) for pattern in self._exceptions)
             and not any(path.startswith(f"{directory}/") for path in self._always_included)
         )
+
+
+def _may_match_inside(pattern: str, directory: str) -> bool:
+    """Return False if a pattern certainly matches no path below `directory`."""
+    literal = _WILDCARD_RE.split(pattern, 1)[0]
+    # `**` and a character class can match a slash.
+    is_deeper = "**" in pattern or "[" in pattern or pattern.count("/") > directory.count("/")
+    return is_deeper and literal.startswith(f"{directory}/"[: len(literal)])
 
 
 def is_outside_context(path: str) -> bool:
