@@ -183,7 +183,21 @@ def normalize_private_key(text: str) -> str:
             "the type of the source's private key is not supported: expected Ed25519, RSA or ECDSA",
             hint="omit --secret-ref to generate a key pair for the source",
         )
-    return _serialize_openssh(key)
+    return _clear_check_numbers(_serialize_openssh(key))
+
+
+def _clear_check_numbers(text: str) -> str:
+    """Zero the two random numbers in an unencrypted key (OpenSSH's PROTOCOL.key).
+
+    Equal keys then have equal text, by which sources share a poll and a cache.
+    """
+    first, *lines, last = text.splitlines()
+    data = bytearray(base64.b64decode("".join(lines)))
+    public_key_offset = 43
+    public_key_bytes = int.from_bytes(data[public_key_offset - 4 : public_key_offset])
+    offset = public_key_offset + public_key_bytes + 4
+    data[offset : offset + 8] = bytes(8)
+    return f"{first}\n{base64.encodebytes(data).decode()}{last}\n"
 
 
 def _passphrase_error() -> InvalidGitCredentialsError:

@@ -111,6 +111,7 @@ from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
 from reconciler.fsm.state_records import Secret
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.cache_retention import retain_git_caches
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
@@ -220,7 +221,9 @@ class NodeServer:
             self.ledger,
             RepositoryRpcClient(self.ledger, self.credentials),
         )
-        self.poller = RepositoryPoller(hosted=HostedRepositoryAccess(self.repositories))
+        self.poller = RepositoryPoller(
+            hosted=HostedRepositoryAccess(self.repositories), cache_root=self.data / "git-cache"
+        )
         self.image_catalog = ImageCatalog(self.ledger, resolve_image_digest, list_tags)
         self.deploys = DeployOperations(
             self.ledger,
@@ -495,6 +498,11 @@ class NodeServer:
             ),
             SupervisedLoop("restart records", self.restart_records.run, in_drill=True),
             SupervisedLoop("edge", partial(self._run_edge, edge), in_drill=True),
+            SupervisedLoop(
+                "git caches",
+                partial(retain_git_caches, ledger, self.poller.caches, self._read_secret),
+                in_drill=True,
+            ),
             SupervisedLoop("leadership", self.leadership.run, in_drill=True),
             SupervisedLoop("pruning", pruner.run, in_drill=True),
             SupervisedLoop(

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import io
 import json
 import os
 import socket
 import subprocess
 import threading
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from reconciler.git.reader.reader_messages import CommitManifests, PollResult, ReadRules
+from reconciler.git.reader.reader_messages import CommitManifests, GitTarget, PollResult, ReadRules
+from reconciler.git.reader.remote_fetch import PackRequest, download_pack
 from reconciler.git.reader.repository_poller import DEFAULT_READ_TIMEOUT_S, RepositoryPoller
 from reconciler.git.repository_url import GitCredentials, parse_location
 
@@ -53,6 +56,13 @@ async def poll_for_commit(
     result = await poll_url(poller, url, last, **kwargs)
     assert isinstance(result, CommitManifests), result
     return result
+
+
+def count_objects_in_history_pack(target: GitTarget) -> int:
+    """Request a branch's commits without their trees, and return the number of objects sent."""
+    pack = io.BytesIO()
+    download_pack(target, PackRequest([], b"tree:0", 100), pack.write)
+    return int.from_bytes(pack.getvalue()[8:12])
 
 
 def git(directory: Path, *arguments: str | bytes, text: bytes | None = None) -> str:
@@ -161,6 +171,12 @@ class GitServer:
         self.lfs_objects: dict[str, bytes] = {}
         """The server's Git LFS objects, by SHA-256."""
         self.retry_after_values: list[str] = []
+        self.sent_bytes = self.fetch_count = 0
+        self.refuse: Callable[[str, bytes], tuple[int, bytes] | None] = lambda *_: None
+        """Maps a request's Authorization header and body to the status and text of a refusal.
+        With the status 200, the text is sent as an `ERR` packet."""
+        self.pause_s = 0.0
+        """The delay for each 64 KiB of a response."""
         self.only_v0 = False
         self.keep_alive = False
         self.connection_count = 0
@@ -215,6 +231,9 @@ class GitServer:
                     self.send_header("Content-Length", "0")
                     self.end_headers()
                     return
+                if refusal := server.refuse(self.headers.get("Authorization", ""), body):
+                    self._send_refusal(*refusal)
+                    return
                 if "/info/lfs/" in self.path:
                     self._serve_lfs(body)
                     return
@@ -231,8 +250,23 @@ class GitServer:
                     self.send_header(name, value)
                 self.send_header("Content-Length", str(len(content)))
                 self.end_headers()
+                server.sent_bytes += len(content)
+                server.fetch_count += b"want " in body
                 with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                    self.wfile.write(content)
+                    for offset in range(0, len(content), 1 << 16):
+                        server._closing.wait(server.pause_s if offset else 0)
+                        self.wfile.write(content[offset : offset + (1 << 16)])
+
+            def _send_refusal(self, status: int, text: bytes) -> None:
+                content_type = "text/plain"
+                if status == 200:
+                    content_type = "application/x-git-upload-pack-result"
+                    text = b"%04xERR %s" % (len(text) + 8, text)
+                self.send_response(status)
+                self.send_header("Content-Type", content_type)
+                self.send_header("Content-Length", str(len(text)))
+                self.end_headers()
+                self.wfile.write(text)
 
             def _serve_lfs(self, body: bytes) -> None:
                 """Serve the git-lfs "Batch API" and "Basic transfers"."""

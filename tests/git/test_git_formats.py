@@ -14,9 +14,15 @@ from reconciler.git.reader.reader_messages import (
     GitTarget,
     ReadHead,
 )
-from reconciler.git.reader.remote_fetch import fetch_pack, read_branch_head
+from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import parse_location
-from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, git
+from tests.git.git_fixtures import (
+    WEB_MANIFEST,
+    GitServer,
+    GitWorkTree,
+    count_objects_in_history_pack,
+    git,
+)
 
 REFTABLE_FIXTURES_DIR = Path(__file__).with_name("reftables")
 
@@ -33,7 +39,7 @@ def test_branches_are_read_from_reftable(tmp_path: Path, object_format: str) -> 
 
     def head(branch: str) -> object:
         location = parse_location(str(directory.parent))
-        return read_branch_head(ReadHead(location=location, branch=branch), GitReadLimits())
+        return run_query(ReadHead(location=location, branch=branch), GitReadLimits(), print)
 
     assert [head(name) for name in ("main", "HEAD", "b1", "b300", "b99")] == [
         BranchHead(commit)
@@ -49,6 +55,4 @@ def test_filter_is_sent_over_protocol_v0_if_the_server_offers_it(
     git(repository.directory, "config", "uploadpack.allowFilter", allow_filter)
     server.only_v0 = True
     target = GitTarget(location=parse_location(server.url(repository)), branch="main")
-    fetched = fetch_pack(target, GitReadLimits(), 100, b"tree:0")
-    assert fetched is not None
-    assert len(fetched[1]) == object_count
+    assert count_objects_in_history_pack(target) == object_count

@@ -118,18 +118,21 @@ async def test_tree_bomb_is_rejected(
     poller: RepositoryPoller, repository: GitWorkTree, url: str
 ) -> None:
     blob = repository.write_blob(WEB_MANIFEST)
-    tree = repository.write_tree(*((BLOB_MODE, "blob", blob, b"f%d" % n) for n in range(10)))
-    for _ in range(6):
+    tree = repository.write_tree(*((BLOB_MODE, "blob", blob, b"f%d" % n) for n in range(1000)))
+    for _ in range(4):
         tree = repository.write_tree(*((TREE_MODE, "tree", tree, b"d%d" % n) for n in range(10)))
     sha = repository.commit_tree(tree)  # ten million paths
-    assert "more than 50,000 files and directories" in await rejection_reason(poller, url, sha)
+    assert "/ has more than 500,000 files and directories" in await rejection_reason(
+        poller, url, sha
+    )
 
 
-async def test_too_deeply_nested_directories_are_rejected(
+async def test_deeply_nested_manifest_is_read(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:
-    sha = repository.commit({"/".join("d" * 16) + "/web.mill": WEB_MANIFEST})
-    assert "nested more than 16 levels deep" in await rejection_reason(poller, repository.url, sha)
+    files = {"d/" * 40 + "web.mill": WEB_MANIFEST}
+    repository.commit(dict(files))
+    assert (await poll_for_commit(poller, repository.url)).files == files
 
 
 async def test_too_many_manifests_are_rejected(
@@ -160,7 +163,7 @@ async def test_manifests_over_2_mib_in_total_are_rejected(
 ) -> None:
     sha = repository.commit({f"s{n}.mill": os.urandom(250 * 1024) for n in range(9)})
     assert await rejection_reason(poller, repository.url, sha) == (
-        "the total size of the manifests exceeds the limit of 2048 KiB"
+        "s8.mill: the total size of the manifests exceeds the limit of 2048 KiB"
     )
 
 

@@ -432,7 +432,7 @@ async def test_sha256_repository_is_read_over_http(
     assert result.files == {"deploy/a/b.mill": b"#", "deploy/web.mill": WEB_MANIFEST.encode()}
 
 
-async def test_credentials_are_sent_up_front_after_first_401(
+async def test_credentials_are_sent_up_front(
     poller: RepositoryPoller, repository: GitWorkTree, private_server: GitServer
 ) -> None:
     sha = repository.commit({"web.mill": WEB_MANIFEST})
@@ -441,8 +441,8 @@ async def test_credentials_are_sent_up_front_after_first_401(
         assert await poll_url(
             poller, private_server.url(repository), sha, credentials=ada
         ) == BranchUnchanged(sha)
-        # The first poll also gets the 401 and asks for the capabilities.
-        assert len(private_server.requests) == polls + 2
+        # The first poll also asks for the capabilities.
+        assert len(private_server.requests) == polls + 1
 
 
 async def test_any_branch_and_any_commit_can_be_read(

@@ -12,8 +12,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, UiSettings
 from reconciler.git.forges.commit_status_reporter import build_status_request, find_commit_status
 from reconciler.git.forges.forge_links import find_forge_links
-from reconciler.git.reader.commit_log import read_commit_log
 from reconciler.git.reader.reader_messages import GitReadLimits, ReadLog
+from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
 
 
@@ -30,7 +30,7 @@ def test_log_has_merged_commits_but_none_that_already_run(tmp_path: Path) -> Non
     def read(since: str, limit: int = 10) -> tuple[list[str], bool]:
         location, head = GitLocation("local", "", str(tmp_path)), git("rev-parse", "HEAD")
         query = ReadLog(location=location, branch="main", commit=head, since=since, limit=limit)
-        history = read_commit_log(query, GitReadLimits())
+        history = run_query(query, GitReadLimits(), print)
         return sorted(item.subject for item in history.summaries), history.is_complete
 
     git("init", "-b", "main")

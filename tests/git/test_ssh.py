@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import shlex
 import subprocess
@@ -12,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.fsm import commands as c
 from reconciler.git.reader.reader_messages import (
     BranchUnchanged,
     CommitManifests,
-    GitReadLimits,
     GitTarget,
+    ReadRules,
     RepositoryUnreachable,
     SendBuildContext,
 )
-from reconciler.git.reader.remote_fetch import fetch_pack
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import (
     GitCredentials,
@@ -28,6 +29,8 @@ from reconciler.git.repository_url import (
     InvalidGitCredentialsError,
     parse_location,
 )
+from reconciler.git.sources.cache_retention import retain_git_caches
+from reconciler.git.sources.source_repositories import SourceRepositories
 from reconciler.git.ssh_keys import (
     PUBLISHED_HOST_KEYS,
     UnknownSshHostError,
@@ -37,7 +40,14 @@ from reconciler.git.ssh_keys import (
     normalize_private_key,
 )
 from reconciler.oci.build_context import LfsPointer
-from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, git
+from tests.git.git_fixtures import (
+    WEB_MANIFEST,
+    GitServer,
+    GitWorkTree,
+    count_objects_in_history_pack,
+    git,
+)
+from tests.git.leader_harness import LeaderHarness
 from tests.oci.unpack_context import unpack_context
 from tests.support.ports import free_port
 
@@ -322,7 +332,9 @@ def test_generated_key_has_a_type_that_the_forge_accepts(url: str, key_type: str
     )
 
 
-def test_filter_is_sent_over_ssh_with_protocol_v0(sshd: SshServer, repository: GitWorkTree) -> None:
+async def test_filter_and_stored_commits_are_sent_over_ssh_with_protocol_v0(
+    poller: RepositoryPoller, sshd: SshServer, repository: GitWorkTree
+) -> None:
     head = repository.commit({"web.mill": WEB_MANIFEST})
     upload_pack = sshd.authorized_keys.with_name("git-upload-pack")  # first in the server's PATH
     upload_pack.write_text('#!/bin/sh\nGIT_PROTOCOL= exec git upload-pack "$@"\n')
@@ -337,6 +349,43 @@ def test_filter_is_sent_over_ssh_with_protocol_v0(sshd: SshServer, repository: G
         branch="main",
         credentials=GitCredentials(private_key=key, known_hosts=known_hosts_line),
     )
-    fetched = fetch_pack(target, GitReadLimits(), 100, b"tree:0")
-    assert fetched is not None
-    assert list(fetched[1]) == [head.encode()]
+    assert count_objects_in_history_pack(target) == 1
+    for number in range(3):  # later fetches name the stored commits
+        text = f"# {number}".encode()
+        repository.commit({"other": text})
+        since, head = head, repository.commit({"web.mill": text})
+        rules = ReadRules(since=since, linear=True)
+        result = await poller.poll(
+            location, "main", "/", "", credentials=target.credentials, rules=rules
+        )
+        assert isinstance(result, CommitManifests), result
+        assert (result.sha, result.files) == (head, {"web.mill": text})
+
+
+async def test_sources_with_one_key_share_a_cache_that_goes_with_the_last_of_them(
+    sshd: SshServer, repository: GitWorkTree, poller: RepositoryPoller, idle_leader: LeaderHarness
+) -> None:
+    repository.commit({"web.mill": WEB_MANIFEST})
+    ledger, location, root = idle_leader.ledger, sshd.location(repository), poller.caches.root
+    keys = {"shared": generate_deploy_key(), "own": generate_deploy_key()}
+    sshd.authorized_keys.write_text("\n".join(format_public_key(key, "t") for key in keys.values()))
+    host = f"{location.known_hosts_name} {sshd.authorized_keys.with_name('host.pub').read_text()}"
+    retention = asyncio.create_task(retain_git_caches(ledger, poller.caches, keys.get))
+    try:
+        caches = []
+        for name, key in (("prod", "shared"), ("staging", "shared"), ("other", "own")):
+            url = location.origin + location.path
+            await idle_leader.add_source(url, name, secret_ref=key, known_hosts=host)
+            source = ledger.state.sources[name]
+            result = await SourceRepositories(poller.poll, keys.get, None).poll(source, "")
+            assert isinstance(result, CommitManifests), result
+            caches.append(set(root.iterdir()))
+        assert [*map(len, caches)] == [1, 1, 2]
+        for name, expected in (("prod", caches[2]), ("other", caches[0]), ("staging", set())):
+            await ledger.propose_command(c.RemoveSource(name))
+            async with asyncio.timeout(30):
+                while set(root.iterdir()) != expected:
+                    await asyncio.sleep(0.01)
+    finally:
+        retention.cancel()
+        await asyncio.gather(retention, return_exceptions=True)

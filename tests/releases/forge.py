@@ -16,6 +16,7 @@ from dulwich.repo import Repo
 from reconciler.git.reader.reader_messages import (
     AnyGitQuery,
     BranchHead,
+    GitCacheSettings,
     GitQueryResult,
     GitReadLimits,
     ReadHead,
@@ -205,6 +206,7 @@ class Forge:
 
     async def read_commit(self, query: AnyGitQuery, _deadline_s: float) -> GitQueryResult:
         """Run the query of a reader process in this process, on the local repository."""
+        query = msgspec.structs.replace(query, cache=GitCacheSettings())
         key = self.head.sha, msgspec.msgpack.encode(query)
         if key not in _query_results:
             query = msgspec.structs.replace(query, location=self._location, credentials=None)

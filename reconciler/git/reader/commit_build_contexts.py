@@ -12,9 +12,11 @@ import os
 import posixpath
 import re
 import stat
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,18 +32,20 @@ from reconciler.git.reader.commit_tree_reader import (
     MANIFEST_SUFFIX,
     CommitCheckout,
     LfsClient,
-    ObjectLookup,
     TreeRejectedError,
     check_manifest_totals,
     read_blob,
     read_tree,
 )
 from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
+from reconciler.git.reader.repositories import ObjectLookup, expect_file
 from reconciler.git.repository_url import GitLocation
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.language.top_level_blocks import ReferencedFile, find_referenced_files
 from reconciler.oci.build_context import (
+    DOCKERIGNORE,
+    MAX_CONTEXT_BYTES,
     MAX_CONTEXT_FILES,
     MAX_LFS_POINTER_BYTES,
     SYMLINK_MODE,
@@ -69,8 +73,12 @@ def add_referenced_files(
     with the position of the reference, if a file cannot be read.
     """
     references = find_referenced_files(files, variables)
+    lookup, commit, limits = checkout.lookup, checkout.commit, checkout.cache.limits
+    for reference in references:
+        path = posixpath.normpath(reference.path + (DOCKERIGNORE if reference.dockerfile else ""))
+        if (entry := _find_tree_entry(lookup, commit.tree, path)) and stat.S_ISREG(entry[0]):
+            expect_file(lookup, entry[1], path)
     all_files = files | CommitBuildContexts(checkout).compute_build_context_hashes(references)
-    lookup, commit, limits = checkout.lookup, checkout.commit, checkout.limits
     for reference in references:
         if reference.path in all_files:
             continue
@@ -89,7 +97,7 @@ def add_referenced_files(
                 f"{position}: `{reference.path}` is a directory; expected a file"
             )
         all_files[reference.path] = read_blob(lookup, path.encode(), *entry, limits)
-        check_manifest_totals(len(all_files), sum(map(len, all_files.values())), limits)
+        check_manifest_totals(path, len(all_files), sum(map(len, all_files.values())), limits)
     return dict(sorted(all_files.items()))
 
 
@@ -118,6 +126,7 @@ def _resolve_symlinks(
             prefix = "/".join(parts[:depth])
             entry = _find_tree_entry(lookup, root, prefix)
             if entry is not None and stat.S_ISLNK(entry[0]):
+                expect_file(lookup, entry[1], prefix)
                 target = lookup(entry[1]).as_raw_string().decode(errors="replace")
                 rest = "/".join(parts[depth:])
                 path = posixpath.normpath(posixpath.join(posixpath.dirname(prefix), target, rest))
@@ -194,12 +203,13 @@ class CommitBuildContexts:
 
     def __init__(self, checkout: CommitCheckout) -> None:
         self._checkout = checkout
-        self._lookup, self._commit, self._limits = checkout.lookup, checkout.commit, checkout.limits
+        self._commit, self._limits = checkout.commit, checkout.cache.limits
         location = checkout.target.location
         self._source_dir = Path(location.path) if location.kind == "folder" else None
         self._checkout_by_path: dict[str, CommitCheckout] = {}
         """The repository or submodule that each file comes from."""
         self._sent_entries: dict[str, BuildContextEntry] = {}
+        self._sent_bytes = 0
         self._lfs_clients: dict[GitLocation, LfsClient] = {}
 
     def compute_build_context_hashes(
@@ -231,7 +241,12 @@ class CommitBuildContexts:
                 == context_hash
             ):
                 self._sent_entries = {entry.path: entry for entry in entries}
-                return pack_build_context(entries, self._open_entry)
+                for entry in sorted(entries):
+                    lookup = self._checkout_by_path[entry.path].lookup
+                    expect_file(
+                        lookup, ObjectID(entry.blob.encode()), _format_path(path, entry.path)
+                    )
+                return pack_build_context(entries, partial(self._open_within_limit, path))
         return None
 
     def _hash_context(self, path: str, builds: Sequence[ReferencedFile]) -> str:
@@ -272,11 +287,12 @@ class CommitBuildContexts:
             [reference.dockerfile for reference in builds],
             lambda name: self._read_text(path + name),
         )
-        entries = [
-            entry
-            for entry in self._walk(tree_dir, ignored)
-            if belongs_in_build_context(entry.path, ignored)
-        ]
+        entries = list(islice(self._walk(tree_dir, ignored, path), MAX_CONTEXT_FILES + 1))
+        if len(entries) > MAX_CONTEXT_FILES:
+            counts = Counter("".join(entry.path.split("/")[:-1][:1]) for entry in entries)
+            raise _context_limit_error(
+                path, f"{MAX_CONTEXT_FILES:,} files", counts.most_common(1)[0][0]
+            )
         for name in ignored.outside_files:
             file = self._find_file(path + name)
             if file is not None and stat.S_ISREG(file.mode):
@@ -324,7 +340,7 @@ class CommitBuildContexts:
         try:
             text = read_blob(
                 file.checkout.lookup,
-                posixpath.basename(path).encode(),
+                posixpath.normpath(path).encode(),
                 file.mode,
                 file.sha,
                 self._limits,
@@ -334,9 +350,9 @@ class CommitBuildContexts:
         return transcode_to_utf8(text).decode(errors="replace")
 
     def _walk(
-        self, root: _TreeDirectory, ignored: CombinedDockerignore
+        self, root: _TreeDirectory, ignored: CombinedDockerignore, context: str
     ) -> Iterator[BuildContextEntry]:
-        """Yield all files and symlinks below `root`, skipping ignored directories."""
+        """Yield the files and symlinks below `root` that belong in the build context."""
         pending, seen = [(root, "")], 0
         while pending:
             tree_dir, prefix = pending.pop()
@@ -344,18 +360,25 @@ class CommitBuildContexts:
                 name_order=True
             ):
                 seen += 1
-                if seen > MAX_CONTEXT_FILES:
-                    raise TreeRejectedError(
-                        f"the build context exceeds the limit of {MAX_CONTEXT_FILES:,} files"
-                    )
+                if seen > self._limits.entries:
+                    limit = f"{self._limits.entries:,} searched files and directories"
+                    raise _context_limit_error(context, limit, prefix)
                 path = prefix + name.decode("utf-8", "surrogateescape")
                 if stat.S_ISREG(mode) or stat.S_ISLNK(mode):
-                    self._checkout_by_path[path] = tree_dir.checkout
-                    yield BuildContextEntry(path, _normalize_file_mode(mode), sha.decode())
+                    if belongs_in_build_context(path, ignored):
+                        self._checkout_by_path[path] = tree_dir.checkout
+                        yield BuildContextEntry(path, _normalize_file_mode(mode), sha.decode())
                 elif not ignored.can_skip_directory(path) and (
                     inner := tree_dir.enter_directory(name, mode, sha)
                 ):
                     pending.append((inner, f"{path}/"))
+
+    def _open_within_limit(self, context: str, entry: BuildContextEntry) -> ContextFileContent:
+        content = self._open_entry(entry)
+        self._sent_bytes += content.size
+        if self._sent_bytes > MAX_CONTEXT_BYTES:
+            raise _context_limit_error(context, f"{MAX_CONTEXT_BYTES >> 20} MiB", entry.path)
+        return content
 
     def _open_entry(self, entry: BuildContextEntry) -> ContextFileContent:
         try:
@@ -363,7 +386,7 @@ class CommitBuildContexts:
         except KeyError as error:
             raise TreeRejectedError(
                 f"{entry.path} exceeds the limit of "
-                f"{self._checkout.limits.file_bytes >> 20} MiB for a file in a build context"
+                f"{self._limits.file_bytes >> 20} MiB for a file in a build context"
             ) from error
         lfs_pointer = _parse_lfs_pointer(blob)
         if lfs_pointer is None:
@@ -394,6 +417,19 @@ class CommitBuildContexts:
         blob = self._checkout_by_path[entry.path].lookup(ObjectID(entry.blob.encode()))
         assert isinstance(blob, Blob), "the tree says so, and git's ids are of a kind"
         return blob
+
+
+def _context_limit_error(context: str, limit: str, path: str) -> TreeRejectedError:
+    return TreeRejectedError(
+        f"the build context {context} exceeds the limit of {limit} at "
+        f"{_format_path(context, path)}; list the files that the image does not need in "
+        f"{DOCKERIGNORE}"
+    )
+
+
+def _format_path(context: str, path: str) -> str:
+    """Return the path of a context's file in the repository, as printable text."""
+    return posixpath.normpath(context + (path if path.isprintable() else ascii(path)[1:-1]))
 
 
 def _parse_lfs_pointer(blob: Blob) -> LfsPointer | None:
@@ -519,13 +555,11 @@ class LocalDirectoryAsGitCommit:
         tree = Tree()
         for entry in _list_directory(os.path.join(self._root, path)):
             child_path = f"{path}/{entry.name}" if path else entry.name
-            mode = (
-                stat.S_IFLNK
-                if entry.is_symlink()
-                else stat.S_IFDIR
-                if entry.is_dir()
-                else stat.S_IFREG | 0o644
-            )
+            mode = stat.S_IFREG | 0o644
+            if entry.is_symlink():
+                mode = stat.S_IFLNK
+            elif entry.is_dir():
+                mode = stat.S_IFDIR
             tree.add(os.fsencode(entry.name), mode, self._register_path(child_path))
         return tree
 

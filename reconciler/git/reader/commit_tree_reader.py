@@ -1,5 +1,5 @@
 """Read manifests, submodules and Git LFS files from a commit's tree, inside a reader process. The
-walk is bounded and writes nothing.
+walk is bounded.
 
 All names and contents are untrusted. Names are used only as labels, never as paths on disk.
 """
@@ -19,11 +19,14 @@ from urllib.parse import urlsplit
 import msgspec
 from dulwich.config import ConfigFile, parse_submodules
 from dulwich.errors import GitProtocolError
-from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
+from dulwich.objects import Blob, Commit, ObjectID, Tree
 from urllib3.exceptions import HTTPError
 
 from reconciler.errors import MillError
+from reconciler.git.reader.object_cache import GitObjectCache
 from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
+from reconciler.git.reader.remote_fetch import ContentUnavailableError
+from reconciler.git.reader.repositories import ObjectLookup, RemoteRepository, expect_file
 from reconciler.git.reader.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
 from reconciler.oci.build_context import LfsPointer, read_file_chunks
@@ -34,8 +37,6 @@ MANIFEST_SUFFIX = ".mill"
 MAX_SKIPPED_BYTES = 16 << 20
 """Bounds the time spent on files that are read only to find that they are not manifests."""
 _FORBIDDEN_NAMES = frozenset({b"", b".", b"..", b".git"})
-
-ObjectLookup = Callable[[ObjectID], ShaFile]
 
 
 class TreeRejectedError(Exception):
@@ -56,46 +57,54 @@ def read_manifests(
 
     `lookup` raises KeyError for an object that was not fetched because it exceeds the size limit.
     """
-    root = _find_subtree(lookup, commit.tree, parts)
-    base = b"".join(part.encode() + b"/" for part in parts)
     files: dict[str, bytes] = {}
-    visited = total = skipped_bytes = 0
-    stack: list[tuple[ObjectID, bytes, int]] = [(root, base, 1)]
-    while stack:
-        tree_id, prefix, depth = stack.pop()
-        if depth > limits.depth:
-            raise TreeRejectedError(
-                "cannot read the git commit: directories are nested more than "
-                f"{limits.depth} levels deep"
-            )
-        for name, mode, sha in read_tree(lookup, tree_id).iteritems(name_order=True):
-            visited += 1
-            if visited > limits.entries:
+    total = skipped_bytes = 0
+    for name, mode, sha in _list_manifest_entries(lookup, commit, parts, limits):
+        data = read_blob(lookup, name, mode, sha, limits)
+        path = _decode_manifest_path(name)
+        if is_jvm_build_file(path, data):
+            skipped_bytes += len(data)
+            if skipped_bytes > MAX_SKIPPED_BYTES:
                 raise TreeRejectedError(
-                    f"the commit has more than {limits.entries:,} files and "
-                    "directories; point the source's path at the directory with the manifests"
+                    f"the commit has over {MAX_SKIPPED_BYTES >> 20} MiB of JVM build files, such "
+                    f"as {path}; point the source's path at the directory with the manifests"
                 )
+            continue
+        files[path] = data
+        total += len(data)
+        check_manifest_totals(path, len(files), total, limits)
+    return dict(sorted(files.items()))
+
+
+def _list_manifest_entries(
+    lookup: ObjectLookup, commit: Commit, parts: tuple[str, ...], limits: GitReadLimits
+) -> list[tuple[bytes, int, ObjectID]]:
+    """Return the path, mode and id of each `*.mill` entry below the directory `parts`."""
+    base = "".join(f"{part}/" for part in parts)
+    entries, visited, suffix = [], 0, MANIFEST_SUFFIX.encode()
+    stack = [(_find_subtree(lookup, commit.tree, parts), base.encode())]
+    while stack:
+        tree_id, prefix = stack.pop()
+        tree = read_tree(lookup, tree_id)
+        visited += len(tree)
+        if visited > limits.entries:
+            raise TreeRejectedError(
+                f"the directory /{base} has more than {limits.entries:,} files and "
+                "directories; point the source's path at the directory with the manifests"
+            )
+        for name in tree:
+            mode, sha = tree[name]
             if name.lower() in _FORBIDDEN_NAMES or b"/" in name:
                 raise TreeRejectedError(
                     f"the commit contains a file name that git forbids: {name[:80]!r}"
                 )
             if stat.S_ISDIR(mode):
-                stack.append((sha, prefix + name + b"/", depth + 1))
-            elif name.endswith(MANIFEST_SUFFIX.encode()):
-                data = read_blob(lookup, prefix + name, mode, sha, limits)
-                path = _decode_manifest_path(prefix + name)
-                if is_jvm_build_file(path, data):
-                    skipped_bytes += len(data)
-                    if skipped_bytes > MAX_SKIPPED_BYTES:
-                        raise TreeRejectedError(
-                            f"the commit has over {MAX_SKIPPED_BYTES >> 20} MiB of JVM build "
-                            "files; point the source's path at the directory with the manifests"
-                        )
-                    continue
-                files[path] = data
-                total += len(data)
-                check_manifest_totals(len(files), total, limits)
-    return dict(sorted(files.items()))
+                stack.append((sha, prefix + name + b"/"))
+            elif name.endswith(suffix):
+                entries.append((prefix + name, mode, sha))
+                if stat.S_ISREG(mode):
+                    expect_file(lookup, sha, _decode_manifest_path(prefix + name))
+    return entries
 
 
 def _find_subtree(lookup: ObjectLookup, tree_id: ObjectID, parts: tuple[str, ...]) -> ObjectID:
@@ -136,6 +145,7 @@ def read_blob(
     if not stat.S_ISREG(mode):
         raise TreeRejectedError(f"{label} is a submodule, not a file")
     too_large = TreeRejectedError(f"{label} is larger than {limits.file_bytes // 1024} KiB")
+    expect_file(lookup, sha, label)
     try:
         blob = lookup(sha)
     except KeyError as error:
@@ -144,10 +154,9 @@ def read_blob(
         raise TreeRejectedError(
             f"the repository is corrupted: {label} does not point to a blob object"
         )
-    data = blob.data
-    if len(data) > limits.file_bytes:
+    if blob.raw_length() > limits.file_bytes:
         raise too_large
-    return data
+    return blob.data
 
 
 def _decode_manifest_path(path: bytes) -> str:
@@ -160,13 +169,16 @@ def _decode_manifest_path(path: bytes) -> str:
     return label
 
 
-def check_manifest_totals(files: int, total: int, limits: GitReadLimits) -> None:
-    """Raise TreeRejectedError if the number or total size of the manifests exceeds its limit."""
+def check_manifest_totals(path: str, files: int, total: int, limits: GitReadLimits) -> None:
+    """Raise TreeRejectedError if the manifests up to `path` are too many or too large."""
     if files > limits.files:
-        raise TreeRejectedError(f"the commit exceeds the limit of {limits.files:,} manifests")
+        raise TreeRejectedError(
+            f"{path}: the commit exceeds the limit of {limits.files:,} manifests"
+        )
     if total > limits.total_bytes:
         raise TreeRejectedError(
-            f"the total size of the manifests exceeds the limit of {limits.total_bytes // 1024} KiB"
+            f"{path}: the total size of the manifests exceeds the limit of "
+            f"{limits.total_bytes // 1024} KiB"
         )
 
 
@@ -178,14 +190,8 @@ LFS_BATCH_SIZE = 100
 """The number of files per batch request, as in git-lfs."""
 LFS_CHUNK_BYTES = 1 << 20
 LFS_READ_TIMEOUT_S = 30.0
-_SMALL_BLOBS_FILTER = b"blob:limit=16384"
-"""The fetch filter for listing files. It still includes ignore files and `.gitmodules`."""
 _GITMODULES_FILE = b".gitmodules"
 _LFS_MEDIA_TYPE = "application/vnd.git-lfs+json"
-
-
-class ContentUnavailableError(Exception):
-    """A submodule or Git LFS file could not be fetched. A retry may succeed."""
 
 
 class _LfsAction(msgspec.Struct):
@@ -208,23 +214,18 @@ class _LfsBatchResponse(msgspec.Struct):
 
 
 class CommitCheckout(NamedTuple):
-    """One commit of a repository or submodule, with access to its objects. `trees_only` is set if
-    its files are only listed, not read.
-    """
+    """One commit of a repository or submodule, with access to its objects."""
 
     lookup: ObjectLookup
     commit: Commit
     target: GitTarget
-    limits: GitReadLimits
-    trees_only: bool
+    cache: GitObjectCache
     depth: int = 0
 
     def fetch_submodule(self, path: str, sha: ObjectID) -> CommitCheckout:
         """Fetch the submodule at `path`. Raises TreeRejectedError or ContentUnavailableError on
         failure.
         """
-        from reconciler.git.reader import remote_fetch
-
         if self.depth == MAX_SUBMODULE_DEPTH:
             raise TreeRejectedError(
                 f"{path}: submodules are nested more than {MAX_SUBMODULE_DEPTH} levels deep"
@@ -240,26 +241,14 @@ class CommitCheckout(NamedTuple):
             commit=sha.decode(),
             credentials=self.target.credentials if same_server else None,
         )
-        try:
-            fetched = remote_fetch.fetch_pack(
-                target, self.limits, 1, _SMALL_BLOBS_FILTER if self.trees_only else b""
-            )
-        except (MemoryError, remote_fetch.FetchTooLargeError):
-            raise
-        except Exception as error:
-            raise ContentUnavailableError(
-                f"cannot fetch submodule {path}: {remote_fetch.describe_git_error(error, target)}; "
-                "add it to .dockerignore if the image does not need it"
-            ) from error
-        commit = fetched[1].get(fetched[0]) if fetched else None
-        if fetched is None or not isinstance(commit, Commit):
+        repository = RemoteRepository(self.cache, target, path)
+        commit = repository(sha) if repository.open_commit() else None
+        if not isinstance(commit, Commit):
             raise ContentUnavailableError(
                 f"cannot fetch submodule {path}: {location.display_name} has no commit "
                 f"{sha.decode()[:7]}; push that commit"
             )
-        return CommitCheckout(
-            fetched[1].__getitem__, commit, target, self.limits, self.trees_only, self.depth + 1
-        )
+        return CommitCheckout(repository, commit, target, self.cache, self.depth + 1)
 
     def _submodule_location(self, path: str) -> GitLocation:
         """Return a submodule's location from `.gitmodules`, resolving a relative URL against this
@@ -267,7 +256,7 @@ class CommitCheckout(NamedTuple):
         """
         try:
             mode, sha = read_tree(self.lookup, self.commit.tree)[_GITMODULES_FILE]
-            text = read_blob(self.lookup, _GITMODULES_FILE, mode, sha, self.limits)
+            text = read_blob(self.lookup, _GITMODULES_FILE, mode, sha, self.cache.limits)
             urls = {
                 module_path.decode(): url.decode()
                 for module_path, url, _ in parse_submodules(ConfigFile.from_file(io.BytesIO(text)))

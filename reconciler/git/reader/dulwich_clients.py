@@ -1,6 +1,6 @@
-"""dulwich's clients, extended to send the object filter over protocol v0 too.
+"""dulwich's clients, extended to report a server's errors, and to filter objects over protocol v0.
 
-dulwich sends it only over v2. Many servers speak v0, such as every sshd that does not accept
+dulwich sends a filter only over v2. Many servers speak v0, such as every sshd that does not accept
 GIT_PROTOCOL, and without the filter a request for 100 commits also returns all their files.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 from dulwich.client import (
     GitClient,
@@ -22,6 +22,8 @@ from dulwich.objects import ObjectID
 from dulwich.protocol import CAPABILITY_FILTER, PEELED_TAG_SUFFIX, Protocol, pkt_line
 from dulwich.refs import Ref
 
+from reconciler.git.reader.transport import GitHttpPool
+
 READ_AHEAD_BYTES = 16 * 1024
 MAX_REF_LIST_BYTES = 64 << 20
 """About a million refs. Without protocol v2, a server also lists those of pull requests."""
@@ -33,6 +35,36 @@ class RefListTooLargeError(Exception):
 
     def __init__(self) -> None:
         super().__init__(f"a list of refs that exceeds the limit of {MAX_REF_LIST_BYTES >> 20} MiB")
+
+
+class GitServerError(Exception):
+    """The server ended its response with an error message, which is this exception's note."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.add_note(message)
+
+    def rejects_any(self, ids: Sequence[ObjectID]) -> bool:
+        """Return True if the message names one of these objects, as "not our ref" does."""
+        return any(sha.decode() in self.args[0] for sha in ids)
+
+
+def _detect_server_errors(read: Callable[[int], bytes]) -> Callable[[int], bytes]:
+    """Return a `read` function that raises GitServerError for an error packet.
+
+    dulwich reads each packet after its length, and mistakes most errors for a closed connection.
+    """
+    previous = b""
+
+    def read_checked(size: int) -> bytes:
+        nonlocal previous
+        data = read(size)
+        if data.startswith((b"ERR ", b"\x03")) and previous == b"%04x" % (size + 4):
+            raise GitServerError(data.removeprefix(b"ERR")[1:].decode(errors="replace"))
+        previous = data
+        return data
+
+    return read_checked
 
 
 def _limit_ref_list(read: Callable[[int], bytes]) -> Callable[[int], bytes]:
@@ -82,12 +114,18 @@ class ProtocolV0ObjectFilter:
 
 
 class _FilteringClient(GitClient):
+    can_fetch_files = False
+    """True if the server may accept the id of a file in a request."""
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.filter_v0 = ProtocolV0ObjectFilter()
 
     def _negotiate_upload_pack_capabilities(self, server_capabilities: set[bytes]) -> Any:
         capabilities, *rest = super()._negotiate_upload_pack_capabilities(server_capabilities)
+        self.can_fetch_files = (
+            self.protocol_version == 2 or b"allow-reachable-sha1-in-want" in server_capabilities
+        )
         return (capabilities | self.filter_v0.required_capabilities(server_capabilities), *rest)
 
 
@@ -159,11 +197,15 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
             self._is_listing_refs = False
 
     def _http_request(self, *args: Any, **kwargs: Any) -> Any:
-        response, read = super()._http_request(*args, **kwargs)
+        try:
+            response, read = super()._http_request(*args, **kwargs)
+        except Exception as error:
+            error.add_note(cast(GitHttpPool, self.pool_manager).error_text)
+            raise
         if self._is_listing_refs:
             # dulwich would read every line, and its length, separately through urllib3.
             read = io.BufferedReader(_RawReader(_limit_ref_list(read)), READ_AHEAD_BYTES).read
-        return response, read
+        return response, _detect_server_errors(read)
 
     def _smart_request(self, service: str, url: str, data: Any) -> Any:
         return super()._smart_request(
@@ -177,8 +219,8 @@ class SshClient(_FilteringClient, SSHGitClient):
     """A client for git over ssh."""
 
     def _connect(self, *args: Any, **kwargs: Any) -> Any:
-        protocol, *rest = super()._connect(*args, **kwargs)
-        read, write = protocol.read, protocol.write
+        protocol, _, stderr = super()._connect(*args, **kwargs)
+        read, write = _detect_server_errors(protocol.read), protocol.write
 
         def write_request(data: bytes) -> Any:
             if b"want " in data:  # the list is over, and a pack has its own limit
@@ -186,4 +228,6 @@ class SshClient(_FilteringClient, SSHGitClient):
             return write(self.filter_v0.add_filter_to_fetch_request(data))
 
         protocol.read, protocol.write = _limit_ref_list(read), write_request
-        return (protocol, *rest)
+        # Read nothing before the request is complete: over v0, dulwich would mistake the list of
+        # shallow commits for acknowledgements.
+        return protocol, lambda: False, stderr

@@ -20,6 +20,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from typing import BinaryIO
 
 import msgspec
@@ -27,6 +28,7 @@ import msgspec
 from reconciler import IMPORT_ROOT
 from reconciler.git.reader.reader_messages import (
     LENGTH_PREFIX,
+    PROGRESS_FRAME,
     GitReaderRequest,
     GitReaderResponse,
     ReaderMode,
@@ -47,9 +49,10 @@ is checked again.
 MAX_JOB_BYTES = 8 << 20
 """Large enough for the maximum number of variables of a source."""
 MAX_WRITTEN_FILE_BYTES = 64 * 1024
-"""The largest file that a child may write. It writes only in-memory files, such as an ssh key
-(`transport.py`).
+"""The largest file that a child may write outside a commit job: an in-memory file, such as an ssh
+key (`transport.py`).
 """
+PROGRESS_INTERVAL_S = 0.1
 _THREAD_STACK_BYTES = 1 << 20
 _MAX_CONTROL_MESSAGE_BYTES = 1_000
 _READY_MESSAGE = b"ready"
@@ -238,7 +241,7 @@ def _enter_child(message: _ControlMessage, socket_fd: int) -> int:
         os._exit(1)
 
 
-# The child process, which holds only memory and may be killed at any moment.
+# The child process, which may be killed at any moment.
 #
 # In `heads` mode it serves many polls, each in its own thread. In `commit` mode it reads one
 # commit, or sends a build context in frames before its reply, and then waits for more jobs for the
@@ -277,6 +280,7 @@ def _serve_commit_jobs(jobs: BinaryIO, replies: BinaryIO) -> None:
     while (job := _read_job(jobs)) is not None:
         signal.alarm(job.alarm_s)
         _set_soft_limit(resource.RLIMIT_AS, job.bounds.memory_bytes)
+        _set_soft_limit(resource.RLIMIT_FSIZE, job.bounds.cache_bytes + job.bounds.fetched_bytes)
         used = resource.getrusage(resource.RUSAGE_SELF)
         _set_soft_limit(
             resource.RLIMIT_CPU, int(used.ru_utime + used.ru_stime) + 1 + job.bounds.cpu_s
@@ -305,8 +309,15 @@ def _run_job_and_reply(job: GitReaderRequest, replies: BinaryIO, lock: threading
     """Send the reply to a job. A build context precedes it as length-prefixed chunks, of which the
     last is empty.
     """
+    next_progress_at = 0.0
 
     def send(chunk: bytes) -> None:
+        nonlocal next_progress_at
+        if time.monotonic() >= next_progress_at:
+            next_progress_at = time.monotonic() + PROGRESS_INTERVAL_S
+            signal.alarm(job.alarm_s)
+            replies.write(PROGRESS_FRAME)
+            replies.flush()
         if chunk:
             replies.write(LENGTH_PREFIX.pack(len(chunk)) + chunk)
 

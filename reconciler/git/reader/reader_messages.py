@@ -20,20 +20,39 @@ class GitReadLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The resource limits for one read of a repository. If one is exceeded, the source fails and
     its services keep running.
 
-    `entries` counts visited tree entries, which rejects seven objects that expand to a million
+    `entries` counts visited tree entries, which rejects seven objects that expand to ten million
     paths. `memory_bytes` is the child's address space, which guards against decompression bombs.
-    `head_s` is the timeout for reading a branch's head.
+    `head_s` is the timeout for reading a branch's head. `download_s` limits a query that outlasts
+    its timeout because data keeps arriving.
     """
 
     files: int = 1_000
     file_bytes: int = 256 * 1024
     total_bytes: int = 2 * MIB
-    entries: int = 50_000
-    depth: int = 16
+    entries: int = 500_000
     fetched_bytes: int = 256 * MIB
+    cache_bytes: int = 2048 * MIB
     memory_bytes: int = 1024 * MIB
     cpu_s: int = 60
     head_s: float = 15.0
+    download_s: float = 1800.0
+
+
+class GitCacheSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The directory of a repository's cache, and the branches whose commits it keeps.
+
+    `branch` is the query's branch, or "" if nothing follows it.
+    """
+
+    directory: str = ""
+    branch: str = ""
+    source_branches: tuple[str, ...] = ()
+    preview_branches: tuple[str, ...] = ()
+
+    @property
+    def is_preview(self) -> bool:
+        """True if only a preview follows the query's branch."""
+        return self.branch in self.preview_branches
 
 
 class ReadRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,6 +163,12 @@ class Ancestry(msgspec.Struct, frozen=True, tag="ancestry"):
     is_descendant: bool
 
 
+class SharedPollResults(msgspec.Struct, frozen=True, tag="shared"):
+    """The results of a `SharedPoll`, in the order of its queries."""
+
+    results: tuple[GitQueryResult, ...]
+
+
 PollResult = (
     BranchUnchanged | CommitManifests | BranchOrPathMissing | RepositoryUnreachable | CommitRejected
 )
@@ -157,6 +182,7 @@ GitQueryResult = (
     | CommitTimestamps
     | CommitHistory
     | Ancestry
+    | SharedPollResults
 )
 R = TypeVar("R", bound=GitQueryResult)
 
@@ -177,6 +203,7 @@ class GitQuery(GitTarget, Generic[R], frozen=True, kw_only=True, tag=True):
     """An operation of a reader process. Its result is `R` or `RepositoryUnreachable`."""
 
     mode: ClassVar[ReaderMode] = "commit"
+    cache: GitCacheSettings = GitCacheSettings()
 
     def check_result(self, result: GitQueryResult) -> R | RepositoryUnreachable:
         """Return a reader's result with this query's type."""
@@ -207,13 +234,24 @@ class FindHighestTag(GitQuery[RefListing], frozen=True, kw_only=True):
     pattern: str
 
 
+RefQuery = ReadHead | ListRefs | FindHighestTag
+
+
+class SharedPoll(GitQuery[SharedPollResults], frozen=True, kw_only=True):
+    """Run queries for the same remote repository and credentials with one request."""
+
+    mode = "heads"
+    queries: tuple[RefQuery, ...]
+
+
 class ReadCommit(
     GitQuery[CommitManifests | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
 ):
-    """Read the manifests in the directory `path`."""
+    """Read the manifests in the directory `path`. `listed_head` comes from the last poll."""
 
     path: str
     rules: ReadRules
+    listed_head: str = ""
 
 
 class CheckAncestry(GitQuery[Ancestry], frozen=True, kw_only=True):
@@ -264,6 +302,7 @@ AnyGitQuery = (
     ReadHead
     | ListRefs
     | FindHighestTag
+    | SharedPoll
     | ReadCommit
     | CheckAncestry
     | ListFirstParents
@@ -277,6 +316,8 @@ MAX_CONCURRENT_POLLS = 16
 """Enforced by the parent, to limit the number of threads in a reader process."""
 
 LENGTH_PREFIX = struct.Struct(">I")
+PROGRESS_FRAME = b"\xff" * LENGTH_PREFIX.size
+"""Sent in place of a length while a download makes progress."""
 
 
 class GitReaderRequest(msgspec.Struct, frozen=True):

@@ -10,12 +10,12 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from dulwich.object_format import SHA1
-from dulwich.object_store import BaseObjectStore
 from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tag, Tree
 from dulwich.pack import UnpackedObject, pack_objects_to_data
 from dulwich.refs import Ref
@@ -25,24 +25,29 @@ from reconciler.git.reader.commit_build_contexts import (
     CommitBuildContexts,
     LocalDirectoryAsGitCommit,
 )
-from reconciler.git.reader.commit_log import read_commit_log
+from reconciler.git.reader.commit_log import (
+    detect_history_rewrite,
+    read_commit_log,
+    read_commit_times,
+    read_first_parents,
+)
+from reconciler.git.reader.commit_reader import read_branch_head, read_commit
 from reconciler.git.reader.commit_tree_reader import (
     CommitCheckout,
-    ContentUnavailableError,
-    ObjectLookup,
     PathMissingError,
     TreeRejectedError,
     read_manifests,
     read_tree,
 )
+from reconciler.git.reader.object_cache import GitObjectCache
 from reconciler.git.reader.reader_messages import (
+    Ancestry,
     AnyGitQuery,
     BranchHead,
     BranchOrPathMissing,
     CheckAncestry,
     CommitHistory,
     CommitRejected,
-    CommitTimestamps,
     FindHighestTag,
     GitQueryResult,
     GitReadLimits,
@@ -53,28 +58,27 @@ from reconciler.git.reader.reader_messages import (
     ReadHead,
     ReadLog,
     RefListing,
+    RefQuery,
     RepositoryUnreachable,
     SendBuildContext,
+    SharedPoll,
+    SharedPollResults,
     WriteCommit,
 )
 from reconciler.git.reader.reftable import read_refs, uses_reftable
 from reconciler.git.reader.remote_fetch import (
     FetchTooLargeError,
-    check_ancestry,
     create_git_client,
-    fetch_pack,
     full_ref_name,
     list_remote_refs,
     open_local_repo,
-    read_branch_head,
-    read_commit,
-    resolve_commit_in_local_repo,
     sanitize_first_line,
     unreachable_result_from_error,
 )
 from reconciler.git.reader.remote_tags import read_highest_tag
+from reconciler.git.reader.repositories import ObjectLookup, RemoteRepository, open_repository
 from reconciler.git.reader.transport import first_error_line
-from reconciler.git.repository_url import split_manifest_path
+from reconciler.git.repository_url import TAG_REF_PREFIX, split_manifest_path
 from reconciler.oci.build_context import BuildContextChangedError
 
 MAX_REFS = 5_000
@@ -86,30 +90,23 @@ def run_query(
 ) -> GitQueryResult:
     """Run a query in the reader process. Errors are returned as results, except MemoryError.
 
-    `send` receives the chunks of a build context.
+    `send` receives the chunks of a build context, and an empty chunk whenever a fetch progresses.
     """
     try:
-        match query:
-            case ReadHead():
-                return read_branch_head(query, limits)
-            case ListRefs():
-                return _read_refs(query)
-            case FindHighestTag():
-                return read_highest_tag(query)
-            case ReadCommit():
-                return read_commit(query, limits)
-            case CheckAncestry():
-                return check_ancestry(query, limits)
-            case ListFirstParents():
-                return _read_first_parents(query, limits)
-            case ReadLog():
-                return read_commit_log(query, limits)
-            case ReadCommitTimes():
-                return _read_commit_times(query, limits)
-            case WriteCommit():
-                return _write_commit(query, limits)
-            case SendBuildContext():
-                return _send_build_context(query, limits, send)
+        with GitObjectCache(query.cache, limits, partial(send, b"")) as cache:
+            match query:
+                case ReadHead() | ListRefs() | FindHighestTag():
+                    return next(_run_ref_queries([query], limits))
+                case SharedPoll():
+                    return SharedPollResults(tuple(_run_ref_queries(query.queries, limits)))
+                case ReadCommit():
+                    return read_commit(query, cache)
+                case CheckAncestry() | ListFirstParents() | ReadLog() | ReadCommitTimes():
+                    return _run_history_query(query, cache)
+                case WriteCommit():
+                    return _write_commit(query, cache)
+                case SendBuildContext():
+                    return _send_build_context(query, cache, send)
     except MemoryError:
         raise
     # an untrusted server can make dulwich raise anything
@@ -117,15 +114,45 @@ def run_query(
         return unreachable_result_from_error(error, query)
 
 
-def _read_refs(target: ListRefs) -> RefListing | RepositoryUnreachable:
-    """List the refs with the prefixes `target.prefixes`, in one request."""
-    prefixes = tuple(prefix.encode() for prefix in target.prefixes)
+def _run_ref_queries(
+    queries: Sequence[RefQuery], limits: GitReadLimits
+) -> Iterator[GitQueryResult]:
+    """Yield the results of queries for one repository, whose refs are requested only once."""
+    listing = {}
+    if queries[0].location.kind in ("http", "ssh"):
+        all_prefixes = {prefix for query in queries for prefix in _list_ref_prefixes(query)}
+        listing = list_remote_refs(queries[0], *sorted(all_prefixes))
+    for query in queries:
+        prefixes = _list_ref_prefixes(query)
+        refs = {name: sha for name, sha in listing.items() if name.startswith(prefixes)}
+        match query:
+            case ReadHead():
+                yield read_branch_head(query, limits, refs)
+            case ListRefs():
+                yield _read_refs(query, refs)
+            case FindHighestTag():
+                yield read_highest_tag(query, refs)
+
+
+def _list_ref_prefixes(query: RefQuery) -> tuple[bytes, ...]:
+    match query:
+        case ReadHead():
+            return (full_ref_name(query),)
+        case ListRefs():
+            return tuple(prefix.encode() for prefix in query.prefixes)
+        case FindHighestTag():
+            return ((TAG_REF_PREFIX + query.pattern.partition("*")[0]).encode(),)
+
+
+def _read_refs(
+    target: ListRefs, matching: Mapping[Ref, ObjectID]
+) -> RefListing | RepositoryUnreachable:
+    """List the refs with `target.prefixes`. `matching` has those of a remote repository."""
+    prefixes = _list_ref_prefixes(target)
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             refs = read_refs(repo)
             matching = {name: refs[name] for name in refs.allkeys() if name.startswith(prefixes)}
-    else:
-        matching = list_remote_refs(target, *prefixes)
     commits = {
         name.decode(): sha.decode()
         for name, sha in sorted(matching.items())
@@ -139,62 +166,22 @@ def _read_refs(target: ListRefs) -> RefListing | RepositoryUnreachable:
     return RefListing(commits)
 
 
-def _read_first_parents(target: ListFirstParents, limits: GitReadLimits) -> CommitHistory:
-    """List the commits before `target.commit`, as far as they can be fetched."""
-
-    def walk(objects: BaseObjectStore | dict[ObjectID, ShaFile]) -> CommitHistory:
-        commits: list[str] = []
-        sha = ObjectID(target.commit.encode())
-        while len(commits) < target.limit and sha in objects:
-            commit = objects[sha]
-            if not isinstance(commit, Commit) or not commit.parents:
-                break
-            sha = commit.parents[0]
-            commits.append(sha.decode())
-        return CommitHistory(tuple(commits))
-
-    if target.location.kind == "folder":
+def _run_history_query(
+    query: CheckAncestry | ListFirstParents | ReadLog | ReadCommitTimes, cache: GitObjectCache
+) -> GitQueryResult:
+    if query.location.kind == "folder" and isinstance(query, ListFirstParents | ReadLog):
         return CommitHistory(())
-    if target.location.kind == "local":
-        with open_local_repo(target) as repo:
-            return walk(repo.object_store)
-    try:
-        fetched = fetch_pack(target, limits, target.limit, b"tree:0")
-    except FetchTooLargeError:  # the server ignored the filter and sent trees too
-        return CommitHistory(())
-    return walk(fetched[1]) if fetched else CommitHistory(())
-
-
-def _read_commit_times(target: ReadCommitTimes, limits: GitReadLimits) -> CommitTimestamps:
-    object_ids = {commit_id: ObjectID(commit_id.encode()) for commit_id in target.commits}
-    if target.location.kind == "local":
-        with open_local_repo(target) as repo:
-            store = repo.object_store
-            commits = {
-                commit_id: store[sha] for commit_id, sha in object_ids.items() if sha in store
-            }
-    else:
-        try:
-            fetched = fetch_pack(target, limits, filter_=b"tree:0", commits=target.commits)
-        except FetchTooLargeError:  # the server ignored the filter and sent trees too
-            return CommitTimestamps({})
-        objects = fetched[1] if fetched else {}
-        commits = {
-            commit_id: objects[sha] for commit_id, sha in object_ids.items() if sha in objects
-        }
-    return CommitTimestamps(
-        {
-            commit_id: time_ms
-            for commit_id, git_object in commits.items()
-            if (time_ms := _object_time_ms(git_object)) is not None
-        }
-    )
-
-
-def _object_time_ms(git_object: ShaFile) -> int | None:
-    if isinstance(git_object, Tag):
-        return git_object.tag_time * 1000 if git_object.tag_time else None
-    return git_object.commit_time * 1000 if isinstance(git_object, Commit) else None
+    with open_repository(query, cache) as repository:
+        match query:
+            case CheckAncestry():
+                is_unrelated = detect_history_rewrite(repository, query.commit, query.ancestor)
+                return Ancestry(is_descendant=is_unrelated is False)
+            case ListFirstParents():
+                return read_first_parents(repository, query)
+            case ReadLog():
+                return read_commit_log(repository, query)
+            case ReadCommitTimes():
+                return read_commit_times(repository, query)
 
 
 def _is_printable_ref(name: bytes) -> bool:
@@ -211,17 +198,17 @@ _MANIFEST_LIMITS = GitReadLimits()
 
 
 def _send_build_context(
-    target: SendBuildContext, limits: GitReadLimits, send: Callable[[bytes], object]
-) -> BranchHead | BranchOrPathMissing | CommitRejected | RepositoryUnreachable:
+    target: SendBuildContext, cache: GitObjectCache, send: Callable[[bytes], object]
+) -> BranchHead | BranchOrPathMissing | CommitRejected:
     """Stream the files of a build context to `send`, and return `BranchHead` once all are sent."""
     try:
-        with _open_commit_objects(target, limits) as resolved:
+        with _open_commit_objects(target, cache) as resolved:
             if resolved is None:
                 return BranchOrPathMissing(
                     f"the repository has no commit {target.commit or target.branch}"
                 )
             sha, lookup = resolved
-            chunks = _build_context_chunks(lookup, sha, target, limits)
+            chunks = _build_context_chunks(lookup, sha, target, cache)
             if chunks is None:
                 return CommitRejected("the build context is no longer in the commit", sha.decode())
             for chunk in chunks:
@@ -229,43 +216,38 @@ def _send_build_context(
             return BranchHead(sha.decode())
     except (TreeRejectedError, PathMissingError, BuildContextChangedError) as error:
         return CommitRejected(str(error))
-    except FetchTooLargeError:
+    except FetchTooLargeError as error:
         return CommitRejected(
-            f"the commit exceeds the limit of {limits.fetched_bytes >> 20} MiB for "
-            "building from a repository"
+            f"{error}; list the files that the image does not need in .dockerignore, and check "
+            "that the server allows partial clones"
         )
-    except ContentUnavailableError as error:
-        return RepositoryUnreachable(str(error))
 
 
 def _build_context_chunks(
-    lookup: ObjectLookup, sha: ObjectID, target: SendBuildContext, limits: GitReadLimits
+    lookup: ObjectLookup, sha: ObjectID, target: SendBuildContext, cache: GitObjectCache
 ) -> Iterator[bytes] | None:
     commit = lookup(sha)
     while isinstance(commit, Tag):
         commit = lookup(commit.object[1])
     assert isinstance(commit, Commit), "it was read as one before"
     files = read_manifests(lookup, commit, split_manifest_path(target.path), _MANIFEST_LIMITS)
-    checkout = CommitCheckout(lookup, commit, target, limits, trees_only=False)
+    checkout = CommitCheckout(lookup, commit, target, cache)
     return CommitBuildContexts(checkout).stream_context(files, target.variables, target.folder)
 
 
 @contextmanager
 def _open_commit_objects(
-    target: SendBuildContext, limits: GitReadLimits
+    target: SendBuildContext, cache: GitObjectCache
 ) -> Iterator[tuple[ObjectID, ObjectLookup] | None]:
     if target.location.kind == "folder":
         directory = LocalDirectoryAsGitCommit(
             target.location.path, _MANIFEST_LIMITS, target.variables
         )
         yield directory.compute_synthetic_commit_id(), directory.get_git_object
-    elif target.location.kind == "local":
-        with open_local_repo(target) as repo:
-            sha = resolve_commit_in_local_repo(repo, target)
-            yield None if sha is None else (sha, repo.object_store.__getitem__)
     else:
-        fetched = fetch_pack(target, limits)
-        yield None if fetched is None else (fetched[0], fetched[1].__getitem__)
+        with open_repository(target, cache) as repository:
+            sha = repository.open_commit()
+            yield None if sha is None else (sha, repository)
 
 
 # -- creating commits ------------------------------------------------------------------------------
@@ -278,7 +260,7 @@ class BranchMovedError(Exception):
     """Another push has moved the branch since it was read."""
 
 
-def _write_commit(target: WriteCommit, limits: GitReadLimits) -> BranchHead | CommitRejected:
+def _write_commit(target: WriteCommit, cache: GitObjectCache) -> BranchHead | CommitRejected:
     """Commit `target.edits` on top of `target.commit`. Return the new head, or the reason for the
     failure.
     """
@@ -289,9 +271,9 @@ def _write_commit(target: WriteCommit, limits: GitReadLimits) -> BranchHead | Co
         if target.location.kind == "local":
             with open_local_repo(target) as repo:
                 return _commit_locally(repo, target, old)
-        fetched = fetch_pack(target, limits)
-        assert fetched is not None, "it was asked for by its id"
-        return _push_commit(target, old, _build_commit_objects(fetched[1].__getitem__, old, target))
+        repository = RemoteRepository(cache, target)
+        repository.open_commit()
+        return _push_commit(target, old, _build_commit_objects(repository, old, target))
     except BranchMovedError:
         return CommitRejected("the branch was updated by another push")
 

@@ -6,8 +6,9 @@ The choice is made here, so that the reply stays small however many tags there a
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
+from dulwich.objects import ObjectID
 from dulwich.refs import Ref
 
 from reconciler.git.reader.reader_messages import FindHighestTag, RefListing
@@ -24,8 +25,11 @@ from reconciler.language.image_tags import newest_matching_tag
 MAX_EXAMPLE_TAG_CHARS = 80
 
 
-def read_highest_tag(target: FindHighestTag) -> RefListing:
-    """Return the highest tag that matches `target.pattern` with its commit, or an empty listing."""
+def read_highest_tag(target: FindHighestTag, refs: Mapping[Ref, ObjectID]) -> RefListing:
+    """Return the highest tag that matches `target.pattern` with its commit, or an empty listing.
+
+    `refs` has the tags of a remote repository.
+    """
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             local_refs = read_refs(repo)
@@ -33,9 +37,6 @@ def read_highest_tag(target: FindHighestTag) -> RefListing:
             ref = _find_highest_ref(target.pattern, names)
             commit = peel_tag(repo.object_store.__getitem__, local_refs[ref]) if ref else None
     else:
-        refs = list_remote_refs(
-            target, (TAG_REF_PREFIX + target.pattern.partition("*")[0]).encode()
-        )
         ref = _find_highest_ref(target.pattern, refs)
         commit = refs.get(Ref(ref + PEELED_SUFFIX), refs[ref]) if ref else None
         names = list(refs)

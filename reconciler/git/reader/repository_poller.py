@@ -8,22 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Mapping, Sequence
+import tempfile
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.git.reader.cache_directories import GitCacheDirectories
 from reconciler.git.reader.reader_fork_server import GitForkServer, GitReaderProcess
 from reconciler.git.reader.reader_messages import (
     LENGTH_PREFIX,
     MAX_CONCURRENT_POLLS,
     MIB,
     NO_RULES,
+    PROGRESS_FRAME,
     Ancestry,
     AnyGitQuery,
     BranchHead,
@@ -50,8 +54,11 @@ from reconciler.git.reader.reader_messages import (
     ReadLog,
     ReadRules,
     RefListing,
+    RefQuery,
     RepositoryUnreachable,
     SendBuildContext,
+    SharedPoll,
+    SharedPollResults,
     WriteCommit,
     encode_frame,
 )
@@ -71,14 +78,16 @@ BUILD_CONTEXT_LIMITS = GitReadLimits(
     memory_bytes=2_048 * MIB,
     cpu_s=300,
 )
-"""The whole commit is in memory while one of its build contexts is sent."""
-MAX_CONCURRENT_FETCHES = 2
-"""Each fetch may use the whole memory limit."""
+"""Each file is in memory while it is sent."""
+MAX_CONCURRENT_FETCHES, MAX_CONCURRENT_PREVIEW_FETCHES = 3, 2
+"""Each fetch may use the whole memory limit. Previews have separate slots, to delay no source."""
+SHARED_POLL_WINDOW_S = 0.01
+"""How long a poll waits for others of the same repository, which `PollSchedule` starts together."""
 
 
 IDLE_READER_TIMEOUT_S, MAX_IDLE_READERS = 3.0, 4
 """A commit is often read again soon, by the source that tracks its branch and then for its build
-context. Reusing the reader saves the 20 ms that a new one needs to warm up.
+context. Reusing the reader saves the time that a new one needs to load the grammar.
 """
 
 
@@ -106,7 +115,8 @@ class RepositoryPoller:
     """Polls, reads and writes git repositories through child processes.
 
     Use it as an async context manager; exiting kills the children. A `fork_server` that is passed
-    in can be shared by several pollers, and the caller closes it.
+    in can be shared by several pollers, and the caller closes it. Without `cache_root`, the
+    caches are temporary.
     """
 
     def __init__(
@@ -114,7 +124,16 @@ class RepositoryPoller:
         limits: GitReadLimits | None = None,
         hosted: HostedRepositoryProvider | None = None,
         fork_server: GitForkServer | None = None,
+        cache_root: Path | None = None,
     ) -> None:
+        self._cleanup = contextlib.ExitStack()
+        if cache_root is None:
+            temporary = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+            cache_root = Path(self._cleanup.enter_context(temporary))
+        self.caches = GitCacheDirectories(cache_root)
+        self._cache_locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._open_polls: dict[object, tuple[list[RefQuery], asyncio.Task[GitQueryResult]]] = {}
+        self._poll_tasks: set[asyncio.Task[GitQueryResult]] = set()
         self._limits = limits or GitReadLimits()
         self._hosted = hosted
         self._fork_server, self._shares_fork_server = (
@@ -123,6 +142,7 @@ class RepositoryPoller:
         )
         self._head_reader = _HeadReader(self._limits, self._fork_server)
         self._fetch_slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
+        self._preview_slots = asyncio.Semaphore(MAX_CONCURRENT_PREVIEW_FETCHES)
         self._poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
         self._idle_readers: dict[GitLocation, GitReaderProcess] = {}
 
@@ -135,11 +155,15 @@ class RepositoryPoller:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        for task in self._poll_tasks:
+            task.cancel()
+        await asyncio.gather(*self._poll_tasks, return_exceptions=True)
         await self._head_reader.close()
         for location in list(self._idle_readers):
             self._kill_idle_reader(location)
         if not self._shares_fork_server:
             await self._fork_server.close()
+        self._cleanup.close()
 
     async def poll(
         self,
@@ -154,26 +178,25 @@ class RepositoryPoller:
     ) -> PollResult:
         """Read the head of `branch`, or return `BranchUnchanged` if it is the commit `last`.
 
-        Repository failures are returned, never raised. `deadline_s` limits the whole call, except
-        the wait for other polls.
+        Repository failures are returned, never raised. `deadline_s` limits the time without
+        progress, except the wait for other polls.
         """
-        try:
-            location = await self._resolve_location(location)
-        except MillError as error:
-            return RepositoryUnreachable(error.what)
-        query = ReadHead(location=location, credentials=credentials, branch=branch)
-        loop = asyncio.get_running_loop()
-        async with self._poll_slots:
-            started = loop.time()
-            head = query.check_result(await self._run_head_query(query, deadline_s))
+        head = await self._run(
+            ReadHead(location=location, credentials=credentials, branch=branch), deadline_s
+        )
         if not isinstance(head, BranchHead):
             return head
         if head.sha == last:
             return BranchUnchanged(last)
-        remaining_s = max(deadline_s - (loop.time() - started), 1.0)
-        result = await self.read_commit(
-            location, branch, path, credentials=credentials, deadline_s=remaining_s, rules=rules
+        query = ReadCommit(
+            location=location,
+            credentials=credentials,
+            branch=branch,
+            path=path,
+            rules=rules,
+            listed_head=head.sha,
         )
+        result = await self._run(query, deadline_s)
         if isinstance(result, CommitRejected) and not result.head:
             # Name the commit, so that each poll does not reread it.
             return CommitRejected(result.reason, head.sha)
@@ -321,37 +344,51 @@ class RepositoryPoller:
     ) -> R | RepositoryUnreachable:
         """Run a query in the kind of reader that it needs, once a slot is free."""
         try:
-            query = replace(query, location=await self._resolve_location(query.location))
+            location = await self._resolve_location(query.location)
         except MillError as error:
             return RepositoryUnreachable(error.what)
         if query.mode == "heads":
-            async with self._poll_slots:
-                result = await self._run_head_query(query, deadline_s)
+            result = await self._run_head_query(replace(query, location=location), deadline_s)
         else:
-            async with self._fetch_slots:
+            query = replace(query, location=location, cache=self.caches.get_settings(query))
+            async with self._take_fetch_slot(query):
                 result = await self._run_commit_query(query, deadline_s)
         return query.check_result(result)
+
+    @contextlib.asynccontextmanager
+    async def _take_fetch_slot(self, query: GitQuery[Any]) -> AsyncGenerator[None, None]:
+        """Wait for a slot, and for sources that may be fetching the same objects."""
+        lock = asyncio.Lock()
+        if query.location.kind in ("http", "ssh"):
+            lock = self._cache_locks.setdefault(query.cache.directory, lock)
+        if query.cache.is_preview:
+            async with lock:
+                pass  # a source never waits for a preview
+            async with self._preview_slots:
+                yield
+        else:
+            async with lock, self._fetch_slots:
+                yield
 
     async def stream_build_context(self, target: SendBuildContext) -> AsyncGenerator[bytes, None]:
         """Stream the files of the build context `target.folder`. Raises Unprocessable or
         Unavailable if the stream is incomplete.
         """
         location = await self._resolve_location(target.location)
-        target = replace(target, location=location)
-        async with self._fetch_slots:
+        target = replace(target, location=location, cache=self.caches.get_settings(target))
+        limits = replace(BUILD_CONTEXT_LIMITS, cache_bytes=self._limits.cache_bytes)
+        async with self._take_fetch_slot(target):
             child = self._idle_readers.pop(location, None) or await self._spawn_commit_reader(
-                BUILD_CONTEXT_LIMITS, BUILD_CONTEXT_TIMEOUT_S
+                limits, BUILD_CONTEXT_TIMEOUT_S
             )
             try:
-                async with asyncio.timeout(BUILD_CONTEXT_TIMEOUT_S):
-                    await _send_job(child, target, BUILD_CONTEXT_LIMITS, BUILD_CONTEXT_TIMEOUT_S)
-                    while size := LENGTH_PREFIX.unpack(
-                        await child.stdout.readexactly(LENGTH_PREFIX.size)
-                    )[0]:
+                async with self._limit_time(BUILD_CONTEXT_TIMEOUT_S) as on_progress:
+                    await _send_job(child, target, limits, BUILD_CONTEXT_TIMEOUT_S)
+                    while size := await _read_length(child, on_progress):
                         yield await child.stdout.readexactly(size)
                     result = target.check_result((await _read_reply(child, self._limits)).answer)
             except TimeoutError as error:
-                raise Unavailable(_timeout_result(target).reason) from error
+                raise Unavailable(_timeout_result(target, error).reason) from error
             except (GitReaderExitedError, OSError, asyncio.IncompleteReadError) as error:
                 raise Unavailable(
                     f"reading the build context from {target.location.display_name} "
@@ -375,7 +412,56 @@ class RepositoryPoller:
             "local", "", str(await self._hosted.get_up_to_date_local_path(location.path))
         )
 
-    async def _run_head_query(self, target: GitQuery[Any], deadline_s: float) -> GitQueryResult:
+    @contextlib.asynccontextmanager
+    async def _limit_time(self, idle_s: float) -> AsyncGenerator[Callable[[], None], None]:
+        """Yield a function that reports progress. Raises TimeoutError after `idle_s` without a
+        call, or if the download takes too long.
+        """
+        loop, download_s = asyncio.get_running_loop(), self._limits.download_s
+        deadline = loop.time() + download_s
+
+        def on_progress() -> None:
+            if loop.time() > deadline:
+                raise TimeoutError(
+                    f"at the limit of {download_s / 60:g} minutes for a download; check the "
+                    "leader's connection to it"
+                )
+            timeout.reschedule(loop.time() + idle_s)
+
+        async with asyncio.timeout(idle_s) as timeout:
+            yield on_progress
+
+    async def _run_head_query(self, query: GitQuery[Any], deadline_s: float) -> GitQueryResult:
+        """Query refs. Simultaneous queries with the same URL and credentials share a request.
+
+        A query never joins a request that was already sent, which may have missed a push.
+        """
+        if query.location.kind not in ("http", "ssh"):
+            async with self._poll_slots:
+                return await self._query_head_reader(query, deadline_s)
+        key = query.location, query.credentials, deadline_s
+
+        async def send() -> GitQueryResult:
+            await asyncio.sleep(SHARED_POLL_WINDOW_S)
+            async with self._poll_slots:
+                del self._open_polls[key]
+                shared = SharedPoll(
+                    location=query.location, credentials=query.credentials, queries=tuple(queries)
+                )
+                return await self._query_head_reader(shared, deadline_s)
+
+        if key not in self._open_polls:
+            task = asyncio.create_task(send(), name="git-shared-poll")
+            self._open_polls[key] = [], task
+            self._poll_tasks.add(task)
+            task.add_done_callback(self._poll_tasks.discard)
+        queries, task = self._open_polls[key]
+        index = len(queries)
+        queries.append(cast(RefQuery, query))
+        result = await asyncio.shield(task)
+        return result.results[index] if isinstance(result, SharedPollResults) else result
+
+    async def _query_head_reader(self, target: GitQuery[Any], deadline_s: float) -> GitQueryResult:
         """Read a branch's head through the long-lived git reader process, or through a new one if
         another poll made it exit.
         """
@@ -421,20 +507,20 @@ class RepositoryPoller:
     ) -> GitQueryResult | GitReaderExitedError:
         """Run one query in a reader.
 
-        After reading a commit of a local repository, the reader is kept for reuse. Otherwise it is
+        After reading a commit of a repository, the reader is kept for reuse. Otherwise it is
         killed when this call returns or is cancelled.
         """
         result: GitQueryResult | GitReaderExitedError | None = None
         try:
-            async with asyncio.timeout(deadline_s):
+            async with self._limit_time(deadline_s) as on_progress:
                 await _send_job(child, target, self._limits, deadline_s)
-                result = (await _read_reply(child, self._limits)).answer
-        except TimeoutError:
-            result = _timeout_result(target)
+                result = (await _read_reply(child, self._limits, on_progress)).answer
+        except TimeoutError as error:
+            result = _timeout_result(target, error)
         except GitReaderExitedError as error:
             result = error
         finally:
-            if isinstance(result, CommitManifests) and target.location.kind == "local":
+            if isinstance(result, CommitManifests) and target.location.kind != "folder":
                 self._keep_idle_reader(target.location, child)
             else:
                 self._fork_server.kill_reader(child)
@@ -491,9 +577,9 @@ class _HeadReader:
                 )
                 await child.stdin.drain()
                 return await future
-        except TimeoutError:
+        except TimeoutError as error:
             self._fork_server.kill_reader(child)
-            return _timeout_result(target)
+            return _timeout_result(target, error)
         except (BrokenPipeError, ConnectionResetError) as error:
             raise GitReaderExitedError from error
         finally:
@@ -571,13 +657,21 @@ def _report_reader_death(target: GitTarget) -> RepositoryUnreachable:
     )
 
 
-async def _read_reply(child: GitReaderProcess, limits: GitReadLimits) -> GitReaderResponse:
+async def _read_length(child: GitReaderProcess, on_progress: Callable[[], None]) -> int:
+    while (prefix := await child.stdout.readexactly(LENGTH_PREFIX.size)) == PROGRESS_FRAME:
+        on_progress()
+    return int(LENGTH_PREFIX.unpack(prefix)[0])
+
+
+async def _read_reply(
+    child: GitReaderProcess, limits: GitReadLimits, on_progress: Callable[[], None] = lambda: None
+) -> GitReaderResponse:
     """Read the next reply. Raises GitReaderExitedError at the end of the stream or for an invalid
     reply.
     """
     max_bytes = 2 * limits.total_bytes + limits.files * 8 * 1024
     try:
-        (size,) = LENGTH_PREFIX.unpack(await child.stdout.readexactly(LENGTH_PREFIX.size))
+        size = await _read_length(child, on_progress)
         if size > max_bytes:
             raise GitReaderExitedError(
                 f"cannot read from the git worker process: a response of {size} bytes exceeds the "
@@ -588,6 +682,8 @@ async def _read_reply(child: GitReaderProcess, limits: GitReadLimits) -> GitRead
         raise GitReaderExitedError from error
 
 
-def _timeout_result(target: GitTarget) -> RepositoryUnreachable:
+def _timeout_result(target: GitTarget, error: TimeoutError) -> RepositoryUnreachable:
     # Omit the duration: the remaining timeout differs each time, and the reason must be stable.
-    return RepositoryUnreachable(f"reading {target.location.display_name} timed out")
+    return RepositoryUnreachable(
+        f"reading {target.location.display_name} timed out {error}".strip()
+    )

@@ -1,5 +1,5 @@
 """HTTP and ssh transports for dulwich, inside a reader process. HTTP uses the machine's proxy
-settings and sends credentials only on demand.
+settings and sends credentials only to their own server.
 
 Nothing here sleeps or retries: one child serves all sources, so a slow or rate-limiting forge must
 not delay the others. The leader's controller decides when to retry.
@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -28,11 +30,8 @@ from reconciler.net.external_http import (
 from reconciler.util.linux_syscalls import memfd_create
 
 MAX_REDIRECTS = 5
-
-_ORIGINS_REQUIRING_AUTH: set[str] = set()
-"""Origins that have demanded credentials. A long-lived child sends them up front, so that a poll
-stays one request.
-"""
+MAX_ERROR_TEXT_BYTES = 4096
+_CREDENTIALS_REJECTED_STATUSES = (400, 401, 403, 404)
 
 
 class GitRateLimitedError(Exception):
@@ -46,7 +45,7 @@ class GitRateLimitedError(Exception):
 
 class GitHttpPool(urllib3.PoolManager):
     """A connection pool that picks the proxy for each URL's host, and sends `credentials` only to
-    `origin`.
+    `origin`. `error_text` is the server's explanation if the last request failed.
     """
 
     def __init__(self, origin: str, credentials: GitCredentials | None, timeout_s: float) -> None:
@@ -55,30 +54,40 @@ class GitHttpPool(urllib3.PoolManager):
         super().__init__(headers=headers, timeout=timeout_s, ssl_context=system_ssl_context())
         self._origin = origin
         self._credentials = credentials
+        self._is_anonymous = False
+        self.error_text = ""
         self._proxies: dict[str, _ProxyPool] = {}
 
     def request(  # type: ignore[override]  # the signature that dulwich uses
         self, method: str, url: str, headers: dict[str, str], **settings: Any
     ) -> urllib3.BaseHTTPResponse:
-        """Send a request and follow its redirects. After a 401 response, repeat it with
-        credentials.
+        """Send a request and follow its redirects.
+
+        Credentials are sent unasked, because forges throttle anonymous requests without a 401. If
+        they are rejected, the repository may be public, so the pool goes on without them for as
+        long as that works.
 
         Raises GitRateLimitedError or urllib3's exceptions.
         """
-        credentials = (
-            self._credentials if _parse_origin(url) == _parse_origin(self._origin) else None
-        )
-        requires_auth = credentials is not None and self._origin in _ORIGINS_REQUIRING_AUTH
-        response = self._send_request(
-            method, url, headers, credentials if requires_auth else None, settings
-        )
-        if response.status == 401 and credentials is not None and not requires_auth:
-            response.close()
-            _ORIGINS_REQUIRING_AUTH.add(self._origin)
-            response = self._send_request(method, url, headers, credentials, settings)
+        send = partial(self._send_request, method, url, headers, settings)
+        credentials, self.error_text = self._credentials, ""
+        has_own_credentials = "authorization" in map(str.lower, headers)  # a Git LFS download
+        if has_own_credentials or _parse_origin(url) != _parse_origin(self._origin):
+            credentials = None
+        if credentials and self._is_anonymous and (response := _keep_if_successful(send(None))):
+            return response
+        response = send(credentials)
+        self._is_anonymous = False
+        if response.status >= 400:
+            self.error_text = _read_error_text(response)
         wait_s = parse_retry_after_s(response.status, response.headers)
         if wait_s:
             raise GitRateLimitedError(response.status, wait_s)
+        is_rejected = credentials and response.status in _CREDENTIALS_REJECTED_STATUSES
+        is_push = url.endswith("git-receive-pack")
+        if is_rejected and not is_push and (anonymous := _keep_if_successful(send(None))):
+            self._is_anonymous = True
+            return anonymous
         return response
 
     def urlopen(  # type: ignore[override]  # all keyword arguments are passed on
@@ -100,8 +109,8 @@ class GitHttpPool(urllib3.PoolManager):
         method: str,
         url: str,
         headers: dict[str, str],
-        credentials: GitCredentials | None,
         settings: dict[str, Any],
+        credentials: GitCredentials | None,
     ) -> urllib3.BaseHTTPResponse:
         if credentials is not None:
             pair = f"{credentials.username}:{credentials.password}"
@@ -120,6 +129,23 @@ class GitHttpPool(urllib3.PoolManager):
         return super().request(
             method, url, headers=headers, retries=retries, redirect=redirect, **settings
         )
+
+
+def _keep_if_successful(response: urllib3.BaseHTTPResponse) -> urllib3.BaseHTTPResponse | None:
+    # A private repository may redirect an anonymous request to a sign-in page.
+    if response.status == 200 and "html" not in response.headers.get("Content-Type", ""):
+        return response
+    response.close()
+    return None
+
+
+def _read_error_text(response: urllib3.BaseHTTPResponse) -> str:
+    """Close a failed response, and return the start of its body unless that is a web page."""
+    content_type = response.headers.get("Content-Type", "")
+    with closing(response), suppress(urllib3.exceptions.HTTPError):
+        if "html" not in content_type and (content_type or response.length_remaining):
+            return response.read(MAX_ERROR_TEXT_BYTES).decode(errors="replace")
+    return ""
 
 
 class _ProxyPool(urllib3.ProxyManager):

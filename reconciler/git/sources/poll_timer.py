@@ -1,13 +1,44 @@
-"""Time the polls of one source."""
+"""Time the polls of sources."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+
+from reconciler.fsm.state_records import Source
+from reconciler.git.sources.sync_decisions import next_poll_delay_s
 
 MIN_REQUESTED_POLL_INTERVAL_S = 1.0
 """The minimum time between polls that webhooks trigger, so that replaying a webhook costs no more
 than a short poll interval.
 """
+MAX_SCHEDULED_URLS = 4_096
+MIN_POLL_DELAY_S = 0.001
+"""A timer may fire slightly early, which must not repeat its poll."""
+
+
+class PollSchedule:
+    """Lets the polls of one repository coincide, so that they share a request.
+
+    Each URL has a start time and a jitter. Its sources poll at the multiples of their intervals.
+    `chance` returns random numbers in [0, 1).
+    """
+
+    def __init__(self, chance: Callable[[], float]) -> None:
+        self._random = chance
+        self._start_and_jitter: dict[str, tuple[float, float]] = {}
+
+    def next_poll_at(self, source: Source | None, failed_polls: int, retry_after_s: float) -> float:
+        """Return the event loop's time of a source's next poll."""
+        url, poll_ms = (source.url, source.poll_ms) if source else ("", 10_000)
+        if len(self._start_and_jitter) > MAX_SCHEDULED_URLS:
+            self._start_and_jitter.clear()
+        now = asyncio.get_running_loop().time()
+        started_at, jitter = self._start_and_jitter.setdefault(url, (now, self._random()))
+        delay_s = next_poll_delay_s(poll_ms, failed_polls, jitter, retry_after_s)
+        if failed_polls or retry_after_s:
+            return now + delay_s
+        return started_at + ((now + MIN_POLL_DELAY_S - started_at) // delay_s + 1) * delay_s
 
 
 class PollTimer:

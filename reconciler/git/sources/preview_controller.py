@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -35,7 +34,7 @@ from reconciler.git.sources.preview_decisions import (
 )
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_repositories import ReadSecret, load_source_credentials
-from reconciler.git.sources.sync_decisions import SyncOptions, next_poll_delay_s
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.preview_names import plan_volume_release
 from reconciler.util.clock_jumps import settled_time_ms
@@ -79,8 +78,6 @@ class PreviewController:
         remove_preview: Callable[[str], Awaitable[None]],
         previews_to_evict: Callable[[State], Iterable[str]],
         start_deploy: StartCommitDeploy,
-        *,
-        chance: Callable[[], float] = random.random,
     ) -> None:
         self._ledger = ledger
         self._poller = poller
@@ -90,7 +87,6 @@ class PreviewController:
         self._previews_to_evict = previews_to_evict
         self._start_deploy = start_deploy
         self._commit_previews: set[str] = set()
-        self._random = chance
         self._poll_states: dict[str, _BranchPollState] = {}
         self._removal_tasks: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
@@ -229,11 +225,8 @@ class PreviewController:
             poll_state.failed_polls += 1
             log.exception("previews_broke", source=name)
             report_failure("source", name, error)
-        poll_state.next_poll_at = asyncio.get_running_loop().time() + next_poll_delay_s(
-            source.poll_ms if source else 10_000,
-            poll_state.failed_polls,
-            self._random(),
-            retry_after_s,
+        poll_state.next_poll_at = self._sources.schedule.next_poll_at(
+            source, poll_state.failed_polls, retry_after_s
         )
 
     async def _reconcile_previews(

@@ -39,6 +39,8 @@ PREVIEW_POLL_INTERVAL_MS = 60_000
 """The poll interval of a preview's own source. It can be long, because the poll of all branches
 reports new commits.
 """
+MERGE_QUEUE_PREFIXES = ("gh-readonly-queue/", "mergify/merge-queue/", "trunk-merge/")
+"""These branches exist for minutes, and would take the places of other previews."""
 MAX_SLUG_CHARS = 20
 _HASH_SUFFIX_CHARS = 4
 
@@ -86,12 +88,19 @@ def filter_preview_refs(
             or (
                 ref.startswith(BRANCH_PREFIX)
                 and any(
-                    fnmatchcase(ref.removeprefix(BRANCH_PREFIX), pattern)
+                    _matches_branch(ref.removeprefix(BRANCH_PREFIX), pattern)
                     for pattern in previews.branches
                 )
             )
         )
     }
+
+
+def _matches_branch(branch: str, pattern: str) -> bool:
+    """Match a branch. For one of a merge queue, the pattern must spell out its first segment."""
+    if branch.startswith(MERGE_QUEUE_PREFIXES) and branch.partition("/")[0] not in pattern:
+        return False
+    return fnmatchcase(branch, pattern)
 
 
 def plan_previews(

@@ -17,6 +17,7 @@ from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateApprovalsAndVerdict, Source, hosted_repository_name
+from reconciler.git.sources.poll_timer import PollSchedule
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.service_handover_between_sources import (
     ParseManifests,
@@ -68,8 +69,9 @@ class SourceController:
             if parse_manifests
             else None
         )
+        self.schedule = PollSchedule(chance)
         self._dependencies = SyncDependencies(
-            ledger, repositories, deploy_commit, gate_readers, moves, chance
+            ledger, repositories, deploy_commit, self.schedule, gate_readers, moves, chance
         )
         self._syncs: dict[str, SourceSync] = {}
         self.requests = SourceRequests(ledger, repositories, self._syncs)

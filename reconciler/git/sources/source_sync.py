@@ -29,7 +29,7 @@ from reconciler.git.sources.cancel_outdated_builds import (
     make_supersede_deploy_command,
 )
 from reconciler.git.sources.commit_deployer import sync_result_from_error
-from reconciler.git.sources.poll_timer import PollTimer
+from reconciler.git.sources.poll_timer import PollSchedule, PollTimer
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.git.sources.release_gate_decisions import describe_closed_gates
 from reconciler.git.sources.release_gate_evaluator import (
@@ -87,6 +87,7 @@ class SyncDependencies(NamedTuple):
     ledger: Ledger
     repositories: SourceRepositories
     deploy_commit: DeployCommit
+    schedule: PollSchedule
     gate_readers: ReleaseGateDependencies | None = None
     moves: WorkloadMoveCoordinator | None = None
     chance: Callable[[], float] = random.random
@@ -108,6 +109,7 @@ class SourceSync:
         self._ledger = dependencies.ledger
         self._repositories = repositories = dependencies.repositories
         self._deploy_commit = dependencies.deploy_commit
+        self._schedule = dependencies.schedule
         self._moves = dependencies.moves
         self._random = dependencies.chance
         self._gatekeeper = ReleaseGateEvaluator(
@@ -160,10 +162,8 @@ class SourceSync:
     async def wait_for_next_poll(self) -> None:
         """Wait for the poll interval or the backoff, or until the source is woken."""
         source, memory = self._ledger.state.sources.get(self._name), self._memory
-        poll_ms, now_ms = source.poll_ms if source else 10_000, self._ledger.clock.wall_ms()
-        wait_s = next_poll_delay_s(
-            poll_ms, memory.failed_polls, self._random(), memory.retry_after_s
-        )
+        due_at = self._schedule.next_poll_at(source, memory.failed_polls, memory.retry_after_s)
+        wait_s, now_ms = due_at - asyncio.get_running_loop().time(), self._ledger.clock.wall_ms()
         if source is not None and not memory.failed_polls:
             wait_s = min(wait_s, seconds_until_gates_may_open(source, now_ms))
         await self.timer.wait(wait_s, now_ms)
