@@ -145,7 +145,7 @@ class EdgeController:
         self._recovered_at: dict[str, float] = {}
         self._exclusions_published = asyncio.Event()
         self._zone: control_messages.DnsZone | None = None
-        self._confirmed_index = 0
+        self._confirmed_index = self._required_index = 0
         self.served_state = State()
         """The newest state that Envoy, DNS and the NAT rules all serve."""
         self._delayed_report: asyncio.TimerHandle | None = None
@@ -229,6 +229,17 @@ class EdgeController:
         self._avoided_networks = networks
         self._exclusions_published.clear()
         self._republish.set()
+
+    def fail_health_until(self, index: int) -> None:
+        """Fail the health path until this log index is served. Requests are routed as before."""
+        self._required_index = index
+        self._update_health()
+
+    def _update_health(self) -> None:
+        is_stale = self._confirmed_index < self._required_index
+        if is_stale != self._builder.is_stale:
+            self._builder.is_stale = is_stale
+            self._republish.set()
 
     def was_recently_unreachable(self, address: str) -> bool:
         """Return True if a container address is in a network that is unreachable, or just was."""
@@ -568,6 +579,7 @@ class EdgeController:
         if state.index <= self._confirmed_index:
             return
         self._confirmed_index = state.index
+        self._update_health()
         deploys = state.running_deploys()
         if not deploys or any(item.committed or item.outcome != "running" for item in deploys):
             self._report_confirmed_index()

@@ -11,6 +11,7 @@ import resource
 import signal
 import socket
 import ssl
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -105,6 +106,25 @@ async def test_web_ui_host_change_alone_triggers_publish(node: EdgeNode) -> None
     node.log.write(replace(with_next_index(node.log.state), ui_settings=UiSettings(host=HOST)))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 503  # routed, but this node has no web UI
+
+
+async def test_stale_ingress_fails_only_its_health_path_until_it_catches_up(node: EdgeNode) -> None:
+    web = await start_web_service()
+    node.start(FakeLedger(web.state))
+    await node.wait_until_confirmed()
+    url = f"http://{node.ingress.address}:{node.ingress.http_port}{HEALTH_PATH}"
+
+    def has_status(status: int) -> bool:
+        return all(http.get(url, headers={"host": h}).status_code == status for h in (HOST, "lb"))
+
+    with httpx.Client(trust_env=False) as http:
+        for index, status in ((web.state.index + 1, 503), (0, 200), (web.state.index + 1, 503)):
+            node.edge.fail_health_until(index)
+            await wait_until(partial(has_status, status))
+            assert (await node.client().request())[0] == 200
+        await node.apply_state(with_next_index(web.state))
+        await wait_until(partial(has_status, 200))
+    await web.backend.kill_node()
 
 
 async def test_node_without_state_answers_503_and_keeps_the_earlier_zone(node: EdgeNode) -> None:

@@ -229,6 +229,9 @@ function envoy_on_request(handle)
     if handle:virtualHost():metadata():get("starting") then
       return handle:respond({[":status"] = "503", ["content-type"] = "text/plain"}, "starting\n")
     end
+    if handle:virtualHost():metadata():get("stale") then
+      return handle:respond({[":status"] = "503", ["content-type"] = "text/plain"}, "stale\n")
+    end
     return handle:respond({[":status"] = "200", ["content-type"] = "text/plain"}, "serving\n")
   end
   -- Limit the work, because this script blocks all other requests of the Envoy worker.

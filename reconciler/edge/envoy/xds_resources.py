@@ -37,6 +37,7 @@ from reconciler.edge.envoy.routes import (
     INGRESS_ROUTE_CONFIG,
     build_route_configuration,
     build_virtual_host,
+    fail_health_path,
     serialize_virtual_host,
 )
 from reconciler.edge.envoy.tcp_udp_ports import (
@@ -169,6 +170,8 @@ class XdsResourceBuilder:
         self._exclusive = bool(ingress.netns_path)
         self.certificate = certificate
         """The HTTPS listener's default certificate. Set it to rotate it with the next build."""
+        self.is_stale = False
+        """Set it to fail the health path with the next build."""
         self.certificate_slots = TemporaryCertificateSlots()
         self._route_targets: dict[str, set[_RouteTarget]] = {}
         self._endpoints: dict[str, SerializedXdsResource] = {}
@@ -229,7 +232,7 @@ class XdsResourceBuilder:
                 host for site in table.sites if site.certificate for host in site.hosts
             )
             resources[RDS][INGRESS_ROUTE_CONFIG] = self._pack_cached(
-                RDS, (table.hosts, certified, table.challenges), self._routes
+                RDS, (table.hosts, certified, table.challenges, self.is_stale), self._routes
             )
         if tls:
             resources[SDS], resources[ECDS] = tls.secrets, self._connection_managers()
@@ -413,9 +416,10 @@ class XdsResourceBuilder:
         return build_raw_port_vip_listener(key[1], exclusive=self._exclusive)
 
     def _routes(
-        self, key: tuple[tuple[HostRoutes, ...], frozenset[str], tuple[AcmeChallengeResponse, ...]]
+        self,
+        key: tuple[tuple[HostRoutes, ...], frozenset[str], tuple[AcmeChallengeResponse, ...], bool],
     ) -> bytes:
-        hosts, certified, challenges = key
+        hosts, certified, challenges, is_stale = key
         keys = (
             (
                 host,
@@ -429,9 +433,10 @@ class XdsResourceBuilder:
         )
         before = self._host_cache
         self._host_cache = {item: before.get(item) or _build_virtual_host(item) for item in keys}
-        return build_route_configuration(
+        routes = build_route_configuration(
             self._host_cache.values(), has_catch_all=any(host.host == "*" for host in hosts)
         )
+        return fail_health_path(routes) if is_stale else routes
 
     def _pack_cached(
         self, kind: str, key: Hashable, build: Callable[[Any], Any]

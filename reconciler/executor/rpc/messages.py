@@ -225,7 +225,22 @@ class StartPermit(VersionedStruct, frozen=True, tag="permit", since=12):
     queried_at_s: float
 
 
-AgentRequest = SessionHello | PullRequest | StartRequest | StopRequest | HeartbeatAck | StartPermit
+class IngressLagNotice(VersionedStruct, frozen=True, tag="ingress_lag", since=13):
+    """Makes a node fail its health path until its ingress serves `index`. 0 withdraws that."""
+
+    term: int
+    index: int
+
+
+AgentRequest = (
+    IngressLagNotice
+    | SessionHello
+    | PullRequest
+    | StartRequest
+    | StopRequest
+    | HeartbeatAck
+    | StartPermit
+)
 
 AllocPhase = Literal["absent", "starting", "running", "exited", "error"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
@@ -51,12 +52,30 @@ def list_followers(recorder: stories.StoryRecorder) -> list[SimClusterNode]:
     return [node for node in recorder.world.present if node is not leader]
 
 
+def list_unhealthy_ingresses(recorder: stories.StoryRecorder) -> list[str]:
+    processes = filter(None, (node.process for node in recorder.world.present))
+    return [p.name for p in processes if p.edge_index < p.required_edge_index]
+
+
+def test_ingresses_stay_healthy_without_a_quorum() -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        recorder.wait_for_leader()
+        for link in permutations(recorder.world.all_nodes, 2):
+            recorder.world.cut(*link)
+        wait(recorder, 60)
+        assert list_unhealthy_ingresses(recorder) == []
+        recorder.world.heal()
+
+    stories.run_story(tell)
+
+
 def log_port_is_blocked(recorder: stories.StoryRecorder) -> None:
     world, node = recorder.world, list_followers(recorder)[0]
     for other in set(world.all_nodes) - {node.name}:
         world.cut(node.name, other)
         world.cut(other, node.name)
     wait(recorder, 28)
+    assert list_unhealthy_ingresses(recorder) == []
     alarms = list_alarms(recorder)
     assert f"lag:{node.name}" in alarms, "no alarm names the node"
     assert alarms["majority:sim"].cause == f"lag:{node.name}"
@@ -64,9 +83,12 @@ def log_port_is_blocked(recorder: stories.StoryRecorder) -> None:
     recorder.wait_for_deploys()
     state = world.cluster_invariants.newest
     assert [alloc.node == node.name for alloc in state.allocations.values()] == [False] * 3
+    wait(recorder, 35)
+    assert list_unhealthy_ingresses(recorder) == [node.name]
     world.heal()
     recorder.until(lambda: world.cluster_invariants.newest.nodes[node.name].is_schedulable)
     assert list_alarms(recorder) == {}
+    recorder.until(lambda: not list_unhealthy_ingresses(recorder))
 
 
 def test_node_without_the_log_raises_an_alarm_and_gets_no_containers() -> None:
@@ -82,6 +104,7 @@ def test_nodes_keep_taking_containers_if_all_of_them_lag(monkeypatch: pytest.Mon
         assert send(recorder, lambda process: process.ledger.propose_command(change)) is None
         wait(recorder, MAX_EDGE_LAG_S + 15)
         assert {f"lag:{name}" for name in world.all_nodes} <= list_alarms(recorder).keys()
+        assert list_unhealthy_ingresses(recorder) == []
         assert all(node.is_schedulable for node in world.cluster_invariants.newest.nodes.values())
 
     stories.run_story(tell)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.executor.rpc.messages import IngressLagNotice
 from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.raft.settings_and_members import FollowerProgress
@@ -14,6 +15,8 @@ from reconciler.util.aligned_timers import TICK_S, sleep_until_next_tick
 
 MAX_LOG_LAG_S, MAX_EDGE_LAG_S = 20.0, 45.0
 """Both normally take milliseconds. The limits leave room for a restart on an overloaded machine."""
+STALE_INGRESS_S = 30.0
+"""An ingress that is this far behind, for whatever reason, fails its health path."""
 STALL_THRESHOLD_S = 3 * TICK_S
 """A leader that was paused for this long has not read the nodes' latest reports."""
 
@@ -38,11 +41,12 @@ class _Target(msgspec.Struct):
 class _NodeTargets(msgspec.Struct):
     log: _Target
     edge: _Target
+    ingress: _Target
     started_at: float
 
 
 class NodeLagMonitor(msgspec.Struct):
-    """Keeps `lag` of each agent connection up to date."""
+    """Keeps `lag` of each agent connection up to date, and notifies the nodes with stale routes."""
 
     ledger: Ledger
     agents: AgentPool
@@ -61,6 +65,24 @@ class NodeLagMonitor(msgspec.Struct):
                 if lag != agent.lag:
                     agent.lag = lag
                     self.agents.wake_report_waiters()
+            self._notify_stale_ingresses(now)
+
+    def _notify_stale_ingresses(self, now: float) -> None:
+        """Make each stale ingress fail its health path, but only while another one is current.
+
+        Otherwise a load balancer would drop every node.
+        """
+        newest, current_index, stale = self.ledger.state.index, 0, []
+        for agent in self.agents.all_connections():
+            if targets := self._targets.get(agent.node):
+                served = agent.heartbeat.edge_index
+                if targets.ingress.measure_lag_s(served, newest, now) >= STALE_INGRESS_S:
+                    stale.append(agent)
+                elif not agent.heartbeat.edge_error:
+                    current_index = max(current_index, served)
+        for agent in stale:
+            if agent.format >= IngressLagNotice.__since__:
+                agent.send(IngressLagNotice(self.ledger.raft_term, current_index))
 
     def _measure(
         self, agent: AgentConnection, follower: FollowerProgress | None, now: float
@@ -70,7 +92,8 @@ class NodeLagMonitor(msgspec.Struct):
             return None
         newest, heartbeat = self.ledger.state.index, agent.heartbeat
         targets = self._targets.setdefault(
-            agent.node, _NodeTargets(_Target(newest, now), _Target(newest, now), now)
+            agent.node,
+            _NodeTargets(_Target(newest, now), _Target(newest, now), _Target(newest, now), now),
         )
         log_lag_s = 0.0
         if follower is not None:
