@@ -44,6 +44,7 @@ def evaluate_backup_alarms(
             "failed" if overdue.failed else "soon",
             overdue.text,
             since_ms=overdue.since_ms,
+            failed_ms=overdue.since_ms if overdue.failed else None,
             who=overdue.impact,
             headline=_describe_backup_problem(overdue),
             line=command,
