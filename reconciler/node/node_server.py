@@ -828,6 +828,7 @@ class NodeServer:
                 self.repositories, GitPushManifestValidator(self.deploys)
             ).handlers,
         }
+        assert self.edge is not None, "created first"
         agent = AgentServer(
             self.config.name,
             supervisor,
@@ -840,6 +841,7 @@ class NodeServer:
             exec_sessions=self.exec_sessions,
             handlers=handlers,
             unleased_interval_s=UNLEASED_HEARTBEAT_INTERVAL_S,
+            on_ingress_lag=self.edge.fail_health_until,
         )
         with contain("cleanup of", "incomplete-copies"):
             self.volumes.discard_incomplete_copies()
