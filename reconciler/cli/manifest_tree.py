@@ -6,12 +6,9 @@ import os
 from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from reconciler.cli.manifest_files import is_manifest_file, read_manifest_file
-
-if TYPE_CHECKING:
-    from dulwich.ignore import IgnoreFilterManager
 
 MAX_DIRECTORIES = 50_000
 """A source refuses a larger tree. The limit also ends the search in a home directory."""
@@ -42,9 +39,12 @@ def read_manifest_tree(paths: Sequence[str], known: Collection[str]) -> Manifest
 
 def _walk_committable(root: Path) -> Iterator[Path]:
     """Yield the `*.mill` files and the linked directories that a commit of `root` would have."""
-    if not root.is_dir():
+    if not any(map(os.path.isdir, root.glob("*"))):  # this saves importing the git library
+        yield from sorted(root.glob("*.mill"))
         return
-    is_ignored = _GitIgnoreCheck(root)
+    from reconciler.git.local_build_context import load_git_ignore_check
+
+    is_ignored = load_git_ignore_check(root)
     for parent, directories, files in islice(os.walk(root), MAX_DIRECTORIES):
         directories[:] = [
             name
@@ -57,22 +57,3 @@ def _walk_committable(root: Path) -> Iterator[Path]:
         for path in (Path(parent, name) for name in sorted(files) if name.endswith(".mill")):
             if path.parent == root or not is_ignored(path):
                 yield path
-
-
-class _GitIgnoreCheck:
-    """Tells whether git ignores a path. The git library is slow to import, so that waits."""
-
-    def __init__(self, root: Path) -> None:
-        self._root = root
-        self._state: tuple[IgnoreFilterManager, str, set[str]] | None = None
-
-    def __call__(self, path: Path) -> bool:
-        from reconciler.git.local_build_context import load_git_ignore_state
-
-        self._state = self._state or load_git_ignore_state(os.path.realpath(self._root))
-        rules, prefix, tracked = self._state
-        name, slash = path.relative_to(self._root).as_posix(), "/" if os.path.isdir(path) else ""
-        try:
-            return name not in tracked and bool(rules.is_ignored(f"{prefix}{name}{slash}"))
-        except OSError:  # git cannot read that directory either
-            return True

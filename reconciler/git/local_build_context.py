@@ -49,7 +49,7 @@ class BuildContextListing:
         self._root = os.path.realpath(directory)
         self._dockerfiles = frozenset(dockerfiles)
         self._ignored = CombinedDockerignore(self._dockerfiles, self._read_ignore_file)
-        self._gitignore, self._repo_prefix, self._tracked = load_git_ignore_state(self._root)
+        self._gitignore, self._repo_prefix, self._tracked = _load_git_ignore_state(self._root)
 
     def file_change_fingerprints(self) -> list[str]:
         """Return a fingerprint line for each file in the build context, which changes whenever the
@@ -204,6 +204,20 @@ def check_context_inside_root(root: Path, context: Path, dockerfiles: Collection
                 )
 
 
+def load_git_ignore_check(directory: Path) -> Callable[[Path], bool]:
+    """Return a function that tells whether git ignores a path below `directory`."""
+    rules, prefix, tracked = _load_git_ignore_state(os.path.realpath(directory))
+
+    def is_ignored(path: Path) -> bool:
+        name, slash = path.relative_to(directory).as_posix(), "/" if os.path.isdir(path) else ""
+        try:
+            return name not in tracked and bool(rules.is_ignored(f"{prefix}{name}{slash}"))
+        except OSError:  # git cannot read that directory either
+            return True
+
+    return is_ignored
+
+
 def repository_root(directory: Path) -> Path | None:
     """Return the top of the git work tree that has `directory`, or None if there is none."""
     repository = _open_repository(os.path.realpath(directory))
@@ -230,7 +244,7 @@ def _open_repository(directory: str) -> tuple[Repo, IgnoreFilterManager, str] | 
     return None
 
 
-def load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:
+def _load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:
     """Return git's ignore rules, the directory's prefix in its repository, and its tracked paths.
 
     Git ignores no tracked file, so a commit has such files whatever `.gitignore` says.
