@@ -154,3 +154,22 @@ async def test_pause_that_reaches_its_limit_names_its_cause(
     error = (await node.back_up("one")).error
     assert cause in error
     assert "pause = false" in error
+
+
+@pytest.mark.soak
+async def test_backup_without_pause_succeeds_while_files_come_and_go(
+    node: BackupTestNode, volume: Path
+) -> None:
+    backup = asyncio.create_task(node.back_up("one", pause=False))
+
+    def rename_files() -> None:
+        paths = [volume / f"upload-{number}" for number in range(200)]
+        for path in paths:
+            path.write_text("partial")
+        while not backup.done():
+            paths = [path.rename(volume / os.urandom(8).hex()) for path in paths]
+
+    await asyncio.to_thread(rename_files)
+    assert (await backup).error == ""
+    await node.restore("two")
+    assert (node.volumes / "db.two/page").read_text() == "saved"

@@ -19,7 +19,10 @@ from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
-from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
+from reconciler.executor.leader.volumes.recovery_operations import (
+    RecoveryOperations,
+    list_volumes_at_risk_of_replacement,
+)
 from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.messages import ClusterBackupRequest, VolumeBackupRequest
 from reconciler.executor.rpc.peer_client import PeerClient
@@ -316,6 +319,7 @@ async def test_lost_volume_stays_held_while_the_store_fails_and_then_gets_its_da
     *_, failed = await collect_steps(await recovery.restore_all("two", "dan"))
     assert (failed.phase, failed.reason) == ("failed", "db")
     assert not any(alloc.live for alloc in ledger.state.active_allocs_of_service("db"))
+    assert list_volumes_at_risk_of_replacement(ledger.state) == ()
     repository.with_name("away").rename(repository)
     *_, restored, done = await collect_steps(await recovery.restore_all("three", "dan"))
     assert (restored.phase, restored.snapshot, done.phase) == (
@@ -541,3 +545,22 @@ async def test_leader_learns_which_containers_are_paused(backup_harness: BackupH
         await wait_until(lambda: agent.heartbeat.paused, timeout_s=TIMEOUT_S)
         assert agent.heartbeat.paused == (alloc,)
     await wait_until(lambda: not agent.heartbeat.paused, timeout_s=TIMEOUT_S)
+
+
+async def test_restore_of_all_volumes_gives_each_volume_of_a_node_its_own_data(
+    backup_harness: BackupHarness,
+) -> None:
+    cluster, node = backup_harness.cluster, backup_harness.node
+    volume = replace(cluster.ledger.state.live_spec("db").volumes[0], name="other")
+    await cluster.has_ended(await cluster.deploy(slow_start_service("other", volumes=(volume,))))
+    node.init_repositories("volumes/other")
+    backup_harness.start_leader()
+    operations = backup_harness.operations
+    for name in ("db", "other"):
+        node.containers.output_chunks = (f"rows of {name}".encode(),)
+        await collect_steps(operations.follow_job(name, await operations.start_job("backup", name)))
+    assert list_volumes_at_risk_of_replacement(cluster.ledger.state) == ("db", "other")
+    *_, last = await collect_steps(await RecoveryOperations(operations).restore_all("key", "dan"))
+    assert last.phase == "done"
+    for name, record in cluster.ledger.state.volumes.items():
+        assert (node.volumes / record.folder / "rows").read_text().startswith(f"rows of {name}")

@@ -189,7 +189,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         """Start a backup, restore or verification, and return its job. The same `request` returns
         the same job. With `from_volume`, a restore reads a backup of that volume.
         """
-        job = self.make_request_id(request)
+        job = self.make_job_id(request, volume)
         backups = self.ledger.state.backups.get(volume, VolumeBackups())
         if (existing := _find_job(backups, job)) is not None:
             return existing
@@ -231,6 +231,10 @@ class BackupOperations(msgspec.Struct, frozen=True):
         if report.error and not report.no_backup:
             raise Unprocessable(report.error)
         return report
+
+    def make_job_id(self, request: str, volume: str) -> str:
+        """Return the id of a request's job for one volume. An agent runs each id only once."""
+        return self.make_request_id(request and f"{request}\n{volume}")
 
     def make_request_id(self, request: str) -> str:
         """Return a short id that is the same for each retry of a request, or random without one."""

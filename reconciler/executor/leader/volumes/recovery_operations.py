@@ -113,7 +113,11 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
         """
         state = self.backups.ledger.state
         last = state.backups.get(volume, VolumeBackups()).last
-        if only_if_new and last is not None and last.id != self.backups.make_request_id(request):
+        if (
+            only_if_new
+            and last is not None
+            and last.id != self.backups.make_job_id(request, volume)
+        ):
             return _note(volume, "not held, so it keeps its data")
         try:
             if volume in restorable_volumes(state) or await self._has_backup_in_store(volume):
