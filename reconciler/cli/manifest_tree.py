@@ -25,14 +25,14 @@ def read_manifest_tree(paths: Sequence[str], known: Collection[str]) -> Manifest
     """Search those of `paths` that are directories, or else the current one, for manifests other
     than the `known` ones.
     """
-    tree, seen = ManifestTree({}, []), set(map(os.path.abspath, known))
+    tree, seen = ManifestTree({}, []), set(map(os.path.realpath, known))
     for root in map(Path, paths or ["."]):
         for path in _walk_committable(root):
             if path.is_symlink():
                 if path.suffix == ".mill" or any(map(is_manifest_file, path.glob("*.mill"))):
                     tree.links.append(str(path))
-            elif os.path.abspath(path) not in seen and is_manifest_file(path):
-                seen.add(os.path.abspath(path))
+            elif os.path.realpath(path) not in seen and is_manifest_file(path):
+                seen.add(os.path.realpath(path))
                 tree.files[str(path)] = read_manifest_file(path)
     return tree
 

@@ -7,6 +7,7 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import ReleaseGates
+from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     TEXT_HEADERS,
@@ -160,3 +161,9 @@ async def test_only_an_admin_scales_a_protected_service(shop: Shop) -> None:
     for api, status in ((team, 403), (shop.api, 202)):
         response = await api.post("/v1/services/web/scale?detach=true", json={"replicas": 0})
         assert response.status_code == status, response.text
+
+
+async def test_privileged_preview_gets_no_hint_to_a_refused_command(shop: Shop) -> None:
+    with pytest.raises(InvalidManifestError, match="a preview is not privileged") as raised:
+        await shop.deploy("shop-v2", service("app", "privileged = true"))
+    assert "mill git set" not in raised.value.problems[0].hint

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import run_with_client
+from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.manifest_files import is_manifest_file, read_manifest_files
 from reconciler.cli.manifest_tree import read_manifest_tree
 from reconciler.cli.options import F, MillCommand, pass_settings
@@ -182,11 +182,18 @@ def _list_linked_ignore_files(
 
 
 def warn_of_omitted_manifests(
-    settings: CliSettings, paths: Sequence[str], sent: Collection[str]
+    settings: CliSettings, paths: Sequence[str], sent: Collection[str], sources: Iterable[str]
 ) -> None:
-    """Name the manifests that a git source of the same directories would read as well."""
+    """Name the manifests that a git source of the same directories would read as well.
+
+    `sources` own the deployed services, and may read from a directory further up.
+    """
+    directories = list(filter(os.path.isdir, paths or ["."]))
+    if not directories:
+        return
+    directories += [_find_source_directory(settings, name, directories[0]) for name in sources]
     try:
-        files = read_manifest_tree(paths, sent).files
+        files = read_manifest_tree(list(dict.fromkeys(directories)), sent).files
     except (Malformed, OSError) as error:  # a file that is not deployed must not stop the deploy
         warn(f"cannot list the manifests that are left out: {error}", settings)
         return
@@ -199,6 +206,18 @@ def warn_of_omitted_manifests(
             "to include a file, add its path to the command",
             settings,
         )
+
+
+def _find_source_directory(settings: CliSettings, source: str, directory: str) -> str:
+    """Return a source's directory in this checkout if it contains `directory`, or else that."""
+    from reconciler.api.calls.sources import ShowSource
+    from reconciler.git.local_build_context import repository_root
+
+    root = repository_root(Path(directory))
+    if root is None:
+        return directory
+    top = root / send_call(settings, ShowSource(source)).value.path.strip("/")
+    return os.path.relpath(top) if top in Path(directory).resolve().parents else directory
 
 
 def _read_cluster_files(files: Mapping[str, bytes]) -> dict[str, ClusterFileReadResult]:
