@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from tests.proof.real_clients.images import DEBIAN_PACKAGES_DIR
 from tests.runner.parallel import ROOT, end_at_the_first_signal
 from tests.witness.operations import OPERATIONS
 from tests.witness.quiet import list_false_alarms
@@ -174,6 +175,8 @@ def main() -> int:
         "--quiet", type=int, metavar="MINUTES", help="instead of the rounds, run without a fault"
     )
     options = parser.parse_args()
+    if not (DEBIAN_PACKAGES_DIR / "psycopg").exists():
+        parser.error("the application needs psycopg: apt-get install python3-psycopg")
     options.output = options.output.resolve()
     options.output.mkdir(parents=True, exist_ok=True)
     if options.quiet:

@@ -744,6 +744,8 @@ class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     alarms: tuple[AlarmRow, ...] | UnsetType = UNSET
     unprotected_volumes: tuple[UnprotectedVolumeRow, ...] | UnsetType = UNSET
     log_exports: tuple[LogExportRow, ...] | UnsetType = UNSET
+    spread_warnings: tuple[str, ...] | UnsetType = UNSET
+    """Services whose replicas share a node. Unlike `warnings`, these need no action."""
 
 
 class LivenessResponse(msgspec.Struct, frozen=True):

@@ -112,7 +112,8 @@ def _format_status(
     ]
     if response.drill:
         output.insert(0, "drill: this cluster only tests backups, and affects nothing outside")
-    output += [f"warning: {sanitize_line(warning)}" for warning in response.warnings]
+    warnings = (*response.warnings, *(response.spread_warnings or ()))
+    output += [f"warning: {sanitize_line(warning)}" for warning in warnings]
     output += _format_unprotected_volumes(response.unprotected_volumes or ())
     for running in (*((response.deploy,) if response.deploy else ()), *response.beside):
         output.append(

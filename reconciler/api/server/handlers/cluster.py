@@ -101,9 +101,12 @@ def _build_status(
         warnings=(
             *format_alarm_lines(active_alarms),
             *list_contained("section", "placement", lambda: misplaced_service_warnings(state)),
-            *list_contained("section", "spread", lambda: unspread_service_warnings(state)),
             *list_contained("section", "store", lambda: same_disk_backup_warnings(state)),
         ),
+        spread_warnings=tuple(
+            list_contained("section", "spread", lambda: unspread_service_warnings(state))
+        )
+        or UNSET,
         encryption=build_node_encryption_status(state),
         unprotected_volumes=tuple(
             UnprotectedVolumeRow(volume.name, volume.hint, volume.has_alarm)
