@@ -219,6 +219,8 @@ class AutomaticVerificationLoop(msgspec.Struct):
         self, state: State, volume: str, snapshot: BackupSnapshot, report: BackupJobReport
     ) -> None:
         del self._interruptions[volume]
+        if report.problem_type == "check-missing":  # another load would not prove more
+            self._retry_at[volume] = (_identify_attempt(state, volume, snapshot), float("inf"))
         if is_inconclusive(report) and not is_backup_missing(report, snapshot.id):
             await self._record_not_run(volume, report.error)
             return
