@@ -25,8 +25,9 @@ class RestoreMethod(NamedTuple):
 _CONNECTION_OPTION_RE = re.compile(r"-[hpUuPS]|--(host|port|username|user|socket|protocol)")
 _PASSWORD_OPTION_RE = re.compile(r"-p.+|--password=.+")
 _PG_DUMPALL_RESTORE_SCRIPT = r"""
-printf '%s\n' "select format('drop database %I', datname), case datname when 'postgres'
-  then 'create database postgres template template0' end
+printf '%s\n' "select format('drop database %I', datname)
+  || case when current_setting('server_version_num')::int >= 130000 then ' (force)' else '' end,
+  case datname when 'postgres' then 'create database postgres template template0' end
   from pg_database where not datistemplate \gexec" |
   "$0" -X -q -v ON_ERROR_STOP=1 "$@" -d template1 &&
 {

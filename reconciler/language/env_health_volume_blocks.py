@@ -308,11 +308,12 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
         if contents.has_attribute_or_block(name)
     ]
     for name in restore_attributes:
-        if not contents.has_attribute_or_block("command"):
+        needed = ("command", "dump") if name == "restore_command" else ("command",)
+        if not any(map(contents.has_attribute_or_block, needed)):
             cursor.report_error(
                 DiagnosticError(
                     starts[name],
-                    f"`{name}` requires `command`",
+                    f"`{name}` requires `{'` or `'.join(needed)}`",
                     "remove it: a `dump`, or a copy of the volume's files, is restored without it",
                 )
             )

@@ -12,9 +12,19 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.backups.dump_formats import choose_load_command, detect_dump_format
+from reconciler.executor.agent.backups.commands import BackupCommandError, ChunkConsumer
+from reconciler.executor.agent.backups.database_load import DatabaseLoad
+from reconciler.executor.agent.backups.dump_formats import (
+    detect_dump_format,
+    list_omission_warnings,
+)
+from reconciler.executor.agent.backups.dump_origin import DumpOrigin
+from reconciler.executor.agent.backups.dump_stream import open_dump
+from reconciler.executor.agent.backups.postgres_load import load_postgres_dump
 from reconciler.language.backups import infer_restore_method
-from reconciler.language.dump_scripts import build_dump_command, build_load_command
+from reconciler.language.dump_scripts import build_dump_command
+from tests.executor.agent.host_commands import HostCommands
+from tests.executor.agent.test_dump_loads import INSTANCE
 
 POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/none"))
 pytestmark = [
@@ -39,6 +49,31 @@ class PostgresServer:
         self.directory = directory
         directory.mkdir(mode=0o777)
         directory.chmod(0o777)
+        self.env = {
+            "PATH": f"{POSTGRES_BIN_DIR}:/usr/bin:/bin",
+            "LC_ALL": "C",
+            "PGHOST": str(directory),
+            "POSTGRES_USER": "me",
+            "POSTGRES_DB": "postgres",
+        }
+
+    async def load(self, data: bytes, origin: DumpOrigin) -> list[str]:
+        """Load a dump in small chunks, and return the warnings."""
+
+        async def produce(consume: ChunkConsumer) -> None:
+            for start in range(0, len(data), 61):
+                await consume(data[start : start + 61])
+
+        messages: list[str] = []
+        dump_format, commands = detect_dump_format(data), HostCommands(self.env)
+        is_built_in = dump_format == "mill-postgres"
+        async with open_dump(produce) as dump:
+            load = DatabaseLoad(
+                commands, INSTANCE, dump, dump_format, is_built_in, messages.append, origin
+            )
+            load.login_output = b"trusted\n"
+            await load_postgres_dump(load)
+        return [message for message in messages if message.startswith("warning")]
 
     def start(self, template: PostgresServer) -> None:
         """Start the server with a copy of `template`'s data."""
@@ -70,12 +105,7 @@ class PostgresServer:
             cwd="/",
             timeout=60,
             check=False,
-            env={
-                "PATH": f"{POSTGRES_BIN_DIR}:/usr/bin:/bin",
-                "LC_ALL": "C",
-                "PGHOST": str(self.directory),
-                "POSTGRES_USER": "me",
-            },
+            env=self.env,
         )
         assert (process.returncode == 0) is expect_success, process.stderr
         return process.stdout
@@ -122,7 +152,40 @@ def servers(template_server: PostgresServer) -> Iterator[list[PostgresServer]]:
             shutil.rmtree(server.directory)
 
 
-def test_own_dump_brings_roles_and_settings_but_not_the_passwords_of_the_image(
+@pytest.mark.parametrize("dump", [build_dump_command("postgres", None), ("pg_dumpall", "-Ume")])
+async def test_dump_with_roles_replaces_those_of_the_image_except_for_a_changed_password(
+    servers: list[PostgresServer], dump: tuple[str, ...]
+) -> None:
+    old, new = servers
+    odd = """ "it's ""; $mill$ %s" """
+    old.run_sql(
+        "alter role me password 'by hand'; create role app password 'old';",
+        f"create role {odd} role app; alter role {odd} set application_name = '{'x' * 60}';",
+        f"comment on role app is E'{';' * 5000}\\nCREATE ROLE demo;\\n\\\\connect x\\n';",
+        "create database closed allow_connections false;",
+    )
+    new.run_sql(
+        "alter role me password 'manifest'; create role app password 'new' in role pg_monitor;",
+        f"create role {odd} password 'x' valid until '2099-01-01' connection limit 1;",
+        "create role demo superuser; create database scratch owner demo;",
+        "create table seed (); alter table seed owner to demo;",
+    )
+    app_password = "select rolpassword from pg_authid where rolname = 'app'"
+    rotated, data = new.run_sql(app_password), old.run(*dump).encode()
+    origin = DumpOrigin({"A": b"manifest", "B": b"new"}, frozenset({b"new"}))
+    assert await new.load(data, origin) == [
+        "warning: account app gets the manifest's password, which changed since the backup"
+    ]
+    assert new.run_sql(app_password) == rotated
+    everything = """select to_jsonb(r) - 'oid' - case rolname when 'app' then 'rolpassword' else ''
+          end, shobj_description(oid, 'pg_authid') from pg_authid r order by rolname;
+        select roleid::regrole::text, member::regrole::text from pg_auth_members order by 1, 2;
+        select datname, to_regclass('seed') from pg_database where datallowconn order by 1;"""
+    assert new.run_sql(everything) == old.run_sql(everything)
+    assert ('database "closed"' in str(list_omission_warnings(data))) is (dump[0] == "sh")
+
+
+async def test_dump_of_another_environment_brings_roles_but_not_the_passwords_of_the_image(
     servers: list[PostgresServer],
 ) -> None:
     old, new = servers
@@ -137,28 +200,27 @@ def test_own_dump_brings_roles_and_settings_but_not_the_passwords_of_the_image(
     )
     new.run_sql("alter role me password 'staging';")
     expected = [*new.run_sql(passwords).split(), old.run_sql(passwords).split()[1]]
-    text, load = (
-        old.run(*build_dump_command("postgres", 5432)),
-        build_load_command("postgres", 5432),
-    )
-    new.run(*load, stdin=text)
+    data = old.run(*build_dump_command("postgres", 5432)).encode()
+    origin = DumpOrigin(is_other_environment=True)
+    (warning,) = await new.load(data, origin)
+    assert "account me keeps" in warning
     assert new.run_sql(passwords).split() == expected
     assert new.run_sql("set role reports; select name from genres", database="shop") == "crime\n"
     assert new.run_sql("show work_mem") == "7MB\n"
-    new.run(
-        *load, stdin=text.replace("ALTER ROLE reports", "ALTER ROLE gone"), expect_success=False
-    )
+    with pytest.raises(BackupCommandError) as failure:
+        await new.load(data.replace(b"ALTER ROLE reports", b"ALTER ROLE gone"), origin)
+    assert 'restore_command = ["psql"' in failure.value.hint
 
 
-def test_earlier_pg_dump_backups_are_recognized_and_loaded(servers: list[PostgresServer]) -> None:
+async def test_earlier_pg_dump_backups_are_recognized_and_loaded(
+    servers: list[PostgresServer],
+) -> None:
     old, new = servers
     old.run_sql("create table own as select 7 as id;")
     file = old.directory / "dump"
     for dump_format in "pct":  # plain first, because it needs an empty database
         old.run("pg_dump", "-U", "me", f"-F{dump_format}", "-f", str(file), "postgres")
-        head = file.read_bytes()[:100]
-        load = choose_load_command(detect_dump_format(head), head, None, ())
-        new.run("sh", "-c", f'POSTGRES_DB=postgres "$@" < {file}', "sh", *load)
+        assert await new.load(file.read_bytes(), DumpOrigin()) == []
         assert new.run_sql("select id from own; drop table own;") == "7\n"
 
 

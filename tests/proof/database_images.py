@@ -2,6 +2,7 @@
 
 On an empty volume, each entrypoint starts a temporary server that listens only locally, creates the
 accounts of its variables, and runs an init script that creates the application's user and a row.
+The script also creates things that a team later changes or deletes, such as the superuser `demo`.
 """
 
 from __future__ import annotations
@@ -26,21 +27,26 @@ if [ "$(id -u)" = 0 ]; then
 fi
 """
 POSTGRES = """
-export PGDATA=$DATA PATH=$BIN:/bin
+export PGDATA=$DATA PATH=$BIN:/bin PGPASSWORD=$POSTGRES_PASSWORD
 if [ ! -s "$DATA/PG_VERSION" ]; then
   echo "$POSTGRES_PASSWORD" > /tmp/password
-  initdb -U "$POSTGRES_USER" --pwfile=/tmp/password --no-sync -E UTF8
+  initdb -U "$POSTGRES_USER" --pwfile=/tmp/password --no-sync -E UTF8 $POSTGRES_INITDB_ARGS
   echo 'host all all all scram-sha-256' >> "$DATA/pg_hba.conf"
   pg_ctl -o "-c listen_addresses= -k /tmp" -w start
   psql -v ON_ERROR_STOP=1 -U "$POSTGRES_USER" postgres <<END
 create role app login password '$APP_PASSWORD';
 create database shop owner app;
-\\connect shop app
+create role demo login superuser password 'demo'; create database scratch owner demo;
+create role legacy login password 'changeme' connection limit 5 in role pg_monitor, app;
+alter role legacy set work_mem = '9MB'; create role locked login password 'changeme';
+\\connect shop
+$EXTENSIONS
+set role app; create table samples as select 1 as n;
 create table orders (item text primary key); insert into orders values ('seed');
 END
   pg_ctl -m fast -w stop
 fi
-exec postgres -c 'listen_addresses=*' -k /tmp
+exec postgres -c 'listen_addresses=*' -k /tmp $OPTIONS
 """
 MYSQL = """
 server="$SERVER --no-defaults --datadir=$DATA --socket=/run/mysqld/mysqld.sock $OPTIONS"
@@ -58,6 +64,9 @@ create user healthcheck@localhost identified by '$random';
 create database shop;
 create user app@'%' identified by '$MYSQL_PASSWORD'; grant all on shop.* to app@'%';
 create table shop.orders (item varchar(20) primary key); insert into shop.orders values ('seed');
+create user demo@'%' identified by 'demo'; grant all on *.* to demo@'%';
+create user legacy@'%' identified by 'changeme'; grant select on shop.* to legacy@'%';
+create database scratch; create table shop.samples (n int primary key);
 END
   printf '[client]\\nuser=healthcheck\\npassword=%s\\n' "$random" > "$DATA/.my-healthcheck.cnf"
   kill $!; wait $!
@@ -80,6 +89,10 @@ if [ ! -e "$DATA/WiredTiger" ]; then
       roles: ['root']});
     shop = db.getSiblingDB('shop');
     shop.createUser({user: 'app', pwd: '$APP_PASSWORD', roles: ['readWrite']});
+    shop.createUser({user: 'demo', pwd: 'demo', roles: [{role: 'root', db: 'admin'}]});
+    shop.createRole({role: 'testers', privileges: [], roles: ['read']});
+    shop.createUser({user: 'legacy', pwd: 'changeme', roles: ['testers']});
+    shop.samples.insertOne({}); db.getSiblingDB('scratch').t.insertOne({});
     shop.orders.insertOne({_id: 'seed'})"
   kill $!; wait $!
 fi
@@ -92,11 +105,12 @@ trap exit TERM; sleep 9999 & wait
 """
 
 
-def build_postgres_image(major: int) -> BuiltTestImage:
+def build_postgres_image(major: int, *extensions: str) -> BuiltTestImage:
+    """Build PostgreSQL 15, which can have PostGIS, or 18, which can have pgvector."""
     if major == 15:
         home, share = Path("/usr/lib/postgresql/15"), Path("/usr/share/postgresql/15")
     else:
-        home = require_conda_program("postgres").parent.parent
+        home = require_conda_program("pg_ctl" if extensions else "postgres").parent.parent
         share = home / "share"
     names = "postgres initdb pg_ctl psql pg_dump pg_dumpall pg_restore pg_isready"
     programs = [home / "bin" / name for name in names.split()]
@@ -104,8 +118,12 @@ def build_postgres_image(major: int) -> BuiltTestImage:
     data = [*share.glob("*.*"), Path("/usr/share/zoneinfo/UTC")]
     for pattern in ("extension/plpgsql*", "timezonesets/*", "tsearch_data/*"):
         data += share.glob(pattern)
+    for name in extensions:
+        programs += [*home.glob(f"lib/{name}.so"), *home.glob(f"lib/{name}-*.so")]
+        data += [path for path in share.glob(f"extension/{name}[.-]*") if path.name.count("--") < 2]
     directory = "/var/lib/postgresql/" + ("data" if major == 15 else "18/docker")
     variables = {"DATA": directory, "BIN": str(home / "bin"), "PGHOST": "/tmp"}
+    variables["EXTENSIONS"] = "".join(f"create extension {name};" for name in extensions)
     return _build(POSTGRES, programs, data, variables, StopSignal="SIGINT")
 
 
@@ -133,6 +151,7 @@ def build_mysql_image() -> BuiltTestImage:
         "INSTALL": "mysqld --no-defaults --initialize-insecure",
         "OPTIONS": "--innodb-redo-log-capacity=8M --performance-schema=0 --mysqlx=0",
     }
+    variables["OPTIONS"] += " --sql-require-primary-key"
     programs = [server, client, client.with_name("mysqldump")]
     return _build_mysql(programs, home.glob("share/**/english/errmsg.sys"), variables)
 

@@ -1,29 +1,33 @@
 """Verify, restore, copy into staging and rebuild real databases: `make soak PARTS=databases`.
 
-Each database has an extra role and, if the engine has them, routines. The application's password is
-rotated after the backup. Success is the application's own login and query, from another container.
+Before the backup, each database gets a role and routines, and loses things that its init script
+created. A restore must return the whole server as it was, and the application must log in from
+another container, also with a password that was rotated after the backup.
 Each cell of the matrix prints one line when it has passed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import re
 import shutil
+import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
-from tests.images.build import BuiltTestImage, push_image
+from tests.images.build import push_image
 from tests.images.registry import local_registry
 from tests.proof import database_images as images
+from tests.proof.database_engines import EARLIER_SETTINGS, ENGINES, Engine
 
 AUTOMATIC_VERIFICATION_TIMEOUT_S = 300
 MANIFEST = """
@@ -47,152 +51,10 @@ service "app" {
   env { PASSWORD = "${secret(app.password)}"; HOST = "db" }
 }
 """
-ROOT, APP = '"${secret(root.password)}"', '"${secret(app.password)}"'
-
-
-@dataclass(frozen=True)
-class Engine:
-    """A database, and the shell commands that use it.
-
-    `admin` runs in the database's container, and reads the statements `fill`, `spoil` or `rotate`.
-    `query` runs in `client` and prints `rows`. `extra_query` does so with the role that `fill`
-    created, and uses the routines.
-    """
-
-    build_image: Callable[[], BuiltTestImage]
-    path: str
-    env: str
-    settings: str
-    backup: str
-    admin: str
-    fill: str
-    spoil: str
-    query: str
-    rotate: str = ""
-    extra_query: str = ""
-    extra_rows: str = ""
-    client: str = "app"
-    rows: str = "book"
-
-
-PSQL = "psql -XAtq -v ON_ERROR_STOP=1"
-POSTGRES = Engine(
-    partial(images.build_postgres_image, 15),
-    "/var/lib/postgresql",
-    f'POSTGRES_USER = "boss"; POSTGRES_PASSWORD = {ROOT}; APP_PASSWORD = {APP}',
-    'port = 5432\n  health { command = ["pg_isready"] }',
-    'dump = "postgres"',
-    admin=f"{PSQL} -U boss shop",
-    fill=r"""update orders set item = 'book';
-        create role readers; create role reports login password 'by hand' in role readers;
-        grant select on orders to readers;
-        create function total() returns bigint language sql as 'select count(*) from orders';
-        create function keep() returns trigger language plpgsql as 'begin return new; end';
-        create trigger stamp before insert on orders for each row execute function keep();
-        alter database postgres set work_mem = '7MB'; create database "other db";""",
-    spoil="delete from orders; drop function total; drop role reports;",
-    rotate="alter role app password 'rotated';",
-    query=f'PGPASSWORD=$PASSWORD {PSQL} -h $HOST -U app shop -c "select item from orders"',
-    extra_query=f'sql() {{ PGPASSWORD="by hand" {PSQL} -h $HOST -U reports "$1" -c "$2"; }}; '
-    "sql shop 'select total(), tgname from pg_trigger'; sql postgres 'show work_mem'; "
-    "sql 'other db' 'select 2'",
-    extra_rows="1|stamp 7MB 2",
+LOGINS = (
+    "app:app-secret app:rotated app:app-staging demo:demo legacy:changeme legacy:strong "
+    "locked:changeme root:root-secret root:root-rotated"
 )
-MARIADB = Engine(
-    images.build_mariadb_image,
-    "/var/lib/mysql",
-    f"MYSQL_ROOT_PASSWORD = {ROOT}; MYSQL_PASSWORD = {APP}",
-    'port = 3306\n  health { command = ["healthcheck.sh"]; deadline = "5m" }',
-    'dump = "mariadb"',
-    admin="MYSQL_PWD=$MYSQL_ROOT_PASSWORD $CLIENT -uroot shop",
-    fill="""update orders set item = 'book';
-        create role readers; grant select, execute, event, trigger on shop.* to readers;
-        create user reports@'%' identified by 'by hand'; grant readers to reports@'%';
-        create database `other db`; create table `other db`.t as select 2 as n;
-        grant select on `other db`.t to reports@'%';
-        create function total() returns int reads sql data return (select count(*) from orders);
-        create trigger stamp before insert on orders for each row set new.item = new.item;
-        create event tidy on schedule every 1 day starts now() + interval 1 day
-          do delete from orders;
-        """,
-    spoil="delete from orders; drop function total; drop user reports@'%';",
-    rotate="alter user app@'%' identified by 'rotated';",
-    query='MYSQL_PWD=$PASSWORD $CLIENT -h $HOST -uapp -N shop -e "select item from orders"',
-    extra_query="MYSQL_PWD='by hand' $CLIENT -h $HOST -ureports -N -e 'set role readers; "
-    "select shop.total(); select event_name from information_schema.events; "
-    "select trigger_name from information_schema.triggers; select n from `other db`.t'",
-    extra_rows="1 tidy stamp 2",
-)
-MONGO = "mongo --quiet --host $HOST"
-MONGODB = Engine(
-    images.build_mongodb_image,
-    "/data/db",
-    f'MONGO_INITDB_ROOT_USERNAME = "boss"; MONGO_INITDB_ROOT_PASSWORD = {ROOT}; '
-    f"APP_PASSWORD = {APP}",
-    "port = 27017",
-    'dump = "mongodb"',
-    admin='mongo --quiet -u boss -p "$MONGO_INITDB_ROOT_PASSWORD" --authenticationDatabase admin '
-    'shop --eval "$(cat)"',
-    fill="""db.orders.deleteMany({}); db.orders.insertOne({_id: 'book'});
-        db.getSiblingDB('other').t.insertOne({_id: 2}); db.createView('recent', 'orders', []);
-        db.createRole({role: 'readers', privileges: [], roles: ['read']});
-        db.grantRolesToUser('app', [{role: 'read', db: 'other'}]);
-        db.createUser({user: 'reports', pwd: 'by hand', roles: ['readers']})""",
-    spoil="db.orders.deleteMany({}); db.dropUser('reports')",
-    rotate="db.changeUserPassword('app', 'rotated')",
-    query=f'{MONGO} -u app -p "$PASSWORD" shop --eval '
-    "\"db.orders.find().forEach(row => print(row._id)); db.getSiblingDB('other').t.findOne()._id\"",
-    rows="book 2",
-    extra_query=f"{MONGO} -u reports -p 'by hand' shop --eval 'db.recent.findOne()._id'",
-    extra_rows="book",
-)
-ENGINES = {
-    "postgres-15": POSTGRES,
-    "postgres-18": replace(POSTGRES, build_image=partial(images.build_postgres_image, 18)),
-    "mariadb": MARIADB,
-    "mysql": replace(MARIADB, build_image=images.build_mysql_image, backup='dump = "mysql"'),
-    "mongodb": MONGODB,
-    "redis": Engine(
-        images.build_redis_image,
-        "/data",
-        f"REDISCLI_AUTH = {APP}",
-        "port = 6379",
-        'command = ["redis-cli", "--rdb", "-"]',
-        admin="redis-cli",
-        fill="set item book",
-        spoil="del item",
-        query="REDISCLI_AUTH=$PASSWORD redis-cli -e -h $HOST get item",
-    ),
-    "sqlite": Engine(
-        images.build_sqlite_image,
-        "/data",
-        f"UNUSED = {APP}",
-        'health { command = ["test", "-s", "/data/shop.db"] }',
-        'check = ["sqlite3", "/data/shop.db", "select item from orders"]',
-        admin="su db -c 'sqlite3 -bail /data/shop.db'",
-        fill="insert into orders values ('book');",
-        spoil="delete from orders;",
-        query="su db -c \"sqlite3 /data/shop.db 'select item from orders'\"",
-        client="db",
-    ),
-}
-ENGINES["redis-appendonly"] = replace(
-    ENGINES["redis"], env=f'{ENGINES["redis"].env}; OPTIONS = "--appendonly yes"'
-)
-MARIADB_LOGIN = r"-uroot -p\"$MYSQL_ROOT_PASSWORD\""
-EARLIER_SETTINGS = {
-    "postgres-15": 'command = ["pg_dumpall", "-U", "boss"]',
-    "postgres-18": 'command = ["sh", "-c", "pg_dumpall -U boss | gzip"]; '
-    'restore_command = ["sh", "-c", '
-    "\"gunzip | psql -U boss postgres -c 'drop database shop' -f -\"]",
-    "mariadb": f'command = ["sh", "-c", "mariadb-dump {MARIADB_LOGIN} -A --flush-privileges"]; '
-    f'restore_command = ["sh", "-c", "exec mariadb {MARIADB_LOGIN}"]',
-    "mysql": f'command = ["sh", "-c", "exec mysqldump {MARIADB_LOGIN} -A --single-transaction"]; '
-    f'restore_command = ["sh", "-c", "exec mysql {MARIADB_LOGIN}"]',
-    "mongodb": 'command = ["sh", "-c", "mongodump --archive -u boss -p root-secret"]; '
-    'restore_command = ["sh", "-c", "mongorestore --drop --archive -u boss -p root-secret"]',
-}
-"""`backup` blocks such as users wrote before `dump` existed."""
 
 
 @dataclass
@@ -243,13 +105,29 @@ class Site:
         words = ("exec", "-q", "-i", service, "--", "sh", "-ec", script)
         return " ".join((await self.mill(*words, stdin=stdin, succeeds=succeeds)).split())
 
-    async def administer(self, statements: str) -> None:
-        await self.shell("db", self.engine.admin, statements)
+    async def administer(self, statements: str) -> str:
+        return await self.shell("db", self.engine.admin, statements)
+
+    async def inspect(self) -> list[str]:
+        """Return the server's schemas, table checksums, accounts and grants."""
+        return (await self.administer(self.engine.inspect)).split()
+
+    async def check_logins(self, expected: str, suffix: str = "") -> None:
+        """Check that exactly these of LOGINS work."""
+        if self.engine.login:
+            script = f"""for login in {LOGINS}; do USER=${{login%:*}} PASSWORD=${{login#*:}}
+                if {self.engine.login} >/dev/null 2>&1; then echo $login; fi; done"""
+            assert await self.shell("app" + suffix, script) == expected
+
+    async def restore(self, *arguments: str) -> set[str]:
+        """Restore a volume, and return the accounts that the output names."""
+        return _find_named_accounts(await self.mill("volume", "restore", *arguments, "--yes"))
 
     async def rotate_password(self) -> None:
         if self.engine.rotate:
             await self.administer(self.engine.rotate)
         await self.mill("secret", "set", "app.password", stdin="rotated")
+        await self.mill("secret", "set", "root.password", stdin="root-rotated")
         await self.mill("restart", "db", "app")
 
     async def check_application(self, suffix: str = "", *, is_complete: bool = True) -> None:
@@ -272,6 +150,20 @@ class Site:
         await self.mill("git", "wait", "staging")
 
 
+def _find_named_accounts(output: str) -> set[str]:
+    assert "may remain" not in output
+    return set(re.findall(r": account (\w+)", output))
+
+
+@contextlib.asynccontextmanager
+async def run_site(tmp_path: Path, engine: Engine) -> AsyncIterator[Site]:
+    (tmp_path / "shop").mkdir()
+    with local_registry(tmp_path / "registry") as url:
+        push_image(url, "db", "v1", engine.build_image())
+        async with run_cluster(tmp_path / "dev", url.removeprefix("http://"), nodes=1) as cluster:
+            yield Site(cluster, tmp_path / "shop", engine)
+
+
 @pytest.mark.parametrize("name", ENGINES)
 async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> None:
     engine, directory = ENGINES[name], tmp_path / "shop"
@@ -282,6 +174,8 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
         async with run_cluster(tmp_path / "first", registry, nodes=1) as cluster:
             site = Site(cluster, directory, engine)
             await site.set_up(engine.backup)
+            before = await site.inspect()
+            await site.check_logins("app:app-secret legacy:strong")
             async with (
                 cluster.client() as client,
                 asyncio.timeout(AUTOMATIC_VERIFICATION_TIMEOUT_S),
@@ -292,17 +186,33 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
                 password = (await client.store_password()).password
             print(f"{name}: automatic verification passed")
 
+            is_mysql = "MYSQL" in engine.env
+            exempt = {"healthcheck"} if is_mysql else set()
+            await site.administer(engine.spoil)
+            assert await site.restore("data") == exempt
+            assert await site.inspect() == before
+            await site.check_logins("app:app-secret legacy:strong")
+            print(f"{name}: restore passed")
+
+            if engine.login:
+                exempt |= {"app", "root" if is_mysql else "boss"}
             await site.rotate_password()
             assert "verified" in await site.mill("volume", "verify", "data")
             print(f"{name}: verify passed")
 
             await site.administer(engine.spoil)
-            await site.mill("volume", "restore", "data", "--yes")
+            assert await site.restore("data") == exempt
+            assert await site.inspect() == before
+            await site.check_logins("app:rotated legacy:strong")
             await site.check_application()
-            print(f"{name}: restore passed")
+            print(f"{name}: restore after a rotation passed")
 
             await site.add_staging()
-            await site.mill("volume", "restore", "data-staging", "--from", "data", "--yes")
+            assert await site.restore("data-staging", "--from", "data") >= exempt
+            locked = " locked:changeme" if "POSTGRES" in engine.env else ""
+            await site.check_logins(
+                f"app:app-staging demo:demo legacy:changeme{locked}", "-staging"
+            )
             await site.check_application("-staging")
             await site.mill("volume", "backup", "data-staging")
             print(f"{name}: copy into staging passed")
@@ -313,7 +223,10 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
             site = Site(cluster, directory, engine)
             (tmp_path / "password").write_text(password)
             store = str(tmp_path / "store")
-            await site.mill("restore", "--from", store, "--password-file", "../password")
+            report = await site.mill("restore", "--from", store, "--password-file", "../password")
+            assert _find_named_accounts(report) == exempt
+            assert await site.inspect() == before
+            await site.check_logins("app:rotated legacy:strong")
             await site.check_application()
             await site.check_application("-staging")
             print(f"{name}: rebuild passed")
@@ -323,20 +236,106 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
 async def test_backup_of_a_command_is_restored_also_after_a_switch_to_dump(
     tmp_path: Path, name: str
 ) -> None:
-    engine, directory, backup = ENGINES[name], tmp_path / "shop", EARLIER_SETTINGS[name]
-    directory.mkdir()
-    with local_registry(tmp_path / "registry") as url:
-        push_image(url, "db", "v1", engine.build_image())
-        async with run_cluster(tmp_path / "dev", url.removeprefix("http://"), nodes=1) as cluster:
-            site = Site(cluster, directory, engine)
-            await site.set_up(backup)
-            await site.rotate_password()
-            for settings in (backup, engine.backup):
-                await site.deploy(settings)
-                await site.administer(engine.spoil.split(";")[0] + ";")
-                await site.mill("volume", "restore", "data", "--yes")
-                await site.check_application(is_complete=False)
-            print(f"{name}: restore of a command's backup passed")
+    engine, backup = ENGINES[name], EARLIER_SETTINGS[name]
+    async with run_site(tmp_path, engine) as site:
+        await site.set_up(backup)
+        await site.rotate_password()
+        for settings in (backup, engine.backup):
+            await site.deploy(settings)
+            await site.administer(engine.spoil.split(";")[0] + ";")
+            await site.restore("data")
+            await site.check_application(is_complete=False)
+            await site.check_logins("app:rotated legacy:strong")
+            assert not re.search("samples|scratch|demo", " ".join(await site.inspect()))
+        print(f"{name}: restore of a command's backup passed")
+
+
+@pytest.mark.parametrize(
+    "name", ["postgres-15", "mariadb", "mysql", "mongodb", "redis-appendonly", "sqlite"]
+)
+async def test_copy_of_files_under_writes_is_of_one_moment(tmp_path: Path, name: str) -> None:
+    engine = ENGINES[name]
+    async with run_site(tmp_path, engine) as site:
+        await site.set_up("verify = false")
+        before = await site.inspect()
+        script = f"""n=1; until [ -e /tmp/stop ]; do
+            echo "{engine.append}" | {{ {engine.admin}; }} >/dev/null
+            echo $n >> /tmp/written; n=$((n + 1)); done"""
+        writer = asyncio.create_task(site.shell("db", script))
+        written = "until [ -s /tmp/written ]; do sleep 0.1; done; grep -c . /tmp/written"
+        at_start = int(await site.shell("db", written))
+        await site.mill("volume", "backup", "data")
+        await site.shell("db", ": > /tmp/stop")
+        await writer
+        at_end = int(await site.shell("db", written))
+        await site.administer(engine.spoil)
+        assert await site.restore("data") == set()
+        count, last = map(int, (await site.administer(engine.count)).split())
+        assert at_start <= count == last < at_end
+        assert await site.inspect() == before
+        await site.check_logins("app:app-secret legacy:strong")
+        print(f"{name}: copy of files under writes passed")
+
+
+@pytest.mark.parametrize("name", ["postgres-15", "mariadb", "mongodb"])
+async def test_failed_load_names_a_restore_command_that_works(tmp_path: Path, name: str) -> None:
+    engine = ENGINES[name]
+    engine = replace(engine, fill=engine.fill + engine.break_load)
+    backup = f"verify = false; {engine.backup}"
+    async with run_site(tmp_path, engine) as site:
+        await site.set_up(backup if engine.break_load else f'{backup}; restore_command = ["test"]')
+        await site.rotate_password()
+        await site.administer(engine.spoil)
+        error = await site.mill("volume", "restore", "data", "--yes", succeeds=False)
+        (command,) = set(re.findall(r"restore_command = \[.*\]", error))
+
+        await site.deploy(f'verify = false; command = ["cat"]; {command}')
+        output = await site.mill("volume", "verify", "data", succeeds=not engine.break_load)
+        assert "`restore_command` is not used" in output
+
+        await site.deploy(f"{backup}; {command}")
+        output = await site.mill("volume", "restore", "data", "--yes")
+        assert ("ERROR" in output) is bool(engine.break_load), output
+        await site.check_application()
+        await site.check_logins("app:rotated legacy:strong")
+        assert "add a `check`" in await site.mill("volume", "verify", "data", succeeds=False)
+        if engine.break_load:
+            assert "verification failed" in await site.mill("volume", "list")
+        await site.deploy(f'{backup}; {command}; check = ["test", "1"]')
+        assert "verified" in await site.mill("volume", "verify", "data")
+        print(f"{name}: restore_command beside dump passed")
+
+
+async def test_temporary_instance_only_reads_the_files_of_its_folders(tmp_path: Path) -> None:
+    """Through the folder with the live server's socket, a load would replace the live data."""
+    engine = ENGINES["postgres-15"]
+    engine = replace(
+        engine,
+        env=f'{engine.env}; OPTIONS = "-c hba_file=/conf/hba -k /tmp,/run/mysqld"',
+        settings=f"""{engine.settings}
+            folder "conf" {{ path = "/conf"; read_only = true }}
+            folder "sockets" {{ path = "/run/mysqld" }}""",
+    )
+    check = "! pg_isready -h /conf && ! mkdir /conf/new"
+    for name in ("conf", "sockets"):
+        (tmp_path / f"{name}:1,2").mkdir(mode=0o755)
+    (tmp_path / "conf:1,2/hba").write_text("local all all trust\n")
+    with socket.socket(socket.AF_UNIX) as listener:
+        with contextlib.chdir(tmp_path / "conf:1,2"):
+            listener.bind(".s.PGSQL.5432")
+        listener.listen()
+        listener.setblocking(False)
+        async with run_site(tmp_path, engine) as site:
+            for name in ("conf", "sockets"):
+                path = str(tmp_path / f"{name}:1,2")
+                await site.mill("folder", "set", name, path, "--nodes", "node-1", "--for", "db")
+            await site.set_up(f'{engine.backup}; verify = false; check = ["sh", "-c", "{check}"]')
+            await site.administer(engine.spoil)
+            live = await site.inspect()
+            assert "without folder sockets:" in await site.mill("volume", "verify", "data")
+            assert await site.inspect() == live
+        with pytest.raises(BlockingIOError):
+            listener.accept()
 
 
 async def test_automatic_test_yields_to_a_backup_and_its_failure_is_shown(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ CONDA_PACKAGES = {
     "mysql": "mysql-client=9",
     "mysqld": "mysql-server=9",
     "postgres": "postgresql=18",
+    "pg_ctl": "postgresql=18 pgvector=0.8",
     "rclone": "rclone=1",
     "restic": "restic=0.18",
 }
@@ -43,7 +44,7 @@ def require_program(name: str) -> Path:
 
 def require_conda_program(name: str) -> Path:
     """Return the path of conda-forge's build of a program, even if the PATH has another version."""
-    directory, packages = name, [CONDA_PACKAGES[name]]
+    directory, packages = name, CONDA_PACKAGES[name].split()
     if name in SELF_CONTAINED_PROGRAMS:
         directory = "-".join(SELF_CONTAINED_PROGRAMS)
         packages = ["--no-deps", *(CONDA_PACKAGES[other] for other in SELF_CONTAINED_PROGRAMS)]

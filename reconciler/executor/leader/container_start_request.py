@@ -131,8 +131,9 @@ def backup_verification_start_request(
 ) -> StartRequest | None:
     """Return the request that starts an isolated copy of a service, to verify a backup.
 
-    The copy has `directory` as its volume, no other data and no cluster network. Returns None if
-    the service is not live. With `deploy`, it is a copy of the version that this deploy starts.
+    The copy has `directory` as its volume, and no cluster network. Its other volumes are empty, and
+    it can only read the files of its folders. Returns None if the service is not live. With
+    `deploy`, it is a copy of the version that this deploy starts.
     """
     change = state.deploys[deploy].find_service_change(service) if deploy else None
     revision = change or state.live_revision(service)
@@ -169,7 +170,16 @@ def backup_verification_start_request(
     # The copy has no DNS, but its health check may call the service by name.
     own_names = (f"{name}{suffix}" for name in spec.dns_names for suffix in ("", ".mill"))
     hosts = (*request.hosts, *(ExtraHostsEntry(name, "127.0.0.1") for name in own_names))
-    return msgspec.structs.replace(request, mounts=mounts, host_mounts=(), network="", hosts=hosts)
+    folders = tuple(
+        msgspec.structs.replace(folder, only_files=True)
+        for folder in request.host_mounts
+        if folder.source and state.all_nodes_support_format(EXACT_RESTORE_FORMAT)
+    )
+    # A load builds indexes in shared memory that the service only ever grew row by row.
+    shm_bytes = max(spec.shm_bytes, spec.memory_limit_bytes)
+    return msgspec.structs.replace(
+        request, mounts=mounts, host_mounts=folders, shm_bytes=shm_bytes, network="", hosts=hosts
+    )
 
 
 def _base_start_request(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from reconciler.errors import MillError, printable
@@ -19,6 +19,8 @@ from reconciler.language.dump_scripts import describe_command
 
 PIPE_CHUNK_BYTES = 1 << 20
 MAX_STDERR_BYTES = 500
+MAX_WARNING_BYTES = 4000
+"""For the errors after which a restore command continued, which the user must repair."""
 
 ChunkConsumer = Callable[[bytes], Awaitable[object]]
 ChunkProducer = Callable[[ChunkConsumer], Awaitable[object]]
@@ -53,7 +55,7 @@ class BackupCommandRunner:
         Raises BackupCommandError at the end if the command failed or wrote nothing.
         """
         process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
-        stderr = asyncio.ensure_future(_read_stderr_tail(process))
+        stderr = asyncio.ensure_future(_read_stderr(process))
         ended, output_bytes = False, 0
         try:
             await process.close_stdin()
@@ -79,12 +81,13 @@ class BackupCommandRunner:
 
     async def run_with_input(
         self, alloc: str, command: tuple[str, ...], produce: ChunkProducer
-    ) -> None:
-        """Run a command with the chunks from `produce` as input. Raises BackupCommandError on
-        failure.
+    ) -> str:
+        """Run a command with the chunks from `produce` as input, and return its standard error.
+
+        Raises BackupCommandError on failure.
         """
         process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
-        stderr = asyncio.ensure_future(_read_stderr_tail(process))
+        stderr = asyncio.ensure_future(_read_stderr(process))
         stdout_task = asyncio.ensure_future(_discard_stdout(process))
         ended = False
 
@@ -101,8 +104,40 @@ class BackupCommandRunner:
             code = await process.wait()
             ended = True
             _check_exit_code(command, code, await stderr)
+            return await stderr
         finally:
             stdout_task.cancel()
+            await _clean_up_command(process, stderr, ended=ended)
+
+    @contextlib.asynccontextmanager
+    async def open_session(
+        self, alloc: str, command: tuple[str, ...]
+    ) -> AsyncIterator[Callable[[bytes, bytes], Awaitable[bytes]]]:
+        """Run a database client for the duration of the block.
+
+        Yields a function that writes a request, and returns the output before an end mark. It
+        raises BackupCommandError if the client exits.
+        """
+        process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
+        stderr = asyncio.ensure_future(_read_stderr(process))
+        chunks = process.read_output(process.output_fds[0], PIPE_CHUNK_BYTES)
+        ended = False
+
+        async def exchange(request: bytes, end_mark: bytes) -> bytes:
+            await process.write_stdin(request)
+            output = b""
+            async for chunk in chunks:
+                output += chunk
+                if output.endswith(end_mark):
+                    return output.removesuffix(end_mark)
+            raise _exit_error(command, await process.wait(), await stderr)
+
+        try:
+            yield exchange
+            await process.close_stdin()
+            await process.wait()
+            ended = True
+        finally:
             await _clean_up_command(process, stderr, ended=ended)
 
     async def run(self, alloc: str, command: tuple[str, ...]) -> None:
@@ -118,12 +153,15 @@ class _StdinClosedError(Exception):
     """The command no longer reads its standard input."""
 
 
-async def _read_stderr_tail(process: ExecProcess) -> str:
-    """Read the command's standard error and return its end."""
-    tail = b""
+async def _read_stderr(process: ExecProcess) -> str:
+    """Return the command's standard error on one line; only its start and end if it is long."""
+    text, half = b"", MAX_WARNING_BYTES // 2
     async for chunk in process.read_output(process.output_fds[1], PIPE_CHUNK_BYTES):
-        tail = (tail + chunk)[-MAX_STDERR_BYTES:]
-    return tail.decode(errors="replace").strip()
+        text += chunk
+        if len(text) > MAX_WARNING_BYTES:
+            text = text[:half] + b"\n[more lines are omitted]\n" + text[-half:]
+    lines = text.decode(errors="replace").strip().splitlines()
+    return " | ".join(printable(line) for line in lines if line.strip())
 
 
 async def _discard_stdout(process: ExecProcess) -> None:
@@ -133,11 +171,14 @@ async def _discard_stdout(process: ExecProcess) -> None:
 
 def _check_exit_code(command: tuple[str, ...], code: int, stderr: str) -> None:
     if code:
-        summary = " | ".join(printable(line) for line in stderr.splitlines() if line.strip())
-        raise BackupCommandError(
-            f"backup or restore command {describe_command(command)} exited with code {code}"
-            + (f": {summary}" if summary else "")
-        )
+        raise _exit_error(command, code, stderr)
+
+
+def _exit_error(command: tuple[str, ...], code: int, stderr: str) -> BackupCommandError:
+    return BackupCommandError(
+        f"backup or restore command {describe_command(command)} exited with code {code}"
+        + (f": {stderr[-MAX_STDERR_BYTES:]}" if stderr else "")
+    )
 
 
 async def _clean_up_command(

@@ -6,12 +6,13 @@ The manifest may have changed since the backup, so it does not say what a backup
 from __future__ import annotations
 
 import re
+from itertools import takewhile
 from typing import Literal, assert_never
 
 from reconciler.executor.agent.backups.mongodb_archive import ARCHIVE_MAGIC
 from reconciler.language import dump_scripts
 from reconciler.language.backups import infer_restore_method
-from reconciler.language.dump_scripts import DUMP_HEADER, DatabaseFamily
+from reconciler.language.dump_scripts import DUMP_HEADER, OMISSION_PREFIX, DatabaseFamily
 
 DumpFormat = Literal[
     "mill-postgres", "mill-mysql", "pg_dumpall", "pg_dump", "pg_archive", "mysqldump", "mongodump"
@@ -42,31 +43,31 @@ def detect_dump_format(head: bytes) -> DumpFormat | None:
     return next((name for name, pattern in _SIGNATURES.items() if re.match(pattern, head)), None)
 
 
-def choose_load_command(
-    dump_format: DumpFormat, head: bytes, port: int | None, restore_command: tuple[str, ...]
-) -> tuple[str, ...]:
-    """Return the command that loads a dump and keeps the new instance's passwords.
+def list_omission_warnings(head: bytes) -> list[str]:
+    """Return a warning for each thing that one of mill's dumps says that it leaves out."""
+    lines = head.decode(errors="replace").split("\n")[1:]
+    return [
+        f"warning: the dump leaves out {line.removeprefix(OMISSION_PREFIX)}"
+        for line in takewhile(lambda line: line.startswith(OMISSION_PREFIX), lines)
+    ]
 
-    `restore_command` is the manifest's, if any. It never applies to a dump that mill made.
-    """
+
+def build_default_load_command(
+    dump_format: DumpFormat, head: bytes, port: int | None
+) -> tuple[str, ...]:
+    """Return the command that loads a dump if no command of the manifest applies."""
     match dump_format:
-        case "mill-postgres" | "mill-mysql":
+        case "mill-postgres" | "mill-mysql" | "mongodump":
             return dump_scripts.build_load_command(FAMILIES[dump_format], port)
-        case "mongodump":
-            return restore_command or dump_scripts.build_load_command("mongodb", port)
-        case "mysqldump" if restore_command:
-            return dump_scripts.wrap_to_keep_passwords("mysql", port, restore_command)
         case "mysqldump":
             name = re.search(rb"\n-- Host: .* Database: (.+)", head)
-            is_selected = b"\n-- Current Database: " in head
-            return dump_scripts.build_mysqldump_load_command(
-                "" if is_selected or name is None else name[1].decode(errors="replace")
-            )
+            command = dump_scripts.build_load_command("mysql", port)
+            if name is None or b"\n-- Current Database: " in head:
+                return command
+            return (*command, f"--database={name[1].decode(errors='replace')}")
         case "pg_dumpall" | "pg_dump" | "pg_archive":
-            command = restore_command or dump_scripts.wrap_to_log_in_to_postgres(
-                port, _build_postgres_restore_command(dump_format)
-            )
-            return dump_scripts.wrap_to_keep_passwords("postgres", port, command)
+            command = _build_postgres_restore_command(dump_format)
+            return dump_scripts.wrap_to_log_in("postgres", port, command)
         case _:
             assert_never(dump_format)
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.agent.backups.commands import PIPE_CHUNK_BYTES, ChunkProducer
+from reconciler.executor.agent.backups.dump_formats import list_omission_warnings
 
 HEAD_BYTES = 4096
 _GZIP_MAGIC, _GZIP_WINDOW_BITS = b"\x1f\x8b", 31
@@ -50,6 +51,27 @@ class DumpStream:
                 pending = inflater.unused_data if inflater.eof else inflater.unconsumed_tail
         if self.is_compressed and not inflater.eof:
             raise Unprocessable("cannot decompress the backup: its gzip data is incomplete")
+
+
+async def wrap_in_gzip(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the data in gzip's format, but uncompressed, for a command that expects that format."""
+    deflater = zlib.compressobj(0, wbits=_GZIP_WINDOW_BITS)
+    async for chunk in chunks:
+        yield deflater.compress(chunk)
+    yield deflater.flush()
+
+
+async def report_omissions(
+    chunks: AsyncGenerator[bytes, None], on_progress: Callable[[str], None]
+) -> AsyncGenerator[bytes, None]:
+    """Yield a new dump, and then warn of what its header says that it leaves out."""
+    head = b""
+    async with contextlib.aclosing(chunks):
+        async for chunk in chunks:
+            head += chunk[: HEAD_BYTES - len(head)]
+            yield chunk
+    for warning in list_omission_warnings(head):
+        on_progress(warning)
 
 
 @contextlib.asynccontextmanager

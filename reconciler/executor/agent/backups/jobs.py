@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import assert_never
 
@@ -23,7 +24,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, Unprocessable
+from reconciler.errors import MillError, Unprocessable, printable
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.agent.backups import restic
@@ -33,9 +34,21 @@ from reconciler.executor.agent.backups.cluster_backups import (
     find_rival_clusters,
 )
 from reconciler.executor.agent.backups.commands import BackupCommandRunner, ChunkConsumer
+from reconciler.executor.agent.backups.dump_origin import (
+    DumpOrigin,
+    build_origin_tags,
+    read_dump_origin,
+)
+from reconciler.executor.agent.backups.dump_stream import report_omissions
 from reconciler.executor.agent.backups.file_backups import FileBackup
 from reconciler.executor.agent.backups.image_backups import ImageBackups
-from reconciler.executor.agent.backups.loader import STAGING_DIR, STAGING_TRASH_DIR, BackupLoader
+from reconciler.executor.agent.backups.loader import (
+    STAGING_DIR,
+    STAGING_TRASH_DIR,
+    BackupCheckMissingError,
+    BackupLoader,
+    warn_of_unused_command,
+)
 from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
     DUMP_TAG,
@@ -77,6 +90,8 @@ log = structlog.get_logger()
 
 MAX_FINISHED_JOBS = 100
 """How many finished jobs are remembered, so that a new leader can ask for their results."""
+MAX_JOB_WARNINGS = 200
+"""They are stored in the replicated state."""
 MAX_CONCURRENT_RESTORES = 4
 """Each restic process takes about 100 MB, and a rebuild requests all volumes at once."""
 
@@ -88,6 +103,7 @@ class _BackupJob(msgspec.Struct):
     step: str = ""
     is_abandoned: bool = False
     reports: list[BackupJobReport] = msgspec.field(default_factory=list)
+    warnings: list[str] = msgspec.field(default_factory=list)
     updated: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
 
@@ -100,7 +116,14 @@ class _BackupJob(msgspec.Struct):
         self.updated = asyncio.Event()
 
     def report_progress(self, message: str) -> None:
-        """Publish a progress message."""
+        """Publish a progress message, or keep it for the final report if it starts with "warning:".
+
+        The leader shows only the latest progress message, so a warning could get lost among them.
+        """
+        if message.startswith("warning: "):
+            self.warnings.append(printable(message.removeprefix("warning: ")))
+            log.info("job_warning", repository=self.place.name, text=self.warnings[-1])
+            return
         self.step = message
         self.publish(BackupJobReport(doing=message))
 
@@ -220,7 +243,9 @@ class BackupJobRunner:
             ):
                 is_remote = await asyncio.to_thread(restic.is_remote_store, request.place.store)
                 report = replace(report, is_remote=is_remote)
-            job.publish(report)
+            if job.warnings[MAX_JOB_WARNINGS:]:
+                job.warnings[MAX_JOB_WARNINGS:] = ["more warnings are in the node's log"]
+            job.publish(replace(report, warnings=tuple(job.warnings)))
         except MillError as error:
             log.warning("job_failed", job=request.job, reason=str(error))
             job.publish(
@@ -384,6 +409,8 @@ class BackupJobRunner:
     ) -> restic.ResticSummary:
         job.report_progress(f"running {describe_command(request.command)} in {request.alloc}")
         source = self._containers.stream_output(request.alloc, request.command)
+        source = report_omissions(source, job.report_progress)
+        tags += build_origin_tags(request, self._key, repository.password)
         return await restic.back_up_stream(repository, source, tags)
 
     async def _store_files(
@@ -451,7 +478,8 @@ class BackupJobRunner:
             f"restoring {snapshot.short_id} from {snapshot.time:%Y-%m-%d %H:%M} UTC"
         )
         try:
-            await self._restorer.restore(request, repository, snapshot, job.report_progress)
+            origin = read_dump_origin(request, snapshot, self._key, repository.password)
+            await self._restorer.restore(request, repository, snapshot, job.report_progress, origin)
         except MillError as error:  # report which backup failed
             log.warning("restore_failed", job=request.job, reason=str(error))
             return BackupJobReport(
@@ -490,6 +518,8 @@ def _is_conclusive(error: MillError, request: VolumeRestoreRequest) -> bool | No
         case restic.BackupStoreError():
             return None
         case NoRoomForRestoreError() | RuntimeUnavailableError() | ShimDiedError():
+            return False
+        case BackupCheckMissingError():
             return False
         case ContainerStartError():
             return not error.node_fault
@@ -641,6 +671,7 @@ class VolumeRestorer:
         repository: restic.ResticRepository,
         snapshot: restic.ResticSnapshot,
         on_progress: Callable[[str], None],
+        origin: DumpOrigin,
     ) -> None:
         """Restore a backup snapshot as the volume directory `request.into`.
 
@@ -653,7 +684,7 @@ class VolumeRestorer:
         await _remove_tree(staged_dir)
         staged_dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         is_dump = DUMP_TAG in snapshot.tags
-        restore = self._restore_dump if is_dump else self._restore_files
+        restore = partial(self._restore_dump, origin) if is_dump else self._restore_files
         min_bytes = 0  # A loaded database may be much smaller than its dump.
         if request.file or not is_dump:
             min_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
@@ -679,6 +710,7 @@ class VolumeRestorer:
         staged_dir: Path,
         on_progress: Callable[[str], None],
     ) -> None:
+        warn_of_unused_command(request, "this backup is a copy of files", on_progress)
         parts = staged_dir.with_name(f"{staged_dir.name}.parts")
         await _remove_tree(parts)
         try:
@@ -691,6 +723,7 @@ class VolumeRestorer:
 
     async def _restore_dump(
         self,
+        origin: DumpOrigin,
         request: VolumeRestoreRequest,
         repository: restic.ResticRepository,
         snapshot: restic.ResticSnapshot,
@@ -700,7 +733,7 @@ class VolumeRestorer:
         async def produce(consume: ChunkConsumer) -> None:
             await restic.restore_stream(repository, snapshot.id, consume)
 
-        await self._loader.load_dump(request, produce, staged_dir, on_progress)
+        await self._loader.load_dump(request, produce, staged_dir, on_progress, origin)
 
 
 async def _remove_tree(directory: Path) -> None:

@@ -6,38 +6,46 @@ import asyncio
 import os
 import re
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from reconciler.errors import Unprocessable
+from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.agent.backups.commands import (
     BackupCommandError,
     BackupCommandRunner,
-    ChunkConsumer,
     ChunkProducer,
 )
+from reconciler.executor.agent.backups.database_load import DatabaseLoad, pipe_to_command
 from reconciler.executor.agent.backups.dump_formats import (
     FAMILIES,
     DumpFormat,
-    choose_load_command,
     detect_dump_format,
+    list_omission_warnings,
 )
+from reconciler.executor.agent.backups.dump_origin import DumpOrigin
 from reconciler.executor.agent.backups.dump_stream import DumpStream, open_dump
-from reconciler.executor.agent.backups.mongodb_archive import keep_own_users
+from reconciler.executor.agent.backups.mongodb_load import load_mongodb_archive
+from reconciler.executor.agent.backups.mysql_load import load_mysql_dump
+from reconciler.executor.agent.backups.postgres_load import load_postgres_dump
 from reconciler.executor.agent.backups.temporary_instances import (
     BackupCheckError,
     BackupCheckNotRunError,
+    format_last_output,
     run_backup_check_container,
     run_temporary_service_container,
     wait_until_server_is_public,
 )
-from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
-from reconciler.executor.containerd.client import ContainerRuntimeError
+from reconciler.executor.agent.container_runtime_interface import (
+    ContainerRuntime,
+    ContainerStartError,
+)
+from reconciler.executor.containerd.client import ContainerRuntimeError, RuntimeUnavailableError
 from reconciler.executor.rpc.messages import StartRequest, VolumeRestoreRequest
 from reconciler.language import dump_scripts
+from reconciler.language.dump_scripts import DatabaseFamily
 from reconciler.plan.first_starts import extend_deadline_for_first_start_ms
 
 STAGING_DIR, STAGING_TRASH_DIR = ".restoring", ".restoring-away"
@@ -46,11 +54,19 @@ DATABASE_STOP_TIMEOUT_S = 300.0
 """The least time that a database gets to stop after a load. It has much data to flush then."""
 _REDIS_END_MARK_BYTES = 40
 """`redis-cli --rdb -` ends its output with the random hex digits that end the transfer."""
-_MISSING_ROLE_RE = re.compile(r'role ".*" does not exist')
-_MISSING_ROLE_HINT = (
-    "pg_dump saves no roles: deploy a `restore_command` that creates the role first, or that runs "
-    'pg_restore with --no-owner and --no-acl; for complete backups, use dump = "postgres"'
-)
+FIRST_LOGIN_WAIT_S, LOGIN_RETRY_DELAY_S = 10.0, 0.5
+"""A database may open its port, and so pass its health check, before it accepts logins."""
+_LOADERS = {
+    "postgres": load_postgres_dump,
+    "mysql": load_mysql_dump,
+    "mongodb": load_mongodb_archive,
+}
+
+
+class BackupCheckMissingError(MillError):
+    """A dump was loaded by a command that may skip statements, and no `check` proves the result."""
+
+    problem_type = "check-missing"
 
 
 class BackupLoader:
@@ -83,6 +99,7 @@ class BackupLoader:
                         _with_staged_mounts(request.trial, request.into),
                         entrypoint=request.check,
                         command=(),
+                        host_mounts=(),
                     ),
                 )
 
@@ -92,8 +109,34 @@ class BackupLoader:
         produce: ChunkProducer,
         staged_dir: Path,
         on_progress: Callable[[str], None],
+        origin: DumpOrigin,
     ) -> None:
-        """Create `staged_dir` from a dump, and prove that the service starts on it."""
+        """Create `staged_dir` from a dump, and prove that the service starts on it.
+
+        An instance that does not start with read-only folders, as with a directory for its socket,
+        starts again without the writable ones, and then without any.
+        """
+        while True:
+            try:
+                return await self._load_and_test(request, produce, staged_dir, on_progress, origin)
+            except (BackupCheckNotRunError, ContainerStartError) as error:
+                if request.trial is None or not (folders := request.trial.host_mounts):
+                    raise
+                omitted = [folder for folder in folders if not folder.read_only] or folders
+                names = ", ".join(folder.name for folder in omitted)
+                on_progress(f"warning: starting again without folder {names}: {error.what}")
+                remaining = tuple(folder for folder in folders if folder not in omitted)
+                request = replace(request, trial=replace(request.trial, host_mounts=remaining))
+                await asyncio.to_thread(shutil.rmtree, staged_dir, ignore_errors=True)
+
+    async def _load_and_test(
+        self,
+        request: VolumeRestoreRequest,
+        produce: ChunkProducer,
+        staged_dir: Path,
+        on_progress: Callable[[str], None],
+        origin: DumpOrigin,
+    ) -> None:
         if request.file:
             await self._restore_as_file(request, produce, staged_dir, on_progress)
             return
@@ -111,83 +154,127 @@ class BackupLoader:
         with self._claim_container(empty.alloc):
             on_progress(f"starting a temporary {empty.service} instance")
             async with run_temporary_service_container(self._runtime, empty, has_data=False):
-                if await self._load(request, empty, produce, on_progress):
+                async with open_dump(produce) as dump:
+                    load = await self._load(request, empty, dump, on_progress, origin)
+                if load:
                     grace_s = max(grace_s, DATABASE_STOP_TIMEOUT_S)
                 await self._runtime.stop(empty.alloc, grace_s)
             await _require_data_in_volume(empty.service, staged_dir)
             # A database reads its accounts and settings only when it starts.
             on_progress(f"restarting the temporary {empty.service} instance on the loaded data")
             async with run_temporary_service_container(self._runtime, loaded, has_data=True):
+                if load and (load.is_built_in or load.login_output is not None):
+                    await self._require_login(loaded, FAMILIES[load.dump_format])
                 if request.check:
                     on_progress(f"checking: {request.check[0]}")
                     await self._commands.run(loaded.alloc, request.check)
                 if not request.verify:
                     await self._runtime.stop(loaded.alloc, grace_s)
+        if request.verify and not request.check and load and load.is_built_in and load.command:
+            raise BackupCheckMissingError(
+                "the backup was loaded, but `restore_command` may have skipped parts of it",
+                hint="add a `check` to the `backup` block, or remove `restore_command`",
+            )
 
     async def _load(
         self,
         request: VolumeRestoreRequest,
         instance: StartRequest,
-        produce: ChunkProducer,
-        on_progress: Callable[[str], None],
-    ) -> bool:
-        """Load a dump into a running instance. Return True if it is of a known database."""
-        async with open_dump(produce) as dump:
-            dump_format = detect_dump_format(dump.head)
-            command, chunks = request.command, dump.read()
-            if dump_format is not None:
-                command, chunks = await self._prepare_load(request, instance, dump, dump_format)
-            elif not command:
-                raise Unprocessable(
-                    "cannot load this backup: it was made by a `command`, and has an unknown "
-                    "format",
-                    hint="deploy the `backup` block that made this backup again, or choose a newer "
-                    "backup",
-                )
-
-            async def send(consume: ChunkConsumer) -> None:
-                async for chunk in chunks:
-                    await consume(chunk)
-
-            on_progress(f"loading the backup with {dump_scripts.describe_command(command)}")
-            try:
-                await self._commands.run_with_input(instance.alloc, command, send)
-            except BackupCommandError as error:
-                if _MISSING_ROLE_RE.search(error.what) and dump_format in ("pg_dump", "pg_archive"):
-                    raise BackupCommandError(error.what, hint=_MISSING_ROLE_HINT) from error
-                raise
-        return dump_format is not None
-
-    async def _prepare_load(
-        self,
-        request: VolumeRestoreRequest,
-        instance: StartRequest,
         dump: DumpStream,
-        dump_format: DumpFormat,
-    ) -> tuple[tuple[str, ...], AsyncIterator[bytes]]:
-        """Return the command that loads a known database's dump, and its input.
+        on_progress: Callable[[str], None],
+        origin: DumpOrigin,
+    ) -> DatabaseLoad | None:
+        """Load a dump into a running instance. Return None if it is not of a known database.
 
-        If mill cannot log in, the manifest's own restore command runs as it is.
+        If mill cannot log in, the manifest's restore command runs as it is.
         """
-        family = FAMILIES[dump_format]
-        own_command = () if dump_format.startswith("mill-") else request.command
-        if not await wait_until_server_is_public(self._runtime, instance) and not own_command:
+        dump_format = detect_dump_format(dump.head)
+        is_built_in = _is_built_in(request, dump, dump_format, origin)
+        command = _choose_command(request, on_progress, is_built_in=is_built_in)
+        for warning in list_omission_warnings(dump.head):
+            on_progress(warning)
+        load = None
+        if dump_format is not None:
+            family = FAMILIES[dump_format]
+            load = DatabaseLoad(
+                self._commands,
+                instance,
+                dump,
+                dump_format,
+                is_built_in,
+                on_progress,
+                origin,
+                command,
+            )
+            try:
+                load.login_output = await self._log_in_to_new_instance(
+                    instance, family, must_be_public=not command
+                )
+            except BackupCommandError as error:
+                if not command:
+                    raise
+                on_progress(f"warning: what the image creates may remain: {error.what}")
+            else:
+                await _LOADERS[family](load)
+                return load
+        if not command:
+            raise Unprocessable(
+                "cannot load this backup: it was made by a `command`, and has an unknown format",
+                hint="deploy the `backup` block that made this backup again, or choose a newer "
+                "backup",
+            )
+        stderr = await pipe_to_command(self._commands, instance, command, dump.read(), on_progress)
+        if stderr:
+            on_progress(f"warning: the restore command reported: {stderr}")
+        return load
+
+    async def _log_in_to_new_instance(
+        self, instance: StartRequest, family: DatabaseFamily, *, must_be_public: bool
+    ) -> bytes:
+        if not await wait_until_server_is_public(self._runtime, instance) and must_be_public:
             raise BackupCheckNotRunError(
                 f"cannot load the backup: the temporary {instance.service} instance has not "
                 "finished initializing: it listens only locally",
                 hint="if it needs more time, raise `deadline` in the service's `health` block",
             )
-        login = dump_scripts.build_login_test_command(family, instance.port)
         try:
-            own_users = await self._commands.read_output(instance.alloc, login)
-        except (BackupCommandError, ContainerRuntimeError):
-            if not own_command:
-                raise
-            return own_command, dump.read()
-        chunks = dump.read() if own_command else dump.read_decompressed()
-        if family == "mongodb" and not (own_command and dump.is_compressed):
-            chunks = keep_own_users(chunks, own_users)
-        return choose_load_command(dump_format, dump.head, instance.port, own_command), chunks
+            return await self._log_in(instance, family, FIRST_LOGIN_WAIT_S)
+        except RuntimeUnavailableError:
+            raise
+        except (BackupCommandError, ContainerRuntimeError) as error:
+            raise BackupCommandError(
+                error.what,
+                hint="deploy a `restore_command` that prepares the empty server, for example by "
+                "initiating its replica set, and then loads the dump from standard input; for "
+                "later backups, remove `dump`, so that the files are copied",
+            ) from error
+
+    async def _require_login(self, instance: StartRequest, family: DatabaseFamily) -> None:
+        """Raise BackupCheckError unless the instance accepts a login within its health deadline."""
+        try:
+            await self._log_in(instance, family, instance.probe.deadline_ms / 1000)
+        except RuntimeUnavailableError:
+            raise
+        except (BackupCommandError, ContainerRuntimeError) as error:
+            raise BackupCheckError(
+                f"{instance.service} accepts no login on the restored data: {error.what}"
+                + await format_last_output(self._runtime, instance),
+                hint="if it keeps a part of its data in another volume, deploy it with all its "
+                "data in one new volume, and restore that with --from",
+            ) from error
+
+    async def _log_in(self, instance: StartRequest, family: DatabaseFamily, wait_s: float) -> bytes:
+        """Return the output of the login test, which is repeated for up to `wait_s`."""
+        login = dump_scripts.build_login_test_command(family, instance.port)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + wait_s
+        while True:
+            try:
+                return await self._commands.read_output(instance.alloc, login)
+            except BackupCommandError:
+                if clock() >= deadline:
+                    raise
+            await asyncio.sleep(LOGIN_RETRY_DELAY_S)
 
     async def _restore_as_file(
         self,
@@ -217,7 +304,7 @@ class BackupLoader:
                 await write_file(is_redis_log=True)
                 await self._test_start(empty, loaded, staged_dir, on_progress)
         except BackupCheckNotRunError:
-            if request.verify and not request.check:
+            if empty.host_mounts or (request.verify and not request.check):
                 raise
             on_progress(f"{empty.service} cannot start without a network, so it was not tested")
         if not request.verify:
@@ -244,6 +331,40 @@ class BackupLoader:
                 await asyncio.to_thread(shutil.rmtree, staged_dir)
                 async with run_temporary_service_container(self._runtime, empty, has_data=False):
                     raise
+
+
+def _is_built_in(
+    request: VolumeRestoreRequest,
+    dump: DumpStream,
+    dump_format: DumpFormat | None,
+    origin: DumpOrigin,
+) -> bool:
+    """Return True if `dump` made a backup. A MongoDB archive has no header that says so."""
+    if dump_format != "mongodump":
+        return dump_format in ("mill-postgres", "mill-mysql")
+    if origin.is_built_in is not None:
+        return origin.is_built_in
+    return not dump.is_compressed and (request.is_command_for_built_in_dump or not request.command)
+
+
+def _choose_command(
+    request: VolumeRestoreRequest, on_progress: Callable[[str], None], *, is_built_in: bool
+) -> tuple[str, ...]:
+    """Return the manifest's restore command, unless it was written for another kind of dump."""
+    if is_built_in == request.is_command_for_built_in_dump:
+        return request.command
+    maker = "`dump`" if is_built_in else "a `command`"
+    warn_of_unused_command(
+        request, f"{maker} made this backup; to use it, put it beside {maker}", on_progress
+    )
+    return ()
+
+
+def warn_of_unused_command(
+    request: VolumeRestoreRequest, reason: str, on_progress: Callable[[str], None]
+) -> None:
+    if request.command and not request.is_command_inferred:
+        on_progress(f"warning: `restore_command` is not used, because {reason}")
 
 
 def _has_redis_log(file: Path) -> bool:

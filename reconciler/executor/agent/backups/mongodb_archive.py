@@ -1,4 +1,4 @@
-"""Put an instance's own users into the stream of `mongodump --archive`.
+"""Change the users in the stream of `mongodump --archive`.
 
 mongorestore either replaces all users or updates none, and an image need not have a shell that
 could change them afterwards.
@@ -10,7 +10,7 @@ whose last block has `EOF` set and a checksum of its documents.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from reconciler.errors import Unprocessable
 
@@ -23,98 +23,104 @@ _FIXED_VALUE_BYTES = {0x01: 8, 0x07: 12, 0x08: 1, 0x09: 8, 0x0A: 0, 0x10: 4, 0x1
 _BYTES_BEYOND_LENGTH = {0x02: 4, 0x03: 0, 0x04: 0, 0x05: 5}
 """By BSON type: the part of a value that its length prefix does not count."""
 
-_Fields = dict[bytes, bytes]
+BsonFields = dict[bytes, bytes]
 """The encoded elements of a BSON document, by name."""
 
 
-async def keep_own_users(archive: AsyncIterator[bytes], own_users: bytes) -> AsyncIterator[bytes]:
-    """Yield the archive with the credentials of `own_users`, a series of BSON documents.
+class MongoArchive:
+    """An archive that is read once. Its methods raise Unprocessable if it is malformed."""
 
-    Their roles are those of the archive. Raises Unprocessable if the archive is malformed.
-    """
-    reader = _ArchiveReader(archive)
-    yield await reader.read(len(ARCHIVE_MAGIC))
-    yield await reader.read_document()
-    has_users = False
-    while (document := await reader.read_document()) != _TERMINATOR:
-        has_users = has_users or _names_users_collection(_split_fields(document))
-        yield document
-    yield _TERMINATOR
-    users: list[bytes] = []
-    while has_users:  # mongodump writes the users before the data, so little is parsed
-        header = await reader.read_document()
-        fields = _split_fields(header)
-        is_users = _names_users_collection(fields)
-        if not is_users:
-            yield header
-        while (document := await reader.read_document()) != _TERMINATOR:
-            if is_users:
-                users.append(document)
-            else:
-                yield document
-        if not is_users:
-            yield _TERMINATOR
-        elif fields.get(b"EOF", b"").endswith(b"\x01"):
-            yield _encode_collection(fields, _merge_users(users, own_users))
-            break
-    yield bytes(reader.buffer)
-    async for chunk in archive:
-        yield chunk
-
-
-class _ArchiveReader:
     def __init__(self, chunks: AsyncIterator[bytes]) -> None:
         self._chunks = chunks
-        self.buffer = bytearray()
+        self._buffer = bytearray()
+        self._prelude: list[bytes] = []
+        self.has_users = False
 
-    async def read(self, size: int) -> bytes:
-        while len(self.buffer) < size:
+    async def read_prelude(self) -> None:
+        """Read the list of collections, which sets `has_users`."""
+        self._prelude = [await self._read(len(ARCHIVE_MAGIC)), await self._read_document()]
+        while (document := await self._read_document()) != _TERMINATOR:
+            self.has_users |= _names_users_collection(split_fields(document))
+            self._prelude.append(document)
+
+    async def read_with_users(
+        self, change_users: Callable[[list[BsonFields]], Awaitable[list[BsonFields]]]
+    ) -> AsyncIterator[bytes]:
+        """Yield the whole archive, with the users that `change_users` returns for its own."""
+        yield b"".join(self._prelude) + _TERMINATOR
+        users: list[BsonFields] = []
+        while self.has_users:  # mongodump writes the users before the data, so little is parsed
+            header = await self._read_document()
+            fields = split_fields(header)
+            is_users = _names_users_collection(fields)
+            if not is_users:
+                yield header
+            while (document := await self._read_document()) != _TERMINATOR:
+                if is_users:
+                    users.append(split_fields(document))
+                else:
+                    yield document
+            if not is_users:
+                yield _TERMINATOR
+            elif fields.get(b"EOF", b"").endswith(b"\x01"):
+                documents = map(_join_fields, await change_users(users))
+                yield _encode_collection(fields, b"".join(documents))
+                break
+        yield bytes(self._buffer)
+        async for chunk in self._chunks:
+            yield chunk
+
+    async def _read(self, size: int) -> bytes:
+        while len(self._buffer) < size:
             chunk = await anext(self._chunks, None)
             if chunk is None:
                 raise _malformed_archive_error()
-            self.buffer += chunk
-        data = bytes(self.buffer[:size])
-        del self.buffer[:size]
+            self._buffer += chunk
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
         return data
 
-    async def read_document(self) -> bytes:
+    async def _read_document(self) -> bytes:
         """Return the next document or terminator."""
-        prefix = await self.read(4)
+        prefix = await self._read(4)
         if prefix == _TERMINATOR:
             return prefix
         size = _read_length(prefix, 0)
         if not 4 < size <= MAX_DOCUMENT_BYTES:
             raise _malformed_archive_error()
-        return prefix + await self.read(size - 4)
+        return prefix + await self._read(size - 4)
 
 
-def _merge_users(users: list[bytes], own_users: bytes) -> bytes:
-    merged = {fields[b"_id"]: fields for fields in map(_split_fields, users)}
-    start = 0
-    while start < len(own_users):
-        end = start + max(_read_length(own_users, start), 5)
-        own = _split_fields(own_users[start:end])
-        # A changed `userId` would end the session of mongorestore itself.
-        login = {name: own[name] for name in (b"credentials", b"userId") if name in own}
-        merged[own[b"_id"]] = merged.get(own[b"_id"], own) | login
+def split_documents(data: bytes) -> list[BsonFields]:
+    documents, start = [], 0
+    while start < len(data):
+        end = start + max(_read_length(data, start), 5)
+        documents.append(split_fields(data[start:end]))
         start = end
-    return b"".join(map(_join_fields, merged.values()))
+    return documents
 
 
-def _encode_collection(last_header: _Fields, documents: bytes) -> bytes:
+def read_value(fields: BsonFields, name: bytes) -> bytes:
+    """Return a string's text, any other value in its encoding, or b"" for a missing field."""
+    element = fields.get(name, b"")
+    value = element[len(name) + 2 :]
+    return value[4:-1] if element.startswith(b"\x02") else value
+
+
+def _encode_collection(last_header: BsonFields, documents: bytes) -> bytes:
     first = last_header | {b"EOF": b"\x08EOF\0\0", b"CRC": b"\x12CRC\0" + bytes(8)}
     last = last_header | {b"CRC": b"\x12CRC\0" + _compute_crc64(documents).to_bytes(8, "little")}
     return _join_fields(first) + documents + _TERMINATOR + _join_fields(last) + _TERMINATOR
 
 
-def _names_users_collection(fields: _Fields) -> bool:
+def _names_users_collection(fields: BsonFields) -> bool:
     return (fields.get(b"db"), fields.get(b"collection")) == (
         b"\x02db\0\x06\0\0\0admin\0",
         b"\x02collection\0\x0d\0\0\0system.users\0",
     )
 
 
-def _split_fields(document: bytes) -> _Fields:
+def split_fields(document: bytes) -> BsonFields:
     fields, start = {}, 4
     while start < len(document) - 1:
         kind, value_start = document[start], document.find(0, start + 1) + 1
@@ -129,7 +135,7 @@ def _split_fields(document: bytes) -> _Fields:
     return fields
 
 
-def _join_fields(fields: _Fields) -> bytes:
+def _join_fields(fields: BsonFields) -> bytes:
     body = b"".join(fields.values())
     return (len(body) + 5).to_bytes(4, "little") + body + b"\0"
 

@@ -48,7 +48,7 @@ async def run_temporary_service_container(
     try:
         await runtime.start(request)
         if problem := await _wait_until_healthy(runtime, request):
-            problem += await _format_last_output(runtime, request)
+            problem += await format_last_output(runtime, request)
             if has_data:
                 raise BackupCheckError(
                     f"{request.service} does not start on the restored data: it {problem}"
@@ -87,7 +87,7 @@ async def run_backup_check_container(runtime: ContainerRuntime, request: StartRe
         if exit_status.code:
             raise BackupCheckError(
                 "cannot verify the backup: the backup check exited with code "
-                f"{exit_status.code}{await _format_last_output(runtime, request)}"
+                f"{exit_status.code}{await format_last_output(runtime, request)}"
             )
     except TimeoutError as error:
         raise BackupCheckError(
@@ -136,6 +136,6 @@ async def _probe_until_decided(runtime: ContainerRuntime, request: StartRequest)
             return "" if tracker.healthy else result.description + detail
 
 
-async def _format_last_output(runtime: ContainerRuntime, request: StartRequest) -> str:
+async def format_last_output(runtime: ContainerRuntime, request: StartRequest) -> str:
     lines = await runtime.read_last_log_lines(request.alloc, TAIL_LINES)
     return f"; last output: {' | '.join(lines)}" if lines else ""
