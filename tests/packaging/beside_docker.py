@@ -26,10 +26,15 @@ from tests.images.compile import compile_server
 from tests.images.system_packages import run_apt, run_package_tool
 from tests.runner.parallel import ROOT
 
+INSIDE_ENV = "MILL_TEST_DOCKER_DIR"
+"""Set only for the process in the new namespaces."""
 MACHINE_ADDRESS, PORT = "192.0.2.1", 8088
 START_TIMEOUT_S, DEMO_TIMEOUT_S, REQUEST_INTERVAL_S = 120, 1800, 0.2
 SET_UP_MACHINE = f"""
-mount -t tmpfs tmpfs /run
+for path in /run /dev/shm; do
+  while umount --lazy $path; do :; done  # with the mounts of other programs, which come and go
+  mount -t tmpfs tmpfs $path
+done
 mount --make-rshared /
 mkdir /run/upper /run/work
 mount -t overlay etc -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work /etc
@@ -138,8 +143,8 @@ def main() -> int:
             run_package_tool("dpkg-deb", "-x", str(package), name)
         env = {key: value for key, value in os.environ.items() if not key.startswith("DOCKER_")}
         env |= {"PATH": f"{name}/usr/sbin:{name}/usr/bin:{env['PATH']}", "DOCKER_CONFIG": name}
-        argv = ["unshare", "--net", "--mount", sys.executable, "-m", __spec__.name, name]
-        inside = subprocess.Popen(argv, env=env)
+        argv = ["unshare", "--net", "--mount", sys.executable, "-m", __spec__.name]
+        inside = subprocess.Popen(argv, env=env | {INSIDE_ENV: name})
         try:
             return inside.wait()
         finally:
@@ -147,4 +152,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_demo_beside_docker(Path(sys.argv[1])) if sys.argv[1:] else main())
+    docker_dir = os.environ.get(INSIDE_ENV)
+    sys.exit(run_demo_beside_docker(Path(docker_dir)) if docker_dir else main())
