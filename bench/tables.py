@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shutil
 import subprocess
 import time
 from collections import Counter
@@ -177,6 +178,8 @@ def describe_machine() -> str:
 
 
 def _program_version(program: str) -> str:
+    if shutil.which(program) is None:
+        return "(not installed)"
     output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     version = re.search(r"\d+\.\d+\.\d+", output.stdout)
     return version[0] if version else "(unknown version)"

@@ -81,6 +81,7 @@ def test_stopped_local_agent_is_reported_with_the_command_to_start_it(
     ]
 
 
+@pytest.mark.containers
 def test_crash_looping_agent_is_reported_with_its_last_exit_reason(
     offline: CliRunner, stopped_installation: NodeInstallation
 ) -> None:
@@ -118,6 +119,7 @@ def test_crash_looping_agent_is_reported_with_its_last_exit_reason(
     assert "it was killed" in stderr
 
 
+@pytest.mark.containers
 async def test_doctor_reports_why_the_local_agent_exited_while_other_nodes_respond(
     offline: CliRunner, stopped_installation: NodeInstallation, three_node_cluster: ApiTestCluster
 ) -> None:

@@ -288,6 +288,7 @@ def test_dev_start_waits_only_for_warnings_that_resolve_on_their_own() -> None:
     ] == 3 * [True] + 3 * [False]
 
 
+@pytest.mark.containers
 def test_dev_reset_reports_the_deletion_last(offline: CliRunner) -> None:
     Path("data/node-1/volumes/db").mkdir(parents=True)
     Path("data/node-1/volumes/db/rows").touch()

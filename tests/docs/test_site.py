@@ -50,6 +50,7 @@ def test_no_file_of_the_site_loads_from_another_host(site: Path) -> None:
     assert {path: matches for path, matches in found.items() if matches} == {}
 
 
+@pytest.mark.browser
 def test_search_finds_pages_with_requests_only_to_the_site(site_url: str) -> None:
     with launch_browser("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as page:
         page.set_viewport(1280, 800)
@@ -64,6 +65,7 @@ def test_search_finds_pages_with_requests_only_to_the_site(site_url: str) -> Non
     assert [url for url in requested if not url.startswith(site_url)] == []
 
 
+@pytest.mark.browser
 def test_tables_of_attributes_fit_a_laptop_and_a_phone(site_url: str) -> None:
     with launch_browser() as page:
         page.navigate(f"{site_url}reference/language.html")

@@ -22,6 +22,7 @@ from reconciler.edge.routing_table import EdgeRoutingTable
 from reconciler.pki.certificates import ClusterCa, create_ca, issue_tls_identity
 from tests.edge.backends import EchoBackend, free_port, next_loopback_address
 from tests.edge.nodes import EdgeNode
+from tests.support.requirements import require_privileges
 
 
 class EnvoyHarness(NamedTuple):
@@ -55,6 +56,7 @@ class EnvoyInstallation:
     """The directory, ingress addresses and certificate of a test Envoy."""
 
     def __init__(self, directory: Path, ingress: IngressConfig, pipes: AccessLogPipes = ()) -> None:
+        require_privileges()  # Envoy marks its upstream sockets
         self.directory, self.ingress, self.pipes = directory / "edge", ingress, pipes
         self.authority = create_ca()
         self.certificate = issue_tls_identity(
@@ -145,6 +147,7 @@ def shared_dns(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path,
 async def node(
     tmp_path: Path, ingress: IngressConfig, shared_dns: tuple[Path, DnsListenAddress]
 ) -> AsyncIterator[EdgeNode]:
+    require_privileges()  # Envoy marks its upstream sockets
     node = EdgeNode(tmp_path / "edge", ingress, shared_dns)
     try:
         yield node

@@ -25,13 +25,15 @@ OPTIONAL_PROGRAMS = (
 )
 """Programs that `make test` installs only if it runs as root."""
 _SCRIPT = Path(__file__).parents[2] / "scripts/missing-privileges.sh"
-_ORIGINAL_PATH = os.environ.get("PATH")
+_ORIGINAL_PATH = os.environ.get("PATH", os.defpath)
 
 
 @functools.cache
 def privilege_skip_reason() -> str:
     """Return the reason why this process may not run containers, or "" if it may."""
-    missing = subprocess.check_output(["bash", _SCRIPT], text=True).strip()
+    missing = subprocess.check_output(
+        ["bash", _SCRIPT], env={"PATH": _ORIGINAL_PATH}, text=True
+    ).strip()
     return missing and NO_PRIVILEGES + missing
 
 
@@ -46,6 +48,12 @@ def program_skip_reason(*programs: str) -> str:
 def require_privileges() -> None:
     """Skip the calling test or fixture if this process may not run containers."""
     if reason := privilege_skip_reason():
+        pytest.skip(reason)
+
+
+def require_programs(*programs: str) -> None:
+    """Skip the calling test or fixture if a program is missing."""
+    if reason := program_skip_reason(*programs):
         pytest.skip(reason)
 
 

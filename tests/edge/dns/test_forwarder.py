@@ -157,6 +157,7 @@ def test_resolv_conf_without_nameserver_defaults_to_localhost() -> None:
 @pytest.mark.parametrize(
     ("uplink_answer", "own"), [("192.0.2.7", ["192.0.2.7"]), ("127.0.1.1", []), ("", [])]
 )
+@pytest.mark.containers
 async def test_machines_own_name_never_resolves_to_loopback(
     uplink_answer: str, own: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

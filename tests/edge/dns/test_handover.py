@@ -62,6 +62,7 @@ async def resolve_once(port: int, name: str) -> list[str]:
     "version",
     [pytest.param(extract_first_release, marks=needs_first_release_node), create_next_version],
 )
+@pytest.mark.containers
 async def test_dns_upgrade_under_load_answers_every_query(
     dns_dir: Path,
     upstream: tuple[str, FakeUpstreamDns],
@@ -99,6 +100,7 @@ async def test_dns_upgrade_under_load_answers_every_query(
         await process.stop()
 
 
+@pytest.mark.containers
 async def test_previous_process_answers_pending_forwarded_queries(
     dns_dir: Path, upstream: tuple[str, FakeUpstreamDns], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

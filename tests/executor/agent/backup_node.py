@@ -23,6 +23,7 @@ from reconciler.executor.rpc.messages import (
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.executor.stores import init_repository
 from tests.executor.world import MemoryRuntime
+from tests.support.requirements import require_programs
 
 KEY, NONCE = b"k" * 32, b"n" * 12
 PASSWORD_TEXT = "a password of a store"
@@ -84,6 +85,7 @@ class BackupTestNode:
     """One node's backup jobs, on directories that survive a restart of the agent."""
 
     def __init__(self, directory: Path) -> None:
+        require_programs("restic")
         self.volumes, self.store = directory / "volumes", directory / "store"
         self.volumes.mkdir()
         self.store.mkdir()

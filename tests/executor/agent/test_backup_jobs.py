@@ -53,6 +53,7 @@ def node(empty_node: BackupTestNode) -> BackupTestNode:
 
 def populate_volume(directory: Path, text: str = "rows") -> None:
     directory.mkdir(mode=0o750, exist_ok=True)
+    require_privileges()
     os.chown(directory, 70, 71)
     (directory / "base").mkdir(exist_ok=True)
     (directory / "base/table").write_text(text)
@@ -276,6 +277,7 @@ def leave_stale_lock(node: BackupTestNode, name: str = "volumes/db", host: str =
         process.kill()
 
 
+@pytest.mark.containers
 async def test_stale_lock_of_dead_node_does_not_block_restore(node: BackupTestNode) -> None:
     populate_volume(node.volumes / "db.1")
     await node.back_up("one")
@@ -289,6 +291,7 @@ async def test_stale_lock_of_dead_node_does_not_block_restore(node: BackupTestNo
     assert describe_volume(node.volumes / "db.four") == describe_volume(node.volumes / "db.1")
 
 
+@pytest.mark.containers
 async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
     await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))

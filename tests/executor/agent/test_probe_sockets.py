@@ -18,6 +18,7 @@ from tests.executor.leader.test_stalled_event_loop import HTTP_PROBE
 NETNS = "/proc/self/ns/net"
 
 
+@pytest.mark.containers
 async def test_each_concurrent_probe_gets_its_own_nonblocking_socket() -> None:
     count = 2 * MAX_BATCH_SOCKETS + 1
     sockets = await asyncio.gather(*(open_probe_socket(NETNS) for _ in range(count)))
@@ -26,6 +27,7 @@ async def test_each_concurrent_probe_gets_its_own_nonblocking_socket() -> None:
         sock.close()
 
 
+@pytest.mark.containers
 async def test_missing_namespace_fails_only_its_own_probes(tmp_path: Path) -> None:
     paths = NETNS, str(tmp_path / "gone"), str(tmp_path / "gone")
     sock, *errors = await asyncio.gather(*map(open_probe_socket, paths), return_exceptions=True)
@@ -35,6 +37,7 @@ async def test_missing_namespace_fails_only_its_own_probes(tmp_path: Path) -> No
 
 @pytest.mark.filterwarnings("error")  # an unclosed socket warns
 @pytest.mark.parametrize("is_socket_ready", [False, True])
+@pytest.mark.containers
 async def test_cancelled_probe_closes_its_socket_and_spares_others(is_socket_ready: bool) -> None:
     cancelled = asyncio.create_task(open_probe_socket(NETNS))
     if not is_socket_ready:

@@ -59,6 +59,7 @@ def describe_tree(directory: Path) -> dict[str, tuple[object, ...]]:
 
 
 @pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.containers
 async def test_backup_holds_the_files_as_they_were_during_the_pause(
     node: BackupTestNode,
     s3: FaultyS3,

@@ -28,6 +28,7 @@ from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_prog
 from tests.images.build import LayerFile, build_image, build_layer
 from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
+from tests.support.requirements import require_privileges
 
 APP_USER = ContainerUser(1000, 1000, (1000,))
 
@@ -35,6 +36,7 @@ APP_USER = ContainerUser(1000, 1000, (1000,))
 @pytest.fixture
 def layers(tmp_path: Path) -> SnapshotLayers:
     """Return a base layer with a database directory, and a layer that changes it."""
+    require_privileges()
     for name in ("upper", "top", "base"):
         (tmp_path / name).mkdir()
     data = tmp_path / "base/var/db"
