@@ -151,3 +151,17 @@ def test_only_an_admin_restores_an_ungated_hotfix_in_a_protected_source(world: S
     assert "is skipped" in run(world, "mill git rollback prod --dry-run")
     world.admin.read("mill git rollback prod")
     assert list_tags(world) == "v1 h1 h1"
+
+
+def test_committed_hotfix_outlives_the_rollback_and_revert_of_its_commit(world: StoryWorld) -> None:
+    hotfix(world, web="h1")
+    release(world, web="h1", worker="v2")
+    run(world, "mill git rollback prod")
+    assert "web" not in world.reader.get_json("/v1/sources/prod")["running"]
+    release(world, web="v1", worker="v1")
+    assert list_tags(world) == "h1 v1 v1"
+    release(world, web="h1")
+    source = world.reader.get_json("/v1/sources/prod")
+    assert (source["status"], source.get("out_of_sync")) == ("synced", None)
+    release(world, worker="v3")
+    assert "hotfix" not in run(world, "mill git rollback prod --dry-run")

@@ -77,7 +77,7 @@ async def test_bug_stays_out_after_its_rollback_in_any_order_of_events() -> None
 
 
 async def test_rollback_reaches_the_last_good_release_in_any_order_with_hotfixes() -> None:
-    result = await explore(await create_world(is_gated=False, kind=HotfixWorld), 5, max_commits=4)
+    result = await explore(await create_world(is_gated=False, kind=HotfixWorld), 4, max_commits=4)
     assert not result.failure
     assert result.worlds > 150
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from collections.abc import Iterable
 from itertools import islice
 
 import pytest
@@ -150,7 +151,9 @@ async def check_history(seed: int) -> None:
         history.shop.harness.cluster.state = trimmed if seed % 2 else state
 
 
-@pytest.mark.parametrize("seeds", [6, pytest.param(300, marks=pytest.mark.soak)])
-async def test_trim_changes_no_decision(seeds: int) -> None:
-    for seed in range(seeds):
+@pytest.mark.parametrize(
+    "seeds", [(28, 42, 55, 57), pytest.param(range(300), marks=pytest.mark.soak)]
+)
+async def test_trim_changes_no_decision(seeds: Iterable[int]) -> None:
+    for seed in seeds:
         await check_history(seed)

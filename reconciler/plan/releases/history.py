@@ -577,7 +577,15 @@ class _Replay:
         kept = () if deploy.secret_versions else live.kept_secrets or live.secrets
         self._rolled_back_services = {}
         self._live = target.id if target else ""
-        self._services = target.services if target else {}
+        services = target.services if target else {}
+        # A hotfix that a later commit took over runs on as that commit's version, so the next
+        # commit's deploy omits it.
+        unchanged = {
+            name: self._services[name]
+            for name, version in services.items()
+            if version.hotfixes and name in self._services and not deploy.find_service_change(name)
+        }
+        self._services = {**services, **unchanged}
         # Before format 10, a rollback left the tasks as they were.
         restored = {change.task for change in deploy.tasks}
         self._tasks = tasks = {name: v for name, v in self._tasks.items() if name not in restored}

@@ -164,7 +164,7 @@ def find_service_difference(state: State, service: Service) -> Difference | None
             return None if is_live else Difference(name, "commit")
         version = history.services.get(name)
         commit = history.live_commit_release
-        if version and commit and history.releases[version.release].is_reverted:
+        if version and commit and history.releases[version.release].state == "rolled_back":
             is_newer = deploy_number(version.release) > deploy_number(commit.id)
             return Difference(name, "commit") if is_newer else None
         return None

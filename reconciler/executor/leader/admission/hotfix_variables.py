@@ -72,5 +72,5 @@ def find_hotfix_variables(
 
 
 def _find_live_inputs(state: State, source: Source) -> ReleaseInputs:
-    live = find_release_history(state, source.name).live
+    live = find_release_history(state, source.name).live_commit_release
     return (live.deploy.inputs if live else None) or ReleaseInputs()

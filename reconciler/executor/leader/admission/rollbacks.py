@@ -185,7 +185,11 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
                 for service, version in (history.live.services.items() if history.live else ())
                 if service in rollback_plan.revisions
                 and service in release.services
-                and not version.is_same_as(release.services[service])
+                and (
+                    not version.is_same_as(release.services[service])
+                    # Reverting the commit that took a hotfix over must not drop the hotfix.
+                    or (release.services[service].hotfixes and not version.hotfixes)
+                )
             ),
             commit=release.commit,
             release=release.id if state.all_nodes_support_format(RELEASES_FORMAT) else "",
