@@ -72,7 +72,10 @@ def _return_with_workloads(
         if other.spec.image == task.spec.image
         and workload_image_and_digest(state, other.spec.name) == (task.spec.image, task.digest)
     }
-    if not digests or task.digest in digests.values():
+    staying = [name for name, digest in digests.items() if digest == task.digest]
+    digests = {name: digest for name, digest in digests.items() if name not in staying}
+    is_committed = any((state.tasks.get(name) or state.services[name]).diverged for name in staying)
+    if is_committed or not digests:
         return task
     digest = digests[min(digests)]
     was_reverted = any(
