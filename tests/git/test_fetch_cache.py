@@ -232,6 +232,21 @@ async def test_history_is_fetched_when_needed_and_force_push_is_detected(reader:
     assert "does not descend from" in result.reason
 
 
+async def test_log_of_a_merge_is_complete_although_only_its_head_was_stored(reader: Reader) -> None:
+    repository, location = reader.repository, parse_location(reader.server.url(reader.repository))
+    repository.commit(APP)
+    git(repository.directory, "checkout", "-qb", "feature")
+    feature = repository.commit({"app/feature": ""})
+    git(repository.directory, "checkout", "-q", "main")
+    live = repository.commit({"app/live": ""})
+    git(repository.directory, "merge", "-q", "feature")
+    await reader.build()
+    times = await reader.poller.read_commit_times(location, [live])
+    assert list(times.made_ms) == [live]
+    log = await reader.poller.list_commits_between(location, "main", live, repository.head(), None)
+    assert (log.commits, log.is_complete) == ((repository.head(), feature), True)
+
+
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     disk = tmp_path / "disk"

@@ -44,6 +44,8 @@ from reconciler.net.external_http import InvalidProxyError
 
 SOCKET_READ_TIMEOUT_S = 10.0
 """The timeout of one socket read. The parent enforces a timeout for the whole query."""
+PACK_READ_TIMEOUT_S = 300.0
+"""A server may be silent while it prepares a pack, so leave that timeout to the parent."""
 
 MAX_LINE_CHARS = 200
 MAX_TAG_DEPTH = 5
@@ -146,7 +148,9 @@ def list_remote_refs(target: GitTarget, *prefixes: bytes) -> dict[Ref, ObjectID]
     return {name: sha for name, sha in refs.items() if sha and name.startswith(prefixes)}
 
 
-def create_git_client(target: GitTarget, *, thin_packs: bool = False) -> SshClient | HttpClient:
+def create_git_client(
+    target: GitTarget, request: PackRequest | None = None
+) -> SshClient | HttpClient:
     """Create a client for the server of this repository."""
     if target.location.kind == "ssh":
         url = urlsplit(target.location.origin)
@@ -157,21 +161,22 @@ def create_git_client(target: GitTarget, *, thin_packs: bool = False) -> SshClie
             url.username,
             vendor=IsolatedSshVendor(target.credentials or GitCredentials()),
             config=ConfigFile(),
-            thin_packs=thin_packs,
+            thin_packs=request is not None and request.is_thin,
             quiet=True,
         )
-    return create_http_client(target, thin_packs=thin_packs)
+    return create_http_client(target, request)
 
 
-def create_http_client(target: GitTarget, *, thin_packs: bool = False) -> HttpClient:
+def create_http_client(target: GitTarget, request: PackRequest | None = None) -> HttpClient:
     """Create a client for the HTTP server of this repository."""
     origin = target.location.origin
+    timeout_s = PACK_READ_TIMEOUT_S if request else SOCKET_READ_TIMEOUT_S
     return HttpClient(
         origin,
-        pool_manager=GitHttpPool(origin, target.credentials, SOCKET_READ_TIMEOUT_S),
+        pool_manager=GitHttpPool(origin, target.credentials, timeout_s),
         # An empty configuration: the machine's own could redirect URLs or run credential helpers.
         config=ConfigFile(),
-        thin_packs=thin_packs,
+        thin_packs=request is not None and request.is_thin,
         quiet=True,
     )
 
@@ -193,7 +198,7 @@ def download_pack(
     Nothing is written if the branch does not exist, or if the server cannot send single files.
     """
     heads = list(request.wants)
-    client = create_git_client(target, thin_packs=request.is_thin)
+    client = create_git_client(target, request)
 
     def wants(refs: Mapping[Ref, ObjectID], depth: int | None = None) -> list[ObjectID]:
         if request.list_files() and not client.can_fetch_files:

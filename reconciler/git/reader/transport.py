@@ -30,6 +30,7 @@ from reconciler.net.external_http import (
 from reconciler.util.linux_syscalls import memfd_create
 
 MAX_REDIRECTS = 5
+CONNECT_TIMEOUT_S = 10.0
 MAX_ERROR_TEXT_BYTES = 4096
 _CREDENTIALS_REJECTED_STATUSES = (400, 401, 403, 404)
 
@@ -51,7 +52,8 @@ class GitHttpPool(urllib3.PoolManager):
     def __init__(self, origin: str, credentials: GitCredentials | None, timeout_s: float) -> None:
         # GitHub uses the smart protocol only if the user agent starts with "git/".
         headers = {"User-Agent": f"git/{USER_AGENT}"}
-        super().__init__(headers=headers, timeout=timeout_s, ssl_context=system_ssl_context())
+        timeout = urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=timeout_s)
+        super().__init__(headers=headers, timeout=timeout, ssl_context=system_ssl_context())
         self._origin = origin
         self._credentials = credentials
         self._is_anonymous = False
