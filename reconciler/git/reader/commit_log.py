@@ -106,6 +106,8 @@ def read_commit_log(repository: GitRepository, target: ReadLog) -> CommitHistory
         is_complete=len(new) <= target.limit
         and target.since.encode() in parents
         and all(parent in new or parent in old for parent in parents),
+        is_diverged=target.since.encode() not in parents
+        and bool(detect_history_rewrite(repository, target.commit, target.since)),
     )
 
 

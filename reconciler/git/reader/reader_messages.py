@@ -155,6 +155,8 @@ class CommitHistory(msgspec.Struct, frozen=True, tag="history"):
     commits: tuple[str, ...]
     summaries: tuple[CommitSummary, ...] = ()
     is_complete: bool = False
+    is_diverged: bool = False
+    """The history is known to lack the commit `since`, as after a force push."""
 
 
 class Ancestry(msgspec.Struct, frozen=True, tag="ancestry"):

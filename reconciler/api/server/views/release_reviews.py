@@ -32,7 +32,9 @@ def build_release_review(
     """`live` is the source's live commit. `history` is None if that is this commit, or ""."""
     links, is_new = find_forge_links(source), commit.sha != live
     summaries = history.summaries if isinstance(history, CommitHistory) else ()
-    if is_new and not summaries:
+    if isinstance(history, CommitHistory) and history.is_diverged:
+        summaries = ()  # without a known common ancestor, the whole history would look new
+    elif is_new and not summaries:
         summaries = (CommitSummary(commit.sha, commit.subject, commit.author),)
     return ReleaseReview(
         commit=commit.sha,
@@ -66,6 +68,11 @@ def _describe_history_problem(
         return f"cannot list the commits since {running}: {history.reason}"
     if history is None or history.is_complete:
         return ""
+    if history.is_diverged:
+        return (
+            f"this history does not contain the live commit {running}, as after a force push or on "
+            f"an older branch: a deploy removes the changes that only {running} has"
+        )
     return (
         f"this list may be incomplete: the history since {running} is too long to read, "
         f"or does not contain {running}"
