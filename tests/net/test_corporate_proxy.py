@@ -22,8 +22,8 @@ async def test_registry_and_forge_are_reached_through_proxy(
 ) -> None:
     repository = GitWorkTree(tmp_path / "app")
     sha = repository.commit({"web.mill": ""})
-    forge = GitServer(tmp_path)
     web_image = server_image("v1")
+    forge = GitServer(tmp_path)
     try:
         with serve_fake_registry() as registry:
             registry.add_image("v1", web_image)
