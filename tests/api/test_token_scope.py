@@ -167,3 +167,11 @@ async def test_privileged_preview_gets_no_hint_to_a_refused_command(shop: Shop) 
     with pytest.raises(InvalidManifestError, match="a preview is not privileged") as raised:
         await shop.deploy("shop-v2", service("app", "privileged = true"))
     assert "mill git set" not in raised.value.problems[0].hint
+
+
+async def test_project_token_may_use_the_capacity_of_another_stacks_preview(shop: Shop) -> None:
+    (node,) = shop.ledger.state.nodes.values()
+    api = await shop.cluster.client_with_token(role="deploy", project="photos")
+    # This leaves room for production's 16M, but not for the preview's.
+    size = f"{node.memory_bytes // 10**6 - 20}M"
+    await deploy(shop, PHOTOS + service("app").replace("16M", size), api)

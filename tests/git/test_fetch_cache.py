@@ -223,8 +223,10 @@ async def test_history_is_fetched_when_needed_and_force_push_is_detected(reader:
     assert (await poller.read_commit(location, "main", "/", commits[0])).sha == commits[0]
 
     git(repository.directory, "reset", "-q", "--hard", commits[1])
-    repository.commit({"app/line": "rewritten"})
+    rewritten = repository.commit({"app/line": "rewritten"})
     assert await reader.build(since=head) < SMALL_FETCH_BYTES
+    assert not log.is_diverged
+    assert (await poller.list_commits_between(location, "main", head, rewritten, None)).is_diverged
     git(repository.directory, "reflog", "expire", "--expire=now", "--all")
     git(repository.directory, "gc", "-q", "--prune=now")
     result = await poll_url(poller, url, since=head, linear=True)
