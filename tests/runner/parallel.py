@@ -77,7 +77,7 @@ LANES = {
     "containers": ("executor/containerd", "executor/agent/logs", "net"),
     "edge": ("edge", "pki"),
     "git": ("git", "releases"),
-    "simulations": ("executor/leader/test_leader_dies.py", "sim", "growth"),
+    "simulations": ("executor/leader/test_leader_dies.py", "sim", "growth", "side_effects"),
 }
 """The directories and files of each lane. Lanes that others wait for come first, then the longest,
 so that all finish together and no core idles.

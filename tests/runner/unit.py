@@ -17,6 +17,7 @@ SLOW_TESTS = (
     "proof",
     "raft/test_fuzz.py",
     "releases/test_stories.py",
+    "side_effects",
     "sim",
     # Clusters of machines, and runs of mypy and pytest.
     "end_to_end",

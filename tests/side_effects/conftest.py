@@ -1,0 +1,19 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.side_effects.outside import Registry, running_cluster
+from tests.side_effects.world import World
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    registry = Registry()
+    with running_cluster(tmp_path, registry) as cluster:
+        world = World(cluster, registry)
+        world.set_up()
+        yield world
+        assert not cluster.loop.errors

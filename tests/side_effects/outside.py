@@ -1,0 +1,168 @@
+"""The outside world of these tests: git, a registry whose tags move, BuildKit and containers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+
+from reconciler.executor.agent.volumes import DELETE_VOLUME_RPC, DeleteVolumeResponse
+from reconciler.executor.builds.builder import BuildImageRequest, BuildProgress
+from reconciler.executor.leader.deploy import forward_auth_probe, leader_health_probe
+from reconciler.executor.storage.image_pruning import PRUNE_NODE_RPC, PruneNodeImagesResponse
+from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.fsm.commands import PushImage
+from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.git.reader.reader_messages import GitReadLimits
+from reconciler.git.reader.reader_process import run_query
+from reconciler.git.repository_url import GitLocation
+from reconciler.oci.registry_session import ImagePullError
+from tests.releases import cluster as stories
+from tests.releases.forge import Forge
+from tests.releases.network import MemoryNetwork
+from tests.releases.runtime import OracleRuntime
+
+MIRROR_PORT = 5000
+
+
+def run_git(directory: Path, *arguments: str) -> str:
+    identity = ("-c", "user.name=Committer", "-c", "user.email=committer@example.com")
+    dates = dict.fromkeys(("GIT_AUTHOR_DATE", "GIT_COMMITTER_DATE"), "1767600000 +0000")
+    command = ["git", "-C", str(directory), *identity, *arguments]
+    return subprocess.check_output(command, text=True, env=os.environ | dates).strip()
+
+
+def make_digest(*inputs: object) -> str:
+    return "sha256:" + hashlib.sha256(repr(inputs).encode()).hexdigest()
+
+
+class Registry:
+    """A registry with every image. Its mirror has the images from before the tags moved."""
+
+    def __init__(self) -> None:
+        self.moves = 0
+        self.fault = ""
+
+    def move_tags(self) -> None:
+        self.moves += 1
+
+    def get_digest(self, image: str) -> str:
+        return make_digest(image, self.moves)
+
+    async def resolve(self, image: str, _auth: str | None = None) -> str:
+        if self.fault == "silent":
+            await asyncio.Event().wait()
+        if self.fault == "slow":
+            await asyncio.sleep(12)
+        elif self.fault:
+            raise ImagePullError(image, self.fault, final=self.fault == "not found")
+        return self.get_digest(image)
+
+    async def serve_mirror(self, request: httpx.Request) -> httpx.Response:
+        name, _, tag = request.url.path.removeprefix("/v2/").partition("/manifests/")
+        digest = make_digest(f"registry.test/{name}:{tag}", 0)
+        return httpx.Response(200, headers={"Docker-Content-Digest": digest})
+
+
+class _GitForge(Forge):
+    """Serves whatever git has pushed to the repository."""
+
+    async def read_commit(self, query: Any, _deadline_s: float) -> Any:
+        location = GitLocation("local", "", self._repo.path)
+        query = msgspec.structs.replace(query, location=location, credentials=None)
+        return run_query(query, GitReadLimits(), print)
+
+    read_head = read_commit
+
+
+class _RecordingRuntime(OracleRuntime):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.task_runs: list[Any] = []
+
+    def create_container(self, request: Any, previous: Any) -> Any:
+        if request.once:
+            self.task_runs.append(request)
+        return super().create_container(request, previous)
+
+
+def _fail_to_open_socket(*_: object) -> None:
+    raise OSError("the network is unreachable")
+
+
+async def _store_image(cluster: stories.StoryCluster, name: str, digest: str) -> None:
+    repository, _, tag = name.partition(":")
+    nodes = tuple(cluster.processes)
+    await cluster.processes[cluster.log.leader].node.ledger.propose_command(
+        PushImage(repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=nodes)
+    )
+
+
+@contextlib.contextmanager
+def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
+    """Yield the stories' cluster in this outside world. `network.requests` lists all requests."""
+
+    class BuildingNode(stories.NodeProcess):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            node = self.node
+            node.images = ClusterImageRegistry(self.peer.name, None, node.ledger, node.credentials)
+            self.handlers[DELETE_VOLUME_RPC] = self._delete_volume
+            self.handlers[PRUNE_NODE_RPC] = self._prune_images
+
+        async def _prune_images(self, _request: object) -> PruneNodeImagesResponse:
+            return PruneNodeImagesResponse(unpacked=0, freed_bytes=0, free_bytes=10**12)
+
+        async def _delete_volume(self, _request: object) -> DeleteVolumeResponse:
+            return DeleteVolumeResponse()
+
+        async def _read_build_context(self, *_: object) -> AsyncIterator[bytes]:
+            yield b"files"
+
+        async def _build_image(self, request: BuildImageRequest) -> AsyncIterator[BuildProgress]:
+            digest = make_digest(request.build, registry.get_digest("registry.test/base:1"))
+            await _store_image(self.cluster, strip_cluster_registry_prefix(request.image), digest)
+            yield BuildProgress(digest=digest)
+
+    class RecordingNetwork(MemoryNetwork):
+        def __init__(self) -> None:
+            super().__init__()
+            self.servers[MIRROR_PORT] = registry.serve_mirror
+            self.requests: list[httpx.Request] = []
+
+        async def send(self, request: httpx.Request) -> httpx.Response:
+            self.requests.append(request)
+            path = request.url.path
+            if path.endswith("/tags/list") and request.url.port != MIRROR_PORT:
+                # There is no containerd to upload to, so every build context is stored already.
+                name = path.removeprefix("/v2/").removesuffix("/tags/list")
+                await _store_image(cluster, name, make_digest(name))
+                return httpx.Response(200, stream=httpx.ByteStream(b"{}"))
+            return await super().send(request)
+
+    large = {"cpu_milli": 256_000, "memory_bytes": 10**12}
+    with pytest.MonkeyPatch.context() as patch:
+        for name, replacement in {
+            "Forge": _GitForge,
+            "MemoryNetwork": RecordingNetwork,
+            "NodeProcess": BuildingNode,
+            "OracleRuntime": _RecordingRuntime,
+            "PEERS": tuple(msgspec.structs.replace(peer, **large) for peer in stories.PEERS),
+            "resolve_image_digest": registry.resolve,
+        }.items():
+            patch.setattr(stories, name, replacement)
+        # There is no network namespace, so the leader trusts the agents' health checks.
+        patch.setattr(leader_health_probe, "open_health_check_socket", _fail_to_open_socket)
+        patch.setattr(forward_auth_probe, "create_socket_in_namespace", _fail_to_open_socket)
+        with stories.running_cluster(directory) as cluster:
+            cluster.has_traffic = False
+            yield cluster
