@@ -1,12 +1,13 @@
 """Make seeded random mistakes in the critical code, and run the tests that each could affect.
 
 A first run records which tests make each condition true or false. A mutant is killed if mypy
-rejects it, or if such a test fails with it and passes without it. Mutants run without privileges
-or a network, and can write only to a disposable directory, so container tests kill none.
+rejects it, or if such a test fails with it and passes without it. Mutants cannot mount or use
+the network, and can write only to a disposable directory, so container tests kill none.
 """
 
 import argparse
 import ast
+import contextlib
 import hashlib
 import json
 import os
@@ -20,10 +21,13 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, zip_longest
 from pathlib import Path
 
+import pytest
+
 from tests.mutation.areas import AREAS, list_area_files
 from tests.mutation.mutants import Mutant, add_probes, find_mutants
 from tests.mutation.probe import SELECTION_ENV, TRACE_ENV
 from tests.runner.parallel import CORES, ROOT
+from tests.support.conda_programs import require_program
 
 TRACE_FILE = ROOT / "build/mutation-trace.json"
 TEST_DIRECTORIES = (
@@ -38,6 +42,8 @@ TEST_DIRECTORIES = (
     "releases",
     "ui",
 )
+FILE_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID")
+"""Tests of volumes set owners. None of these allows a write to a read-only mount."""
 FIRST_FILES = 3
 """Most mutants die in the closest test files, which are quick to collect."""
 BUDGET_S = 60.0
@@ -73,6 +79,7 @@ class Sandbox:
                     sys.prefix,
                 ),
                 *("--bind", self.tree, self.tree, "--chdir", self.tree, "--cap-drop", "ALL"),
+                *chain(*(("--cap-add", name) for name in FILE_CAPABILITIES)),
                 *("--unshare-net", "--unshare-pid", "--unshare-ipc", "--die-with-parent"),
                 *(sys.executable, "-m", *arguments),
             ]
@@ -193,6 +200,8 @@ def main() -> int:
     mutants = [known[name] for name in options.ids or list(known)[: options.count]]
     lines = Path(__file__).with_name("equivalent.txt").read_text().splitlines()
     equivalent = {line.partition(" ")[0] for line in lines}
+    with contextlib.suppress(pytest.skip.Exception):  # the sandbox cannot install it
+        os.environ["PATH"] += f":{require_program('sops').parent}"
     totals = Counter(killed=0, equivalent=0, survived=0)
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(options.jobs) as pool:
         idle = queue.SimpleQueue()
