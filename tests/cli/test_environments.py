@@ -38,7 +38,8 @@ async def test_manual_deploy_uses_the_environment_or_deploys_nothing(
         assert hint in (await mill.run_async(*deploy, *arguments)).err
     assert (await mill.run_async(*deploy, "staging")).code == 0
     (request,) = cluster.nodes[0].deploys.requests
-    assert (request.environment_source, request.variables) == ("shop-staging", {"size": "small"})
+    # Admission adds the variables, once it knows which of them the files declare.
+    assert (request.environment_source, request.variables) == ("shop-staging", {})
 
 
 def test_empty_environment_name_and_seeding_all_volumes_are_rejected(offline: CliRunner) -> None:
