@@ -59,6 +59,8 @@ def _closed_port_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterat
             node, peer_health = state.nodes.get(peer), observed.nodes.get(peer)
             if node is None or node.status == "down":
                 continue
+            if peer_health and peer_health.connection_error:
+                continue  # It is rebooting, or about to be marked down.
             if not (peer_health and peer_health.log_error and node.log.endswith(f":{port}")):
                 ports.setdefault((name, peer), set()).add(port)
     for name, peers, links in _group_by_common_node(ports):

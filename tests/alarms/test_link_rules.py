@@ -40,6 +40,14 @@ def test_port_that_one_machine_blocks_in_both_directions_raises_one_alarm_for_it
     assert alarm.what == "node-3: no connection with node-1 and node-2 on TCP 4401"
 
 
+def test_ports_of_a_rebooting_node_raise_no_alarm() -> None:
+    nodes = {
+        "node-1": ReportedNodeHealth(links=LinkReport(closed_ports=(("node-3", 4401),))),
+        "node-3": ReportedNodeHealth(connection_error="Connection refused"),
+    }
+    assert active_alarms(make_three_node_cluster(), AlarmEvaluationInputs(nodes=nodes)) == {}
+
+
 def test_dropped_large_packets_raise_one_alarm_with_the_size_and_the_command() -> None:
     rows = [
         LinkReport(
