@@ -31,7 +31,7 @@ from tests.docs.pages import ROOT, parse_python
 LOCAL_COMMANDS = {
     *("agent", "init", "join", "leave", "doctor", "dev", "dev kill", "dev start"),
     *("validate", "fmt", "new", "import", "login", "logout", "context remove", "version"),
-    *("open", "forward", "bisect", "git remote", "git wait", "top"),
+    *("open", "forward", "bisect", "git remote", "git wait", "top", "help", "images repair"),
 }
 """Commands whose options all act on this machine. They are never run here."""
 
