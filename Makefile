@@ -31,7 +31,7 @@ DEV_PACKAGES := git ca-certificates containerd runc nftables iproute2 slirp4netn
 NODE_PACKAGES := $(DEV_PACKAGES) openssh-client gpgv tini wireguard-tools wireguard-go
 DEMO_PACKAGES := $(DEV_PACKAGES) docker-registry tcc bind9-dnsutils curl
 RELEASE_PACKAGES := gpg gpg-agent gpgv apt-utils
-UNIT_PACKAGES := $(RELEASE_PACKAGES) git ca-certificates curl docker-registry tcc openssh-client iproute2 procps restic
+UNIT_PACKAGES := $(RELEASE_PACKAGES) git ca-certificates curl docker-registry tcc openssh-client iproute2 procps restic tini
 BROWSER_PACKAGES := chromium fonts-dejavu-core
 UNPRIVILEGED_TEST_PACKAGES := $(UNIT_PACKAGES) $(BROWSER_PACKAGES) pebble
 # busybox-static would replace the busybox of Debian's initramfs; the tests then download their own copy.

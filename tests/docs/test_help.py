@@ -77,8 +77,10 @@ def test_examples_parse_and_call_their_command(
 def test_examples_of_the_main_help_parse() -> None:
     assert [parse_example(example) for example, _ in EXAMPLES] == [
         "mill dev",
+        "mill git add",
         "mill deploy",
         "mill logs",
+        "mill help",
         "mill help",
     ]
 

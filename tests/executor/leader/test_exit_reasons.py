@@ -147,6 +147,7 @@ def test_clean_exit_and_signals_are_described() -> None:
         (("/bin/server",), False),
     ],
 )
+@pytest.mark.programs("tini-static")
 def test_nodejs_gets_init_process(args: tuple[str, ...], gets: bool) -> None:
     assert bool(select_init_program(args, required=False)) == gets
     assert select_init_program(args, required=True)

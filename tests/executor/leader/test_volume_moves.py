@@ -81,6 +81,7 @@ async def move_volume(w: ExecutorCluster, to: str = "") -> list[VolumeMoveProgre
         return [step async for step in VolumeOperations(w.ledger, w.volumes).move("data", to)]
 
 
+@pytest.mark.containers
 async def test_move_copies_data_and_metadata_and_starts_service_on_target(tmp_path: Path) -> None:
     async with world(tmp_path) as w:
         first = await deploy_db(w)
@@ -142,6 +143,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", disk], check=True)
 
 
+@pytest.mark.containers
 async def test_full_disk_during_move_leaves_volume_on_source(
     tmp_path: Path, small_disk: Path
 ) -> None:
