@@ -26,7 +26,7 @@ from reconciler.oci.image import ImageRef
 from reconciler.oci.mirrors import MirroredDigest
 from reconciler.oci.registry_login import describe_login_expiry, parse_registry_login
 from reconciler.oci.registry_session import ImagePullError
-from reconciler.plan.recorded_digests import find_reverted_task_digest, known_image_digest
+from reconciler.plan.releases.recorded_digests import find_reverted_task_digest, known_image_digest
 from reconciler.util.asyncio_helpers import completes_within
 
 if TYPE_CHECKING:

@@ -18,6 +18,7 @@ from reconciler.executor.leader.admission.stage_types import ResolvedDeploy
 from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, ServiceDiff
+from reconciler.plan.releases.recorded_digests import was_task_digest_reverted
 from reconciler.plan.tasks import DesiredTask, TaskDiff
 
 
@@ -78,12 +79,7 @@ def _return_with_workloads(
     if is_committed or not digests:
         return task
     digest = digests[min(digests)]
-    was_reverted = any(
-        (change.task, change.digest) == (running.name, digest)
-        for earlier in state.deploys.values()
-        if earlier.reverted_by
-        for change in earlier.tasks
-    )
+    was_reverted = was_task_digest_reverted(state, running.name, digest)
     have_all_moved = all(name in moving for name in digests)
     if running.diverged or (was_reverted and have_all_moved):
         return replace(task, digest=digest, replaces_hotfix=have_all_moved)

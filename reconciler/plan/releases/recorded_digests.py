@@ -72,6 +72,16 @@ def find_reverted_task_digest(spec: Workload, specs: Sequence[Workload], state: 
     return next(digests, "")
 
 
+def was_task_digest_reverted(state: State, task: str, digest: str) -> bool:
+    """Return True if a watch has rolled back a deploy that gave a task this digest."""
+    return any(
+        (change.task, change.digest) == (task, digest)
+        for deploy in state.deploys.values()
+        if deploy.reverted_by
+        for change in deploy.tasks
+    )
+
+
 def _has_same_containers(spec: Workload, other: Workload | None) -> bool:
     if other is None or type(other) is not type(spec) or other.image != spec.image:
         return False
