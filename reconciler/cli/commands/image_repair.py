@@ -20,7 +20,7 @@ from reconciler.errors import Conflict
 @click.command("repair", cls=MillCommand)
 @pass_settings
 def repair_local_images(settings: CliSettings) -> int:
-    """Rewrite damaged files of the images on this node.
+    """Replace damaged files of the images on this node.
 
     Restarts nothing. Exits with 1 if an image could not be checked.
 
