@@ -116,12 +116,24 @@ def _list_hotfix_warnings(
         if deploy.id not in running:
             continue
         yield f"this rollback undoes hotfix {deploy.id}"
-        for name, change in list_changes(deploy).items():
-            workload = state.services.get(name) or state.tasks.get(name)
-            if change.action == "create" and workload and workload.owner == MANUAL_OWNER:
-                yield f"{name} belongs to no source and stays; remove it with: mill delete {name}"
+        yield from _describe_added_workloads(state, deploy)
     if names := ", ".join(target.hotfixed):
         yield f"the hotfix of {names} runs after this rollback; include it in the next commit"
+
+
+def list_warnings_of_discard(state: State, source: str, names: Iterable[str]) -> list[str]:
+    """Name the workloads that the hotfixes of `names` have added, because a discard leaves them."""
+    live = find_release_history(state, source).live
+    versions = live.workloads if live else {}
+    ids = {key for name in names if name in versions for key in versions[name].hotfixes}
+    return sorted({w for key in ids for w in _describe_added_workloads(state, state.deploys[key])})
+
+
+def _describe_added_workloads(state: State, hotfix: Deploy) -> Iterator[str]:
+    for name, change in list_changes(hotfix).items():
+        workload = state.services.get(name) or state.tasks.get(name)
+        if change.action == "create" and workload and workload.owner == MANUAL_OWNER:
+            yield f"{name} belongs to no source and stays; remove it with: mill delete {name}"
 
 
 def _plan_task_rollback(

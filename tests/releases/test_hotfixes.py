@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.cluster import running_cluster
-from tests.releases.forge import Files
+from tests.releases.forge import BLOG_MANIFEST, Files
 from tests.releases.world import StoryWorld, find_form
 
 
@@ -165,3 +165,13 @@ def test_committed_hotfix_outlives_the_rollback_and_revert_of_its_commit(world: 
     assert (source["status"], source.get("out_of_sync")) == ("synced", None)
     release(world, worker="v3")
     assert "hotfix" not in run(world, "mill git rollback prod --dry-run")
+
+
+@pytest.mark.parametrize("command", ["mill git rollback prod", "mill hotfix discard web"])
+def test_service_that_a_hotfix_added_stays_and_is_named(world: StoryWorld, command: str) -> None:
+    Path("work").mkdir()
+    Path("work/blog.mill").write_text(BLOG_MANIFEST % 1)
+    hotfix(world, web="h1")
+    warning = "blog belongs to no source and stays; remove it with: mill delete blog"
+    assert warning in run(world, command)
+    assert (list_tags(world), world.running_version("blog").tag) == ("v1 v1 v1", "v1")

@@ -18,6 +18,7 @@ from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from reconciler.plan.releases.running import find_service_difference, list_workloads_of_same_hotfix
+from reconciler.plan.rollback import list_warnings_of_discard
 from reconciler.util.containment import map_contained
 
 
@@ -48,12 +49,12 @@ async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> Dele
     source = ctx.local_cluster_state.sources.get(service.owner)
     check_token_may_redeploy(ctx.token, source, f"discard the hotfix of {name}")
     names = list_workloads_of_same_hotfix(ctx.local_cluster_state, service.owner, name)
+    warnings = list_warnings_of_discard(ctx.local_cluster_state, service.owner, names)
     await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=tuple(names)))
-    others = ", ".join(other for other in names if other != name)
+    if others := ", ".join(other for other in names if other != name):
+        warnings.insert(0, f"the same hotfix is also discarded for {others}")
     return DeletedResourceResponse(
-        index=ctx.local_cluster_state.index,
-        name=name,
-        warnings=(f"the same hotfix is also discarded for {others}",) if others else UNSET,
+        index=ctx.local_cluster_state.index, name=name, warnings=tuple(warnings) or UNSET
     )
 
 
