@@ -726,6 +726,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """Since when its migration waits for a dump, or 0."""
     excess_errors: str = added_in_format(13, "")
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
+    watch_passed_ms: int = added_in_format(13, 0)
+    """When the watch passed; 0 if it did not, or an older format could not record it."""
 
     @property
     def watch_period_ms(self) -> int:

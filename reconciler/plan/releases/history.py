@@ -27,7 +27,7 @@ from reconciler.plan.releases.versions import (
     list_changes,
     list_versions,
 )
-from reconciler.plan.releases.watch_tracker import CommitWatch, WatchTracker
+from reconciler.plan.releases.watch_tracker import CommitWatch, MaskedWatch, WatchTracker
 
 RELEASES_FORMAT = 8
 """The first data format that stores a release's inputs, and keeps good releases."""
@@ -141,6 +141,7 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     are all that were undone. `marked_versions` are the versions that rollbacks of single services
     went back past, or failed to return to, unless a commit has deployed them again.
     `decisive_deploys` have overruled an earlier record, or hold the result of a service's watch.
+    `masked_watches` ran beside a hotfix, by commit. `hotfixed` are the workloads that run one now.
     """
 
     releases: dict[str, Release] = {}
@@ -154,6 +155,8 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     failed_versions: Sequence[FailedVersion] = ()
     rolled_back_secrets: Mapping[PinnedSecretVersion, RolledBackSecret] = {}
     decisive_deploys: frozenset[str] = frozenset()
+    masked_watches: Mapping[str, MaskedWatch] = {}
+    hotfixed: frozenset[str] = frozenset()
 
     @property
     def commit_releases(self) -> list[Release]:
@@ -275,7 +278,7 @@ class _Replay:
         self._reverted: list[Deploy] = []
         self._rolled_back_services: dict[str, ServiceChange] = {}
         self._decisive: set[str] = set()
-        self._watches, self._failures = WatchTracker(source), FailureTracker(state)
+        self._watches, self._failures = WatchTracker(state, source), FailureTracker(state)
 
     def run(self, deploys: Iterable[Deploy]) -> ReleaseHistory:
         for deploy in deploys:
@@ -296,7 +299,9 @@ class _Replay:
             self._watches.results,
             self._failures.versions,
             self._failures.secrets,
-            frozenset(self._decisive | {d.id for d in self._watches.last_watches.values()}),
+            frozenset(self._decisive | self._watches.list_decisive_deploys()),
+            self._watches.list_masked_watches(),
+            frozenset(self._watches.hotfixes.running),
         )
 
     def _add_switch(self, deploy: Deploy) -> None:
@@ -314,8 +319,8 @@ class _Replay:
             self._add_revert(deploy)
         elif self._live and (names := list_hotfix_workloads(deploy, self._source)):
             self._add_hotfix(deploy, set(names))
-        versions = (*self._services.values(), *self._tasks.values())
-        self._watches.add(deploy, has_hotfix=any(version.hotfixes for version in versions))
+        versions = (*self._services.items(), *self._tasks.items())
+        self._watches.add(deploy, {name for name, version in versions if version.hotfixes})
         if not deploy.reverted_by and self._failures.add_success(deploy):
             self._decisive.add(deploy.id)
 

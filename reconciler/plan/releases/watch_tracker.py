@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.fsm.statuses import WatchResult
+from reconciler.plan.releases.hotfix_overlaps import HotfixOverlapTracker
 
 
 class CommitWatch(NamedTuple):
@@ -21,16 +23,28 @@ class CommitWatch(NamedTuple):
     services: tuple[str, ...]
 
 
+class MaskedWatch(NamedTuple):
+    """A commit's services that were watched beside a hotfix, and the deploys that show this."""
+
+    services: tuple[str, ...]
+    evidence: set[str]
+
+
 class WatchTracker:
     """The watch of each commit of a source, and the deploy whose watch covers each service."""
 
-    def __init__(self, source: str) -> None:
+    def __init__(self, state: State, source: str) -> None:
         self.results: dict[str, CommitWatch] = {}
         self.last_watches: dict[str, Deploy] = {}
         self._source, self._commit = source, ""
+        self.hotfixes = HotfixOverlapTracker(state, source)
+        self._watches_by_commit: dict[str, tuple[Deploy, dict[str, Deploy]]] = {}
 
-    def add(self, deploy: Deploy, *, has_hotfix: bool) -> None:
-        """Record a deploy that has switched. `has_hotfix` means that a hotfix runs afterwards."""
+    def add(self, deploy: Deploy, hotfixed: Container[str]) -> None:
+        """Record a deploy that has switched. `hotfixed` are the workloads with a hotfix in the
+        release after it.
+        """
+        self.hotfixes.add(deploy, hotfixed, {d.id: d for d in self.last_watches.values()}.values())
         origin = deploy.origin
         is_commit = origin.kind == "git" and origin.source == self._source and origin.commit
         if deploy.reverted_by:
@@ -46,15 +60,45 @@ class WatchTracker:
         elif deploy.hold is not None and deploy.hold.commit:
             self._commit = deploy.hold.commit
         elif origin.kind != "restart":
-            if _list_replaced_services(deploy, self._source):
+            is_hotfix = origin.kind == "manual" and all(
+                c.action != "remove" for c in deploy.changes
+            )
+            if not is_hotfix and _list_replaced_services(deploy, self._source):
                 self._commit = ""  # later watches see another version than the commit's
             return
         earlier = self.results.get(self._commit)
-        is_undecided = earlier is not None and earlier.result in ("running", "interrupted")
-        if is_commit or (is_undecided and not has_hotfix):
+        is_undecided = earlier is not None and (
+            earlier.result in ("running", "interrupted") or self._find_masked_watch(self._commit)
+        )
+        if is_commit or (is_undecided and not self.hotfixes.is_any_running):
+            self._watches_by_commit[self._commit] = deploy, dict(self.last_watches)
             self.results.pop(self._commit, None)
             if watch := _combine_watches(self.last_watches):
                 self.results[self._commit] = watch
+
+    def list_masked_watches(self) -> dict[str, MaskedWatch]:
+        """Return the watches that are no evidence for their commits, by commit."""
+        return {
+            commit: item for commit in self.results if (item := self._find_masked_watch(commit))
+        }
+
+    def _find_masked_watch(self, commit: str) -> MaskedWatch | None:
+        if self.results[commit].result == "failed":
+            return None
+        deploy, watches = self._watches_by_commit[commit]
+        masked = {name: d for name, d in watches.items() if self.hotfixes.is_masked(d, deploy)}
+        if not masked:
+            return None
+        return MaskedWatch(tuple(sorted(masked)), self.hotfixes.list_evidence(masked.values()))
+
+    def list_decisive_deploys(self) -> set[str]:
+        """Return the ids of the deploys on which the watch of the next commit depends."""
+        return {
+            *(deploy.id for deploy in self.last_watches.values()),
+            *(period.start.id for period in self.hotfixes.running.values()),
+            *self.hotfixes.list_evidence(self.last_watches.values()),
+            *self.hotfixes.endings,
+        }
 
 
 def _list_replaced_services(deploy: Deploy, owner: str = "") -> list[str]:
