@@ -26,9 +26,9 @@ def find_dump_obstacle(engine: str, settings: str, other_volume_paths: Iterable[
         if _REPLICA_SET_RE.search(settings):
             return "a new member of a replica set (--replSet) accepts no data until it is initiated"
         if _MONGODB_AUTH_RE.search(settings) and "MONGO_INITDB_ROOT_USERNAME" not in settings:
-            return "mill cannot log in without MONGO_INITDB_ROOT_USERNAME"
+            return "a dump cannot log in without MONGO_INITDB_ROOT_USERNAME"
     if _RANDOM_ROOT_RE.search(settings):
-        return "mill cannot log in with a random root password"
+        return "a dump cannot log in with a random root password"
     for path in other_volume_paths:
         if any(is_within_directory(item, path) for item in _DATA_DIR_RE.findall(settings)):
             return (

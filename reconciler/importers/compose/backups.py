@@ -115,7 +115,7 @@ def _choose_dump(service: ImportedService, volume: ManifestOutputBlock) -> dict[
     ):
         reason = reason or "`dump` is not tested with these settings"
     elif engine in ("mariadb", "mysql") and not any(map(service.env.get, _MYSQL_ROOT_VARIABLES)):
-        reason = reason or "mill cannot log in without the root password"
+        reason = reason or "a dump cannot log in without the root password"
     if not reason:
         return {"dump": engine}
     volume.add_todo(

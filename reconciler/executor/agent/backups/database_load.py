@@ -41,7 +41,7 @@ class AccountExemption(enum.Enum):
     ENVIRONMENT = "keeps this environment's password, because its manifest or image creates it"
     HEALTH_CHECK = "has a new password, because the image's health check uses it"
     CHANGED_PASSWORD = "gets the manifest's password, which changed since the backup"  # noqa: S105
-    LOGIN = "gets the manifest's password, because mill could not log in otherwise"
+    LOGIN = "gets the manifest's password, because the login failed otherwise"
 
 
 @dataclass(frozen=True)
