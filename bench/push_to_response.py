@@ -40,6 +40,9 @@ CHANGED_LINE = Figure(
     limit=2,
     is_headline=True,
 )
+IDLE_S = 35
+"""By then, the manifest parsers and the git readers have stopped."""
+AFTER_IDLE = Figure(f"a push of one line after {IDLE_S} idle seconds", "s", (Baseline("by hand"),))
 FIRST_PUSH = Figure(
     "the first push of a service, when nothing is built yet", "s", (Baseline("by hand"),)
 )
@@ -90,7 +93,7 @@ class ManualPipeline:
         )
         self._clone = clone
         self._directory = directory
-        self._ctr = CtrClient(socket, runc_root)
+        self.ctr = CtrClient(socket, runc_root)
 
     async def wait_until_ready(self) -> None:
         """Wait until buildkitd responds, which is some time after it has created its socket."""
@@ -117,7 +120,7 @@ class ManualPipeline:
         shutil.rmtree(checkout)
         build_s = time.monotonic() - started_at
         item = Workload("web", f"web:{version}", 3000, 1, 0.1, 64, "/health")
-        return build_s + await self._ctr.time_until_ready("by.hand", [item]) + SETTLE_S
+        return build_s + await self.ctr.time_until_ready("by.hand", [item]) + SETTLE_S
 
 
 @contextlib.asynccontextmanager
@@ -214,6 +217,10 @@ async def main() -> None:
             for number in rounds(budget_s=40, at_least=9):
                 manual_s = await manual.time_push_to_response(f"v{number}")
                 CHANGED_LINE.record(await app.time_push_to_response(f"v{number}"), manual_s)
+            for number in rounds(at_least=3):
+                await asyncio.sleep(IDLE_S)
+                manual_s = await manual.time_push_to_response(f"idle{number}")
+                AFTER_IDLE.record(await app.time_push_to_response(f"idle{number}"), manual_s)
             apps = [
                 await PushDeployedApp.create(cluster, directory, f"web{n}")
                 for n in range(CONCURRENT_PUSHES)

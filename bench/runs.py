@@ -33,6 +33,7 @@ BENCHMARKS = (
     "reverts",
     "false_reverts",
     "sources",
+    "large_repository",
     "service_names",
     "forward",
     "idle_pool",
