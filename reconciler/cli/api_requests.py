@@ -70,7 +70,7 @@ def send_read_or_stale(settings: CliSettings, call: Call[R]) -> tuple[Reply[R], 
 
 
 def split_raw_list(raw: bytes, field: str) -> list[bytes]:
-    """Return the JSON of each item in a response's list, for `--json` output of some items."""
+    """Return the JSON of each item in a response's list, so that `--json` can filter the list."""
     items = msgspec.json.decode(raw, type=dict[str, msgspec.Raw]).get(field, b"[]")
     return [bytes(item) for item in msgspec.json.decode(items, type=list[msgspec.Raw])]
 

@@ -128,9 +128,8 @@ def _build_change_body(given: dict[str, OptionValue]) -> UpdateSourceRequest:
     for flag, field in _OPPOSITE_FLAGS.items():
         if fields.pop(flag, False):
             if field in fields:
-                raise click.UsageError(
-                    f"--{flag.replace('_', '-')} cannot be combined with its opposite"
-                )
+                names = {p.name: p.opts[0] for p in click.get_current_context().command.params}
+                raise click.UsageError(f"{names[flag]} cannot be combined with {names[field]}")
             fields[field] = False
     variables = parse_manifest_variables(_as_strings(fields.pop("pairs", None)))
     removed = dict.fromkeys(_as_strings(fields.pop("unset_var", None)))

@@ -125,7 +125,7 @@ def _have_changed(old: Mapping[str, WorkloadVersion], new: Mapping[str, Workload
 
 
 class ManualRollback(msgspec.Struct, frozen=True):
-    """A user's rollback away from `release`. `target` is None if it named single services."""
+    """A user's rollback away from `release`. `target` is None after `mill rollback SERVICE`."""
 
     deploy: Deploy
     release: Release

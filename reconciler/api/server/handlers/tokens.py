@@ -224,7 +224,7 @@ async def revoke_token(ctx: RequestContext, call: calls.RevokeToken) -> DeletedR
         )
     state = ctx.local_cluster_state
     approvals = () if call.sign_out else list_unused_approvals_of_token(state, state.tokens[name])
-    # An older node would reject the field, which must not keep a token valid.
+    # An older node would reject this field, and with it the whole revocation.
     ends = not call.sign_out and state.all_nodes_support_format(WITHDRAWAL_FORMAT)
     index = await ctx.server_dependencies.ledger.propose_command(RevokeToken(name, ends))
     warnings = tuple(
