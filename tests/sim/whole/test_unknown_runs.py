@@ -169,6 +169,31 @@ def test_migration_that_lost_its_database_with_the_link_runs_again() -> None:
     stories.run_story(tell)
 
 
+@pytest.mark.parametrize("is_disk_failing", [True, False])
+def test_commit_is_not_blamed_while_its_database_is_down_on_a_failing_node(is_disk_failing) -> None:
+    def tell(recorder: stories.StoryRecorder) -> None:
+        story = SourceStory(recorder)
+        leader = recorder.wait_for_leader()
+        node = next(node for node in story.world.present if node is not leader)
+        database = service("db", nodes=(node.name,))
+        story.push(database)
+        recorder.until(lambda: story.source.status == "synced")
+        node.disk.full = is_disk_failing
+        story.push(database, tasks=(task("migrate", TAG_OK, run="before", nodes=(leader.name,)),))
+        recorder.until(lambda: any(r.status == "running" for r in story.state.runs.values()))
+        story.wait(3)
+        (alloc,), (run,) = story.state.allocations, story.state.runs
+        node.containers.by_alloc[alloc].mark_exited(ContainerExit(1, oom=False))
+        recorder.until(lambda: story.state.allocations[alloc].status != "healthy")
+        leader.containers.by_alloc[run].mark_exited(ContainerExit(1, oom=False))
+        recorder.until(lambda: story.source.status in ("failing", "waiting"))
+        assert (story.source.status == "waiting") == is_disk_failing
+        assert (f"db is down: {node.name} cannot write" in story.source.reason) == is_disk_failing
+        node.disk.full = False
+
+    stories.run_story(tell)
+
+
 def test_command_of_the_alarm_gives_up_the_run_and_the_source_continues() -> None:
     def tell(recorder: stories.StoryRecorder) -> None:
         story = SourceStory(recorder)

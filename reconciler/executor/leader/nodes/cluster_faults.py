@@ -117,7 +117,12 @@ def _iter_lasting_faults(
                 yield from _iter_link_faults(agents, peer, name)
     for name in sorted(_list_needed_services(state, deploy)):
         spec = state.live_spec(name)
-        if spec is None or not spec.replicas or any(state.active_allocs_of_service(name)):
+        if spec is None or not spec.replicas:
+            continue
+        if allocs := list(state.active_allocs_of_service(name)):
+            if not any(alloc.status == "healthy" for alloc in allocs):
+                faults = _iter_node_faults(state, agents, [a.node for a in allocs if a.live])
+                yield from (f"{name} is down: {fault}" for fault in faults)
             continue
         is_served = any(
             alloc.service == name and state.nodes[alloc.node].reached_by
