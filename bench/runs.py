@@ -19,8 +19,8 @@ from bench.verdicts import Summary, summarize
 
 EXIT_INTERRUPTED = 130
 TRIAL_FLAG = "--trial"
-RUN_TIMEOUT_S = 600
-"""A benchmark that hangs must not hold up the others. The longest needs about five minutes."""
+RUN_TIMEOUT_S = 900
+"""A benchmark that hangs must not hold up the others. The longest needs about ten minutes."""
 BENCHMARKS = (
     "push_to_response",
     "deploy",

@@ -36,7 +36,7 @@ def write_tables(root: Path, commit: str, results: Sequence[BenchmarkResults]) -
         f"Version {VERSION}, commit `{commit}`, on {time.strftime('%Y-%m-%d')}.\n"
         f"Machine: {describe_machine()}.",
         f"Targets on this page: {verdicts['met']} met, {verdicts['missed']} missed, "
-        f"{verdicts['undecided']} undecided.\n{_describe_runs(results)}",
+        f"{verdicts['undecided']} undecided.{_describe_runs(results)}",
         "## Other figures",
         format_figures(others),
     )
@@ -152,15 +152,16 @@ def _format_number(number: float) -> str:
 
 
 def _describe_runs(results: Sequence[BenchmarkResults]) -> str:
-    def describe(count: Callable[[BenchmarkResults], int]) -> str:
-        names = ", ".join(f"`{item.name}` {count(item)}" for item in results if count(item))
-        return f"{sum(map(count, results))} ({names})" if names else "0"
-
-    return (
-        f"Runs of the {len(results)} benchmarks: {sum(item.runs for item in results)}. "
-        f"Failed or interrupted: {describe(lambda item: item.failed_runs)}.\n"
-        "Trials and runs of other versions of a benchmark, which do not count: "
-        f"{describe(lambda item: item.uncounted_runs)}."
+    """Name the benchmarks that did not run exactly once, because that qualifies their figures."""
+    caveats: dict[str, Callable[[BenchmarkResults], int]] = {
+        "Repeated runs": lambda item: item.runs - 1,
+        "Failed or interrupted": lambda item: item.failed_runs,
+        "Trials and other versions, which do not count": lambda item: item.uncounted_runs,
+    }
+    return "".join(
+        f"\n{label}: {names}."
+        for label, count in caveats.items()
+        if (names := ", ".join(f"`{item.name}` {count(item)}" for item in results if count(item)))
     )
 
 

@@ -159,7 +159,7 @@ def test_repeat_adds_rounds_and_cannot_hide_a_miss_or_a_crash(checkout):
     page = (checkout / PAGE).read_text()
     assert "| at most 2 s: undecided | 12 | `one` |" in page
     assert "| at most 2 s: met | 6 | `two` |" in page
-    assert "benchmarks: 3. Failed or interrupted: 1 (`one` 1)." in page
+    assert "Repeated runs: `one` 1.\nFailed or interrupted: `one` 1." in page
 
     assert run_bench(checkout, "one", one="3 " * 20 + "0") == 1
     assert "| at most 2 s: **missed** | 32 | `one` |" in (checkout / PAGE).read_text()
