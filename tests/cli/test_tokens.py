@@ -260,5 +260,5 @@ async def test_name_that_is_another_tokens_id_revokes_neither(
     assert (await mill.run_async("token", "revoke", "--id", "t-read")).code == 5
     assert created["id"] in cluster.nodes[0].state.tokens
     assert "accurate to an hour" in " ".join(
-        (await mill.run_async("token", "list", "-h")).out.split()
+        (await mill.run_async("token", "list", "--help")).out.split()
     )
