@@ -22,7 +22,8 @@ def pytest_collection_modifyitems(items):
 
 def pytest_runtest_logreport(report):
     _reports.append(report)
-    if report.when == "teardown":
+    is_verdict = report.failed and SELECTION_ENV in os.environ
+    if is_verdict or report.when == "teardown":
         row = {
             "test": report.nodeid,
             "failed": any(phase.failed for phase in _reports),
@@ -31,5 +32,7 @@ def pytest_runtest_logreport(report):
         }
         with Path(os.environ[TRACE_ENV]).open("a") as trace:
             trace.write(json.dumps(row) + "\n")
+        if is_verdict:
+            os._exit(1)  # A mutant's threads may never end. The sandbox cleans up.
         _outcomes.clear()
         _reports.clear()
