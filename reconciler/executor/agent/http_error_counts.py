@@ -214,9 +214,10 @@ class RecentResponseCounter:
         self._by_alloc.move_to_end(entry.alloc)
         pattern = _path_pattern(entry.path)
         is_slow = entry.waited_ms >= MIN_STALL_MS
-        responses.record_speed(pattern, is_slow=is_slow)
         if self._get_hang_detector(entry.service).is_hang(pattern, outcome, is_slow=is_slow):
             responses.add_hang(at_s, entry)
+        else:  # A hang says nothing about the path's usual speed.
+            responses.record_speed(pattern, is_slow=is_slow)
         if outcome in ("unanswered", "unfinished"):
             responses.add_stall(_StallKey(at_s, pattern, outcome == "unfinished"), entry.visitor)
             return

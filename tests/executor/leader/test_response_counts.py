@@ -10,7 +10,11 @@ from reconciler.executor.agent.http_error_counts import (
     ResponseCountsReport,
 )
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
-from reconciler.plan.error_rate_rollback import describe_error_rate_rollback, exceeds_error_limit
+from reconciler.plan.error_rate_rollback import (
+    describe_error_rate_rollback,
+    exceeds_error_limit,
+    is_above_error_limit,
+)
 from tests.language.manifests import read_texts
 
 SWITCH_S = 1_700_000_000
@@ -164,6 +168,15 @@ def test_abandoned_requests_are_compared_with_those_of_the_old_version(
             record_many(responses, alloc, "/search", *outcome)
     counts = report(responses)
     assert exceeds_error_limit(counts.new, counts.old, 5) is reverted
+
+
+def test_hangs_that_began_before_the_switch_are_not_taken_for_long_polls() -> None:
+    responses = RecentResponseCounter()
+    for alloc, outcome in (("old", QUICK), ("old", GAVE_UP), ("new", GAVE_UP)):
+        record_many(responses, alloc, "/search", *outcome)
+    counts = report(responses)
+    assert is_above_error_limit(counts.new, 5)
+    assert not exceeds_error_limit(counts.new, counts.old, 5)
 
 
 def test_reason_has_both_rates_and_printable_paths_without_queries() -> None:
