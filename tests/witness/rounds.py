@@ -249,7 +249,9 @@ class Round:
 
     def _check_most_urgent_alarm(self) -> None:
         for alarm in self._list_new_alarms()[:1]:
-            text = " ".join([alarm["id"], alarm["what"], *alarm.get("also", ())])
+            # A fault that has ended has no alarm of its own.
+            suspect = alarm["hint"].partition("an earlier fault: ")[2]
+            text = " ".join([alarm["id"], alarm["what"], *alarm.get("also", ()), suspect])
             if not any(name in text for name in (f"node-{self.scene.node}", *self.fault.names)):
                 self._report("W2", f"the most urgent alarm does not name the fault: {text}")
 

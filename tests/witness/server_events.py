@@ -140,12 +140,21 @@ def _clean_temp_dir(scene: Scene) -> None:
     directory.mkdir(exist_ok=True)
 
 
-def _flap(scene: Scene) -> None:
-    for _ in range(4):
-        scene.site.lab.isolate(scene.node)
-        _hold(25)
+@contextlib.contextmanager
+def _flap(scene: Scene) -> Iterator[Inject]:
+    """Cut the node off four times. The alarms are read during the last."""
+
+    def inject() -> None:
+        for connected_s in (0, 15, 15, 15):
+            scene.site.lab.heal()
+            _hold(connected_s)
+            scene.site.lab.isolate(scene.node)
+            _hold(25)
+
+    try:
+        yield inject
+    finally:
         scene.site.lab.heal()
-        _hold(15)
 
 
 def _cut_all_power(scene: Scene) -> None:
@@ -235,7 +244,7 @@ FAULTS = BASIC_FAULTS | {
     ),
     "killed-shim": _once(partial(_kill, pattern=r"^\S*containerd-shim", limit=1), hold_s=45),
     "killed-runtime": _once(_kill_runtime, hold_s=45),
-    "flapping-node": _once(_flap),
+    "flapping-node": Fault(_flap),
     "all-power-cut": _once(_cut_all_power, names=ANY_NODE),
     "log-port-then-power-cut": _once(_cut_log_port_then_power, operations=("deploy",)),
     "lost-machine": Fault(_lose_machine, operations=("restart",)),
