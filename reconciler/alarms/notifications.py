@@ -38,6 +38,7 @@ MAX_CAUSES, MAX_SYMPTOMS = 10, 5
 MAX_RESOLVED = 100
 """Resolved alarms in one message. The rest follow in the next, so that none is left open."""
 MAX_FIELD_CHARS = 300
+_MACHINE_KINDS = {kind.value for kind in AlarmKind if get_alarm_traits(kind).in_doctor}
 _CONTROL_CHARS_RE = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ufeff]+"
 )
@@ -127,7 +128,9 @@ class AlarmFirstAndLastSeen(msgspec.Struct):
         elif outage is not None and outage.end_s is None:
             self.outage = outage._replace(end_s=now_s)
         if alarm is not None:
-            if self.is_absent:
+            # A node that is down again so soon was silent for much of the time in between.
+            is_flapping = alarm.kind == AlarmKind.NODE and now_s - self.last_s < MIN_RECOVERY_S
+            if self.is_absent and not is_flapping:
                 self.absent_s += now_s - self.last_s
             if self.alarm is None or self.alarm.severity != alarm.severity:
                 self.severity_s = now_s
@@ -191,7 +194,7 @@ def build_due_notification(
             or is_alarm_silenced(root, silences)
             or root.id == f"message:{receiver}"
             or not _has_lasted(group, observations[root.id], now_s, notify_delay_s)
-            or _only_outlasts_failure(group, observations[root.id], previous_records)
+            or _only_outlasts_failure(group, observations[root.id], previous_records, active_ids)
             or _repeats_machine_fault(group, observations, previous_records, now_s, notify_delay_s)
         ):
             continue
@@ -263,18 +266,36 @@ def _has_lasted(
 
 
 def _only_outlasts_failure(
-    group: Sequence[Alarm], seen: AlarmFirstAndLastSeen, records: Mapping[str, SentNotification]
+    group: Sequence[Alarm],
+    seen: AlarmFirstAndLastSeen,
+    records: Mapping[str, SentNotification],
+    active_ids: set[str],
 ) -> bool:
     """Return True if the group is recovering, or nothing has failed since its cause ended."""
     times_ms = [alarm.failed_ms for alarm in group if alarm.failed_ms is not None]
     if len(times_ms) < len(group):
         return False
+    # Only an earlier leader knew the cause of a failure that is older than its first observation.
+    if max(times_ms) < seen.first_ms - AFTERMATH_MS and any(
+        name not in active_ids and _was_machine_failing(record, max(times_ms))
+        for name, record in records.items()
+    ):
+        return True
     if group[0].kind not in (AlarmKind.ERRORS, AlarmKind.RESTARTS, AlarmKind.SOURCE):
         # Work that was not done is worth a message, unless its cause has had one.
         cause = records.get(seen.explained_by)
         if cause is None or 0 < cause.resolved_ms < seen.explained_ms:
             return False
     return max(times_ms) <= seen.explained_ms + AFTERMATH_MS
+
+
+def _was_machine_failing(record: SentNotification, at_ms: int) -> bool:
+    """Return True if a notification was about a machine's failure that may include `at_ms`."""
+    return (
+        record.alarm.partition(":")[0] in _MACHINE_KINDS
+        and record.severity != "soon"
+        and record.since_ms - INCIDENT_WINDOW_MS <= at_ms <= (record.resolved_ms or math.inf)
+    )
 
 
 def _repeats_machine_fault(

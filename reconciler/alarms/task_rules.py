@@ -30,13 +30,14 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
             if task.owner in state.preview_sources:
                 continue
             if failed := _find_failure(state, task, runs.get(name, [])):
+                node = f" ({failed.node})" if "its node" in failed.reason else ""
                 yield Alarm(
                     kind=AlarmKind.TASK,
                     subject=name,
                     severity="failed",
                     since_ms=failed.ended_ms,
                     failed_ms=failed.ended_ms,
-                    what=f"task {name} failed: {failed.reason}",
+                    what=f"task {name} failed: {failed.reason}{node}",
                     told=(
                         f"task {name} failed at {format_rfc3339(failed.ended_ms)}: {failed.reason}",
                     ),

@@ -259,3 +259,45 @@ async def test_leader_without_dns_hands_over_only_to_a_voter_that_has_it(
 
     await hand_over_if_dns_fails("a", agents, transfer)
     assert elected == leaders
+
+
+async def test_new_leader_does_not_send_the_restarts_of_a_past_incident(shop: Shop) -> None:
+    await shop.run(60)
+    shop.reports["node-2"] = READ_ONLY
+    for _ in range(3):
+        crash_allocation(shop.cluster, shop.database, "exited with code 1")
+    assert await shop.run(60) == ["log:node-2"]
+    shop.reports.clear()
+    shop.set_database("running", "healthy")
+    shop.change_leader()
+    assert await shop.run(100) == []
+    crash_allocation(shop.cluster, shop.database, "exited with code 1")
+    assert await shop.run(40) == ["restarts:db"]
+
+
+@pytest.mark.parametrize("has_fault_ended", [False, True])
+async def test_new_leader_sends_an_earlier_failure_that_no_incident_explains(
+    shop: Shop, has_fault_ended: bool
+) -> None:
+    shop.reports["node-3"] = DNS
+    assert await shop.run(60) == ["machine:node-3:dns"]
+    if has_fault_ended:
+        shop.reports.clear()
+    await shop.run(400)
+    for _ in range(3):
+        crash_allocation(shop.cluster, shop.database, "exited with code 1")
+    shop.set_database("running", "healthy")
+    assert await shop.run(30) == []
+    shop.change_leader()
+    assert await shop.run(50) == ["restarts:db"]
+
+
+@pytest.mark.parametrize(("up_s", "expected"), [(30, ["node:node-3"]), (120, [])])
+async def test_short_outages_of_a_node_are_one_incident_if_they_follow_closely(
+    shop: Shop, up_s: int, expected: list[str]
+) -> None:
+    sent = []
+    for status, seconds in [("down", 10), ("ready", up_s)] * 4:
+        shop.cluster.submit(c.SetNodeStatus("node-3", status))
+        sent += await shop.run(seconds)
+    assert sent == expected

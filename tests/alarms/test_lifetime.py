@@ -11,6 +11,7 @@ from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
     EarlierDeployQueuedError,
 )
+from reconciler.executor.leader.alloc_status import UNOBSERVED_EXIT_REASON
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,
@@ -249,6 +250,15 @@ def test_failed_run_is_resolved_by_a_fix_and_not_by_a_retry(
     else:
         deploy_task(cluster, replace(TASK, image="job:v2"))
     assert active_alarms(cluster) == {}
+
+
+def test_run_that_failed_with_its_node_names_the_node(cluster: PlanningCluster) -> None:
+    deploy_task(cluster, TASK)
+    run = start_run(cluster, TASK)
+    cluster.submit(
+        c.SetRunStatus(run=run, status="failed", was="pending", reason=UNOBSERVED_EXIT_REASON)
+    )
+    assert cluster.state.runs[run].node in active_alarms(cluster)["task:job"].what
 
 
 def record_missed_schedule(cluster: PlanningCluster, reason: str) -> None:
