@@ -13,6 +13,8 @@ from reconciler.fsm.state_records import (
     ServiceChange,
     Source,
     SourceDeployHold,
+    Task,
+    TaskChange,
 )
 from reconciler.fsm.successfully_deployed_commits import (
     SuccessfullyDeployedCommits,
@@ -130,3 +132,35 @@ def test_commit_with_an_interrupted_watch_is_promoted_only_once_the_next_watch_h
     assert list_promotable("a", 250, interrupted, has_hotfix=False) == ""
     assert list_promotable("a", 250, interrupted, watched, has_hotfix=False) == ""
     assert list_promotable("a", 300, interrupted, restart, has_hotfix=False) == "a"
+
+
+def test_reverted_commit_does_not_count_even_without_a_record_of_its_revert() -> None:
+    deploys = deploy(0, "a"), deploy(200, "b", reverted_by="d-900")
+    assert list_verified("b", 999, *deploys) == "a"
+    assert list_verified("c", 999, *deploys, deploy(400, "c")) == "a"
+
+
+def test_commit_without_a_recorded_deploy_does_not_count_after_a_rollback_or_hotfix() -> None:
+    assert list_verified("a", 999, deploy(400, "", "rollback")) == ""
+    assert list_promotable("a", 999) == ""
+
+
+def test_change_of_a_task_replaces_the_watched_commit() -> None:
+    tasks = (TaskChange(task="report", action="update", owner="staging"),)
+    assert list_verified("b", 999, deploy(0, "a"), deploy(50, "b", changes=(), tasks=tasks)) == "b"
+
+
+def test_deploys_of_other_sources_neither_verify_nor_withdraw_a_commit() -> None:
+    origin = DeployTrigger(kind="git", source="other", commit="b")
+    changes = (replace(WEB, service="api", owner="other"),)
+    others = deploy(200, "b", origin=origin), deploy(400, "", "rollback", changes=changes)
+    assert list_verified("a", 999, deploy(0, "a"), *others, deploy(600, "")) == "a"
+
+
+def test_source_with_only_a_task_verifies_its_commits_unless_they_are_quarantined() -> None:
+    state = State(
+        sources={"staging": Source(name="staging", url="", applied="b", quarantined=("a",))},
+        deploys={record.id: record for record in (deploy(0, "a"), deploy(200, "b"))},
+        tasks={"report": Task(name="report", revision=1, spec_hash="", digest="", owner="staging")},
+    )
+    assert find_successfully_deployed_commits(state, "staging", 999).commits == ("b",)

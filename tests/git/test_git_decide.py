@@ -19,6 +19,7 @@ from reconciler.fsm.state_records import (
     DeployTrigger,
     Service,
     Source,
+    SourceDeployHold,
     SourceStatus,
 )
 from reconciler.git.reader.reader_messages import (
@@ -29,6 +30,7 @@ from reconciler.git.reader.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
+from reconciler.git.sources.commit_deployer import sync_result_from_deploy
 from reconciler.git.sources.sync_decisions import (
     CommitCannotDeployYet,
     CommitDeployed,
@@ -394,3 +396,61 @@ def test_rolled_back_version_is_quarantined_and_hotfix_is_held_with_hint() -> No
     assert held is not None
     assert held.status == "held"
     assert held.reason.endswith("mill git sync app --discard-hotfix")
+
+
+HOLD = SourceDeployHold(source="app")
+
+
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [
+        (SYNCED_SOURCE, SyncOptions(discard_hotfix=True)),
+        (SYNCED_SOURCE, SyncOptions(no_cache=True)),
+        (replace(SYNCED_SOURCE, hold=HOLD), SyncOptions()),
+        (replace(SYNCED_SOURCE, resumed=("web",)), SyncOptions()),
+    ],
+)
+def test_applied_commit_is_deployed_again_on_request_or_after_a_rollback(
+    source: Source, options: SyncOptions
+) -> None:
+    commit = replace(NEW_COMMIT, sha=SHA_A)
+    assert decide_sync_action(State(), source, commit, options) == DeployCommitDecision(commit)
+
+
+def test_force_push_back_to_a_quarantined_commit_updates_the_head() -> None:
+    source = replace(QUARANTINED_SOURCE, head="c" * 40)
+    assert decide_sync_action(State(), source, NEW_COMMIT).command.head == SHA_B
+
+
+def test_allow_empty_starts_no_deploy_if_there_is_nothing_to_remove() -> None:
+    options = SyncOptions(allow_empty=True)
+    decision = decide_sync_action(State(), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS, options)
+    assert decision.command.status == "synced"
+
+
+@pytest.mark.parametrize(
+    ("outcome", "fields", "applied"),
+    [
+        ("deployed", {}, SHA_B),
+        ("deployed", {"hold": HOLD}, None),
+        ("deployed", {"resumed": ("web",)}, None),
+        ("deployed", {"quarantined": (SHA_B,)}, None),
+        ("deployed", {"applied": SHA_B}, None),
+        ("rolled_back", {}, None),
+        ("rolled_back", {"status": "deploying", "head": SHA_B}, ""),
+    ],
+)
+def test_deploy_with_old_settings_is_recorded_only_if_it_is_live(outcome, fields, applied) -> None:
+    source = replace(SYNCED_SOURCE, redeploy_index=7, **fields)
+    command = find_unrecorded_deploy_of_previous_leader(state_with_deploy(outcome), source)
+    assert (command and command.applied) == applied
+    assert command is None or (command.status, command.quarantine) == ("waiting", "")
+
+
+def test_reverted_cancelled_or_trimmed_deploy_does_not_count_as_deployed() -> None:
+    deploy = state_with_deploy("deployed").deploys["d-9"]
+    reverted = replace(deploy, reverted_by="d-12", failure=DeployFailure(reason="500s"))
+    cancelled = replace(deploy, outcome="cancelled")
+    assert sync_result_from_deploy(reverted, "d-9") == CommitRolledBack("d-12", "500s")
+    assert sync_result_from_deploy(cancelled, "d-9") == CommitRolledBack("d-9", "cancelled")
+    assert isinstance(sync_result_from_deploy(None, "d-9"), RetryableFailure)

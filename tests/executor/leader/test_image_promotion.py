@@ -24,7 +24,7 @@ from reconciler.fsm.state_records import (
     Source,
     WorkloadMoveBetweenSources,
 )
-from tests.executor.admission_harness import AdmissionHarness
+from tests.executor.admission_harness import PINNED, AdmissionHarness
 from tests.executor.leader.test_same_image import admit_built, set_format
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -183,3 +183,31 @@ async def test_built_service_keeps_its_image_and_containers_when_it_moves(
     state = harness.cluster.state
     assert state.services["web"].owner == "prod"
     assert {alloc.id for alloc in state.active_allocs_of_service("web")} == containers
+
+
+@pytest.mark.parametrize(
+    ("staged", "wanted", "reason"),
+    [
+        (f'image = "{PINNED}"', BUILT, f"staging ran {PINNED}"),
+        (BUILT, f'image = "{PINNED}"', "staging ran its own build"),
+        ('build { target = "test" }', 'build { target = "app" }', "inputs differ: the target"),
+    ],
+)
+async def test_other_image_than_that_of_staging_is_not_replaced(
+    harness: AdmissionHarness, staged: str, wanted: str, reason: str
+) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1, staged), digest(1))
+    admitted = await promote(harness, commit("prod", 1, wanted))
+    assert digests_of(admitted).isdisjoint(t.digest for t in harness.cluster.state.tasks.values())
+    assert admitted.start.warnings[0].endswith(reason)
+
+
+async def test_lost_image_of_staging_is_built_again(harness: AdmissionHarness) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1), digest(1))
+    state = harness.cluster.state
+    for images in ({}, {digest(1): replace(state.images[digest(1)], nodes=("removed",))}):
+        admitted = await harness.admission.admit(replace(state, images=images), commit("prod", 1))
+        assert digests_of(admitted) == {""}
+        assert "no available node stores that image" in admitted.start.warnings[0]

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.alarms.service_rules import evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.admission.change_requests import (
     RestartRequest,
     RollbackRequest,
@@ -15,17 +15,27 @@ from reconciler.executor.leader.admission.change_requests import (
     SourceRollbackRequest,
 )
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
+    HotfixWouldBeLostError,
     VersionAlreadyRolledBackError,
+    images_of_rolled_back_versions,
 )
+from reconciler.executor.leader.admission.rollbacks import check_request_not_overtaken
 from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import (
+    DeployFailure,
+    DeployTrigger,
+    Preview,
+    SourceResume,
+    WorkloadMoveBetweenSources,
+)
 from reconciler.git.forges.commit_status_reporter import find_commit_status
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.plan.releases.changes import is_commit_on_source_branch
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_commit import find_pending_resume, list_source_corrections
 from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     would_resume_deploy_rolled_back_head,
@@ -44,7 +54,7 @@ from reconciler.plan.releases.running import (
 )
 from reconciler.plan.rollout_strategy import plan_deploy_revert
 from reconciler.versioned_structs import min_data_format_version_for
-from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.test_declared_secrets import (
     FILES,
     FIRST,
@@ -373,3 +383,176 @@ async def test_hold_of_an_earlier_version_that_dropped_a_kept_hotfix_keeps_its_s
     assert shop.state.sources["shop"].hold.commit == second
     await shop.roll_back()
     assert (shop.label(), shop.state.live_spec("worker").user) == (first, "1")
+
+
+def report(user: int) -> str:
+    return f'task "report" {{\n image = "{PINNED}"\n cpu = 0.1\n user = "{user}"\n}}\n'
+
+
+async def test_trim_keeps_of_the_old_deploys_only_a_failure_and_its_predecessor(shop: Shop):
+    await shop.release(1)
+    shop.fail(await shop.start(app(1), FILES[SECOND]))
+    needed = set(shop.state.deploys)
+    for cause in ("cancelled", "has_external_cause"):
+        deploy = await shop.start(app(2), FILES[FIRST])
+        shop.harness.cluster.submit(
+            c.RollBackDeploy(deploy, DeployFailure(reason="x", **{cause: True}))
+        )
+        shop.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
+    shop.harness.execute(await shop.harness.scale("web", 2, DeployTrigger(kind="scale")))
+    await shop.release(2, discards=("web",))  # discards no hotfix, so no release depends on it
+    old = set(shop.state.deploys)
+    for user in range(3, 9):
+        await shop.release(user, worker=user)
+    assert trim_history_command(shop.state, shop.state.time_ms).keep == ()
+    assert old & {*trim_history_command(shop.state, shop.state.time_ms + YEAR_MS).keep} == needed
+
+
+async def test_rollback_of_a_service_marks_only_the_versions_that_it_goes_back_past(shop: Shop):
+    await shop.push(service_manifest("worker"))
+    commits = [await shop.release(user, worker=user) for user in (1, 2, 3, 4)]
+    await shop.roll_back(commits[1])
+    shop.harness.execute(await shop.harness.rollback("web", 1, ADA))
+    for commit in commits[:3]:
+        admitted = await shop.harness.admission.admit(
+            shop.state, SourceRollbackRequest("shop", commit, ADA)
+        )
+        is_marked = "this version of web was rolled back before" in admitted.start.warnings
+        assert is_marked == (commit == commits[1])
+        assert "earlier settings" not in admitted.start.origin.subject
+
+
+async def test_rollback_without_a_clear_target_or_with_a_hold_of_a_preview_is_refused(shop: Shop):
+    admit = shop.harness.admission.admit
+    with pytest.raises(NotFound, match="source other not found"):
+        await admit(shop.state, SourceRollbackRequest("other", "", ADA))
+    with pytest.raises(Conflict, match=r"no longer runs release d-1$"):
+        await admit(shop.state, SourceRollbackRequest("shop", "", ADA, expected_release="d-1"))
+    for user in (1, 2):
+        await shop.release(user)
+    with pytest.raises(Unprocessable, match="commit 0000 is ambiguous"):
+        await shop.roll_back("0000")
+    previews = {"shop": Preview(parent_source="app", ref="refs/heads/a", slug="a")}
+    with pytest.raises(Unprocessable, match="it is a preview"):
+        await admit(
+            replace(shop.state, preview_sources=previews),
+            RollbackRequest("web", None, ADA, hold=True),
+        )
+
+
+async def test_rollback_is_overtaken_only_by_a_later_one_of_the_same_workloads(shop: Shop):
+    good = await shop.release(1)
+    arrival, request = shop.state, RollbackRequest("web", None, ADA)
+    await shop.release(2)
+    check_request_not_overtaken(request, arrival, shop.state)
+    shop.revert()
+    for overtaken in (request, SourceRollbackRequest("shop", "", ADA)):
+        with pytest.raises(Conflict, match="already rolled back by mill"):
+            check_request_not_overtaken(overtaken, arrival, shop.state)
+    for other in (
+        RollbackRequest("worker", None, ADA),
+        RollbackRequest("web", 1, ADA),
+        SourceRollbackRequest("shop", good, ADA),
+    ):
+        check_request_not_overtaken(other, arrival, shop.state)
+
+
+async def test_service_can_be_rolled_back_without_the_records_of_its_deploys(shop: Shop):
+    for user in (1, 2):
+        await shop.release(user)
+    shop.harness.cluster.state = replace(shop.state, deploys={})
+    shop.harness.execute(await shop.harness.rollback("web", None, ADA))
+    assert shop.state.live_spec("web").user == "1"
+
+
+async def test_service_returns_to_a_version_that_is_in_no_recorded_release(shop: Shop):
+    await shop.push(service_manifest(extra='user = "1"'))
+    shop.harness.cluster.state = replace(shop.state, deploys={})
+    for user in (2, 3):
+        await shop.release(user)
+    for user in "21":
+        shop.harness.execute(await shop.harness.rollback("web", None, ADA))
+        assert shop.state.live_spec("web").user == user
+
+
+async def test_revert_of_the_first_recorded_commit_names_no_earlier_one(shop: Shop):
+    await shop.push(service_manifest())
+    shop.harness.cluster.state = replace(shop.state, deploys={})
+    await shop.release(2)
+    shop.revert()
+    assert find_release_history(shop.state, "shop").live is None
+    assert images_of_rolled_back_versions(shop.state, "shop") == [("web", PINNED)]
+    assert images_of_rolled_back_versions(replace(shop.state, specs={}), "shop") == []
+
+
+async def test_commit_removes_a_task_with_a_hotfix_only_if_that_is_discarded(shop: Shop):
+    await shop.push(service_manifest() + report(1))
+    await shop.harness.deploy(report(2))
+    with pytest.raises(HotfixWouldBeLostError, match="report would be removed"):
+        await shop.push(service_manifest(), discards=("web",))
+    await shop.push(service_manifest(), discards=("report",))
+    assert (list(shop.state.services), shop.state.tasks) == (["web"], {})
+
+
+async def test_hold_ends_only_with_a_commit_that_declares_its_workloads_as_they_run(shop: Shop):
+    web = service_manifest()
+    await shop.push(web + report(1))
+    await shop.push(service_manifest(extra='user = "2"') + report(2))
+    await shop.roll_back()
+    source = replace(
+        shop.state.sources["shop"], moves=(WorkloadMoveBetweenSources("web", "other"),)
+    )
+    moving = replace(shop.state, sources={"shop": source, "other": replace(source, name="other")})
+    for state, text in (
+        (shop.state, web + report(3)),
+        (shop.state, report(1)),
+        (moving, report(1)),
+    ):
+        request = shop.request(text)
+        request = replace(request, origin=replace(request.origin, subject="Revert"))
+        with pytest.raises(Unprocessable, match="held after a rollback"):
+            await shop.harness.admission.admit(state, request)
+    await shop.push(web + report(1))
+    assert shop.state.sources["shop"].hold is None
+
+
+async def test_workload_that_a_rollback_removed_is_reported_when_it_returns(shop: Shop):
+    await shop.push(service_manifest())
+    await shop.push(service_manifest() + report(1))
+    await shop.roll_back()
+    shop.harness.cluster.submit(c.ReleaseSourceHold("shop"))
+    plan = await shop.harness.admission.plan(shop.request(service_manifest() + report(1)))
+    assert [(part.name, part.needs_retry) for part in plan.rolled_back] == [("report", False)]
+
+
+async def test_resume_is_pending_until_a_later_deploy_replaces_the_rollback(shop: Shop):
+    live = await shop.release(1)
+    for resume, is_pending in (
+        (SourceResume(commit="fix", running="old"), False),
+        (SourceResume(commit=live, running=live), False),
+        (SourceResume(commit="fix", running=live), True),
+        (SourceResume(commit=live, running="old", at_ms=shop.state.time_ms), True),
+    ):
+        source = replace(shop.state.sources["shop"], resume=resume)
+        assert (find_pending_resume(shop.state, source) == resume) == is_pending
+
+
+@pytest.mark.parametrize(
+    "rollback", [RollbackRequest("web", None, ADA), SourceRollbackRequest("shop", "", ADA)]
+)
+async def test_undone_rollback_leaves_an_unrelated_applied_commit(shop: Shop, rollback):
+    for user in (1, 2):
+        await shop.release(user)
+    shop.harness.execute(await shop.harness.admission.admit(shop.state, rollback))
+    shop.revert()
+    source = replace(shop.state.sources["shop"], applied="f" * 40, hold=None)
+    assert list_source_corrections(shop.state, source) == []
+
+
+@pytest.mark.parametrize("data_format", [2, 9])
+async def test_commit_deploys_while_an_older_node_remains(shop: Shop, data_format: int):
+    set_format(shop.harness, data_format)
+    for user in (1, 2):
+        tasks = report(user) if data_format > 2 else ""
+        admitted = await shop.push(service_manifest(extra=f'user = "{user}"') + tasks)
+        assert min_data_format_version_for(admitted.start).format <= data_format
