@@ -36,6 +36,7 @@ from reconciler.fsm.state_records import HostedRepository, Source
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.commit_deployer import CommitDeployer
+from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
@@ -177,6 +178,7 @@ class PushCluster(ApiTestCluster):
                     first.poller.poll,
                     deployer,
                     lambda _: None,
+                    gate_readers=ReleaseGateDependencies(first.poller),
                     tag_poller=TagPoller(ledger, first.poller),
                 ).run(),
                 RepositoryReplicator(ledger, rpc_client=first.repositories.rpc_client).run(1),

@@ -328,3 +328,20 @@ async def test_push_succeeds_and_names_the_closed_gate(
         assert not cluster.state.deploys
         await cluster.client().post("/v1/sources/app/approve")
         await cluster.wait_until(lambda state: state.sources["app"].applied == commit)
+
+
+async def test_push_ends_while_an_earlier_commit_waits_at_the_gates(
+    tmp_path: Path, fork_server: GitForkServer
+) -> None:
+    async with PushCluster(tmp_path / "nodes", 1, fork_server).serving() as cluster:
+        await cluster.add_hosted_source("staging")
+        await cluster.add_hosted_source("app", gates=ReleaseGates(after="staging", approval=True))
+        clone = await init_clone(tmp_path / "app")
+        staged = await clone.commit(web="ok")
+        await clone.git("push", cluster.url("staging"), "main")
+        await cluster.wait_until(lambda state: state.sources["staging"].applied == staged)
+        commit = await clone.commit(web="v2")
+        code, output = await clone.git("push", cluster.url("app"), "main")
+        assert code == 0, output
+        assert f"{commit[:7]} is waiting: staging has not deployed it yet" in output
+        await cluster.wait_until(lambda state: state.sources["app"].head == staged)

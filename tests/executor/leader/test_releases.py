@@ -556,3 +556,39 @@ async def test_commit_deploys_while_an_older_node_remains(shop: Shop, data_forma
         tasks = report(user) if data_format > 2 else ""
         admitted = await shop.push(service_manifest(extra=f'user = "{user}"') + tasks)
         assert min_data_format_version_for(admitted.start).format <= data_format
+
+
+async def test_revert_leaves_the_hotfix_of_a_workload_that_its_deploy_did_not_change(shop: Shop):
+    for user in (1, 2):
+        await shop.push(app(user) + report(user), FILES[FIRST])
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"') + report(7))
+    shop.revert()
+    live = find_release_history(shop.state, "shop").live
+    assert live.hotfixed == ["worker"]
+    assert live.tasks["report"].spec_hash == shop.state.tasks["report"].spec_hash
+
+
+async def test_hotfix_keeps_the_rollback_of_a_service_that_earlier_releases_lack(shop: Shop):
+    await shop.push(service_manifest("worker"))
+    await shop.release(1)
+    scaled = await shop.harness.scale("web", 2, DeployTrigger(kind="scale"))
+    shop.harness.execute(scaled)
+    await shop.release(2, discards=("web",))
+    shop.harness.execute(
+        await shop.harness.rollback("web", scaled.start.changes[0].to_revision, ADA)
+    )
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
+    assert find_release_history(shop.state, "shop").live.hotfixed == ["worker"]
+    await shop.roll_back()
+    assert [shop.state.live_spec(name).user for name in ("web", "worker")] == ["1", "1"]
+
+
+async def test_hotfix_that_was_rolled_back_is_a_target_again_once_it_is_redeployed(shop: Shop):
+    await shop.release(1)
+    hotfix = service_manifest("worker", extra='user = "7"')
+    await shop.harness.deploy(hotfix)
+    await shop.roll_back()
+    await shop.harness.deploy(hotfix)
+    await shop.harness.deploy(service_manifest("worker", extra='user = "8"'))
+    await shop.roll_back()
+    assert shop.state.live_spec("worker").user == "7"
