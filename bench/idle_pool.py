@@ -42,17 +42,23 @@ _STARTUP_MESSAGE = b"\0\0\0\x17\0\3\0\0user\0postgres\0\0"
 _READY_FOR_QUERY = b"Z\0\0\0\5I"
 
 
-def log_in(caller: ServiceCaller, stack: ExitStack) -> None:
+def log_in(caller: ServiceCaller, stack: ExitStack) -> socket.socket:
     """Open a session that ends with `stack`. Raises OSError."""
     connection = create_socket_in_namespace(caller.netns, socket.AF_INET, socket.SOCK_STREAM)
     stack.enter_context(connection).settimeout(TIMEOUT_S)
     connection.connect((caller.address, caller.port))
     connection.sendall(_STARTUP_MESSAGE)
+    read_until_ready(connection)
+    return connection
+
+
+def read_until_ready(connection: socket.socket) -> bytes:
     response = b""
     while not response.endswith(_READY_FOR_QUERY):
         if not (data := connection.recv(4096)):
             raise ConnectionError(response)
         response += data
+    return response
 
 
 def find_longest_gap_s(caller: ServiceCaller, has_restarted: Event) -> float:

@@ -50,6 +50,7 @@ BENCHMARKS = (
     "schedules",
     "builds",
     "pushes",
+    "busy_database",
     "moves",
     "edge",
     "certificates",
