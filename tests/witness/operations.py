@@ -53,7 +53,10 @@ class Operation:
         """Undo what would hinder the next round."""
 
     def _list_releases_served_at_exit(self) -> set[str]:
-        requests = self.record.list_requests(self.ended_at, self.ended_at + 5, "small")
+        """If the fault let no request through, judge by the first ones after it."""
+        answered = [r for r in self.record.list_requests(self.ended_at, kind="small") if r.status]
+        first_at = min((r.sent_at for r in answered), default=self.ended_at)
+        requests = [r for r in answered if r.sent_at < first_at + 5]
         return {r.body["release"] for r in requests if "release" in r.body}
 
 

@@ -206,7 +206,12 @@ def _shrink_and_grow(scene: Scene) -> None:
         )
     for node in leaving:
         site.join_new_machine(node, scene.bystander)
-    assert wait_for(lambda: site.cluster.is_ready(set(NODES), 3, scene.bystander), 120)
+
+    def count_ready_voters() -> int:
+        rows = site.cluster.nodes(scene.bystander).values()
+        return sum(row["voter"] and row["status"] == "ready" for row in rows)
+
+    assert wait_for(lambda: count_ready_voters() == len(NODES), 120)
     site.observer.unlisted_nodes.clear()
 
 
