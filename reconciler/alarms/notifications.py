@@ -275,13 +275,14 @@ def _only_outlasts_failure(
     times_ms = [alarm.failed_ms for alarm in group if alarm.failed_ms is not None]
     if len(times_ms) < len(group):
         return False
-    # Only an earlier leader knew the cause of a failure that is older than its first observation.
-    if max(times_ms) < seen.first_ms - AFTERMATH_MS and any(
+    is_in_past_incident = any(
         name not in active_ids and _was_machine_failing(record, max(times_ms))
         for name, record in records.items()
-    ):
-        return True
-    if group[0].kind not in (AlarmKind.ERRORS, AlarmKind.RESTARTS, AlarmKind.SOURCE):
+    )
+    if is_in_past_incident:
+        if max(times_ms) < seen.first_ms - AFTERMATH_MS:
+            return True  # Only an earlier leader knew its cause.
+    elif group[0].kind not in (AlarmKind.ERRORS, AlarmKind.RESTARTS, AlarmKind.SOURCE):
         # Work that was not done is worth a message, unless its cause has had one.
         cause = records.get(seen.explained_by)
         if cause is None or 0 < cause.resolved_ms < seen.explained_ms:

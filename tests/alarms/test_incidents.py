@@ -22,6 +22,7 @@ from reconciler.fsm.state_records import AlarmReceiver
 from reconciler.language.spec import AlarmSpec, Volume
 from reconciler.util.clock import FakeClock
 from tests.alarms.test_http_errors import Site
+from tests.alarms.test_lifetime import TASK, deploy_task, end_run, start_run
 from tests.alarms.test_rules import crash_allocation
 from tests.plan.cluster import make_service
 
@@ -301,3 +302,19 @@ async def test_short_outages_of_a_node_are_one_incident_if_they_follow_closely(
         shop.cluster.submit(c.SetNodeStatus("node-3", status))
         sent += await shop.run(seconds)
     assert sent == expected
+
+
+@pytest.mark.parametrize("was_announced", [True, False])
+async def test_run_that_a_short_fault_ends_is_sent_unless_its_incident_was(
+    shop: Shop, was_announced: bool
+) -> None:
+    deploy_task(shop.cluster, TASK)
+    run = start_run(shop.cluster, TASK)
+    node = shop.state.runs[run].node
+    shop.reports[node] = DNS if was_announced else ReportedNodeHealth()
+    assert bool(await shop.run(60)) == was_announced
+    shop.reports[node] = READ_ONLY
+    end_run(shop.cluster, run, 1)
+    await shop.run(10)
+    shop.reports.clear()
+    assert await shop.run(100) == ([] if was_announced else ["task:job"])
