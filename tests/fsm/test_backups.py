@@ -4,9 +4,20 @@ failures.
 
 from __future__ import annotations
 
+import pytest
+from msgspec.structs import replace
+
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import restore_lineages, volume_data_lineage_id
-from reconciler.fsm.state_records import BackupJobKind, BackupSnapshot
+from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.state_records import (
+    IMAGES_BACKUP_KEY,
+    BackupJobKind,
+    BackupSnapshot,
+    BackupStore,
+    EncryptedText,
+    VolumeBackups,
+)
 from reconciler.language.spec import Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
@@ -120,3 +131,81 @@ def test_failed_restore_marks_its_directory_as_partial_copy() -> None:
     after = machine.state.volumes["db"]
     assert after.folder == before.folder
     assert [copy.reason for copy in after.copies] == ["partial"]
+
+
+SNAPSHOTS = (BackupSnapshot(id="aa", at_ms=1),)
+
+
+def set_store(machine: FsmDriver, location: str) -> None:
+    store = BackupStore(location=location, password=EncryptedText(b"", b""))
+    assert not machine.submit(c.SetBackupStore(store if location else None))
+
+
+@pytest.mark.parametrize(
+    ("node_format", "stores", "current", "previous"),
+    [
+        (12, ["/a", "/a"], True, []),
+        (12, ["/a", "/b"], False, ["/a"]),
+        (12, ["/a", ""], False, ["/a"]),
+        (12, ["/a", "/b", "/c", "/d", "/e", "/a"], True, []),
+        (12, ["", "/a"], True, []),
+        (11, ["/a", "/b"], True, []),
+    ],
+)
+def test_change_of_store_sets_aside_only_the_volume_backups_in_that_store(
+    node_format: int, stores: list[str], current: bool, previous: list[str]
+) -> None:
+    machine = make_cluster(nodes=1)
+    if stores[0]:
+        set_store(machine, stores[0])
+    stored = VolumeBackups(snapshots=SNAPSHOTS, is_remote=True)
+    elsewhere = replace(stored, location="/own")
+    machine.state = replace(
+        machine.state,
+        nodes={"node-1": replace(machine.state.nodes["node-1"], format=node_format)},
+        backups={"db": stored, "own": elsewhere, IMAGES_BACKUP_KEY: replace(stored, failure="x")},
+    )
+    for location in stores[1:]:
+        set_store(machine, location)
+    backups, is_same = machine.state.backups, len(set(stores)) == 1
+    assert backups["db"].snapshots == (SNAPSHOTS if current else ())
+    assert [store.location for store in backups["db"].previous_stores] == previous
+    assert (backups["db"] == stored) == (is_same or node_format == 11)
+    assert backups["own"] == elsewhere
+    assert backups[IMAGES_BACKUP_KEY] == replace(stored, snapshots=SNAPSHOTS if is_same else ())
+
+
+@pytest.mark.parametrize(
+    ("node_format", "to", "kept"), [(12, "", True), (12, "/b", False), (11, "/b", True)]
+)
+def test_job_with_a_new_location_sets_aside_the_volumes_backups(
+    node_format: int, to: str, kept: bool
+) -> None:
+    machine = make_cluster(nodes=1)
+    set_store(machine, "/a")
+    nodes = {"node-1": replace(machine.state.nodes["node-1"], format=node_format)}
+    backups = {"db": VolumeBackups(snapshots=SNAPSHOTS, is_remote=True)}
+    machine.state = replace(machine.state, nodes=nodes, backups=backups)
+    assert not machine.submit(
+        c.BeginBackupJob(job="j", kind="backup", volume="db", node="node-1", location=to)
+    )
+    end_job(machine, "j")
+    after = machine.state.backups["db"]
+    assert (after.snapshots, after.is_remote) == ((SNAPSHOTS, True) if kept else ((), None))
+
+
+@pytest.mark.parametrize(("origin", "lineages"), [("", ()), ("old", ("old-",))])
+def test_restore_tries_the_original_clusters_backups_only_if_its_name_is_known(
+    origin: str, lineages: tuple[str, ...]
+) -> None:
+    state = replace(make_cluster().state, restore=ClusterRestore(cluster=origin))
+    assert restore_lineages(state, "db") == ("test", *lineages, "test-")
+
+
+def test_image_job_emits_an_event_unless_it_repeats_the_last_error() -> None:
+    machine, job = make_cluster(), {"job": "j", "volume": IMAGES_BACKUP_KEY}
+    for error, count in (("full", 1), ("full", 0), ("denied", 1), ("", 1), ("", 1)):
+        assert not machine.submit(c.BeginBackupJob(kind="backup", node="node-1", **job))
+        before = sum(map(len, machine.state.events))
+        assert not machine.submit(c.EndBackupJob(error=error, **job))
+        assert sum(map(len, machine.state.events)) == before + count

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.storage.image_and_repository_replication import (
     plan_replica_placement,
     rank_nodes_for_image_replica,
 )
+from reconciler.executor.storage.image_pruning import PRUNE_MIN_FORMAT, remove_expired_images
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_helpers import CommandRejectedError, DuplicateRequest
@@ -17,13 +19,17 @@ from reconciler.fsm.images import (
     IMAGE_RETENTION_MS,
     NORMAL_RETENTION,
     RETAINED_TAGS,
+    BuildInputs,
     expired_image_digests,
     find_image,
     list_tags,
     strip_cluster_registry_prefix,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Task
+from reconciler.fsm.state_records import ServiceChange, Task, TaskChange
+from reconciler.language.spec import ImageBuildSpec, TaskSpec
+from tests.fsm.machine import make_cluster, make_service
+from tests.support.fake_replica import memory_ledger
 
 DAY_MS = 86_400_000
 
@@ -233,3 +239,86 @@ def test_only_cluster_registry_host_yields_cluster_image_name() -> None:
         strip_cluster_registry_prefix(reference)
         for reference in ("web:v1", "images.mill.example.com/web", "mill/web")
     ] == ["", "", ""]
+
+
+@pytest.mark.parametrize(
+    ("command", "names"),
+    [
+        (c.UnnameImage("web", "v1"), "api:v1 web:v2"),
+        (c.UnnameImage("api", "v1"), "api: web:v1 web:v2"),
+        (c.UnnameImage("web", "one"), "api:v1"),
+        (make_push_command("web:v1", "two"), "api:v1 web:v2"),
+        (make_push_command("web:v1", "one"), "api:v1 web:v1 web:v2"),
+        (make_push_command("new:v1", "two"), "api:v1 web:v1 web:v2"),
+    ],
+)
+def test_image_keeps_the_names_that_a_command_does_not_address(command, names: str) -> None:
+    pushes = [make_push_command(name, "one") for name in ("web:v1", "web:v2", "api:v1")]
+    image = apply_all(*pushes, command).images["one"]
+    assert sorted(f"{name.repository}:{name.tag}" for name in image.names) == names.split()
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (c.UnnameImage("web", "gone"), ""),
+        (c.RecordBuildInputs(repository="web", tag="v1", digest="gone", inputs=BuildInputs()), ""),
+        (c.SetImageNodes("gone", (), ()), "no longer stored"),
+        (c.RemoveUnusedImages(("gone",), 1), "cannot remove images"),
+        (c.BeginBuild("gone", "web", "web:v1", "node-1"), "is not running"),
+    ],
+)
+def test_late_command_for_a_removed_image_or_deploy_changes_no_image(command, reason: str) -> None:
+    before = apply_all(make_push_command("web:v1", "one"))
+    after, rejection = _try_apply_all(before, (command,), 1)
+    assert (after.images, bool(rejection)) == (before.images, bool(reason))
+    assert not rejection or reason in rejection.reason
+
+
+def test_finished_build_sets_only_the_missing_digests_of_its_image() -> None:
+    machine = make_cluster()
+    deploy_id = machine.start_deploy(make_service())
+    specs = {key: make_service(image=key, build=ImageBuildSpec()) for key in ("a", "b")}
+    tasks = {key: TaskSpec(name=key, image=key, build=ImageBuildSpec()) for key in specs}
+    changes = [
+        {"action": "create", "spec_hash": "a"},
+        {"action": "create", "spec_hash": "a", "digest": "pinned"},
+        {"action": "create", "spec_hash": "b"},
+        {"action": "remove"},
+    ]
+    deploy = replace(
+        machine.state.deploys[deploy_id],
+        changes=tuple(ServiceChange(service=f"s{n}", **item) for n, item in enumerate(changes)),
+        tasks=tuple(TaskChange(task=f"t{n}", **item) for n, item in enumerate(changes)),
+    )
+    machine.state = replace(
+        machine.state, specs=specs, task_specs=tasks, deploys={deploy_id: deploy}
+    )
+    finish = c.FinishBuild(deploy_id, "s0", "a", "built", 1)
+    assert not machine.submit(finish)
+    assert "is not waiting for a build" in machine.submit(finish)
+    deploy = machine.state.deploys[deploy_id]
+    for after in (deploy.changes, deploy.tasks):
+        assert [change.digest for change in after] == ["built", "pinned", "", ""]
+
+
+@pytest.mark.parametrize(
+    ("node_format", "removed"), [(PRUNE_MIN_FORMAT, ["one"]), (PRUNE_MIN_FORMAT - 1, [])]
+)
+async def test_image_of_an_ended_container_is_pruned_only_if_no_node_is_too_old(
+    node_format: int, removed: list[str]
+) -> None:
+    machine = make_cluster(nodes=1)
+    machine.deploy(make_service())
+    assert not machine.submit(make_push_command("web", "one"))
+    (alloc,) = machine.state.allocations.values()
+    ledger, replica = memory_ledger()
+    replica.machine.state = replace(
+        machine.state,
+        index=0,
+        nodes={"node-1": replace(machine.state.nodes["node-1"], format=node_format)},
+        allocations={alloc.id: replace(alloc, status="stopped", live=False, digest="one")},
+    )
+    images = await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
+    assert [image.digest for image in images] == removed
+    assert ledger.state.images.keys() == {"one"} - set(removed)

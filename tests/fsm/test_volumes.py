@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployFailure, VolumeRecord
-from reconciler.language.spec import Volume
+from reconciler.fsm.state_records import DeployFailure, VolumeRecord, VolumeRecovery
+from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 DATA_VOLUME = Volume(name="data", path="/data", size_bytes=10**9)
@@ -122,23 +123,6 @@ def test_failed_move_leaves_volume_on_its_node(machine: FsmDriver) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("to", "expected"),
-    [("node-1", "is already on node-1"), ("node-3", "not a node of this cluster")],
-)
-def test_move_to_same_or_unknown_node_is_rejected(
-    machine: FsmDriver, to: str, expected: str
-) -> None:
-    assert expected in machine.submit(c.MoveVolumes(("data",), to))
-
-
-def test_move_from_down_node_is_rejected(machine: FsmDriver) -> None:
-    mark_node_down(machine)
-    assert "volume data: its node node-1 is down" in machine.submit(
-        c.MoveVolumes(("data",), "node-2")
-    )
-
-
 def test_volume_can_be_deleted_only_when_unused(machine: FsmDriver) -> None:
     assert (
         machine.submit(c.DeleteVolume("data"))
@@ -195,3 +179,188 @@ def test_recovered_directory_replaces_volume_data(machine: FsmDriver) -> None:
     )
     assert not machine.submit(c.AdoptOrphanedVolume(name="new", node="node-2", folder="new.left"))
     assert machine.state.volumes["new"].node == "node-2"
+
+
+MOVE = c.MoveVolumes(("data",), "node-2")
+ADOPT = c.AdoptOrphanedVolume(name="data", node="node-1", folder="data.left")
+LOSE = c.MarkVolumeLost("data", True)
+HOLD = replace(LOSE, recovery=VolumeRecovery(status="requested"))
+RESTORE = c.BeginBackupJob(job="j", kind="restore", volume="data", node="node-1")
+BACKUP = replace(RESTORE, kind="backup")
+ACTIVATE = c.ActivateRestoredVolume("data", "j")
+END_JOB = c.EndBackupJob(volume="data", job="j")
+REMOVE_NODE = (c.SetNodeStatus("node-1", "down"), c.RemoveNode("node-1"))
+
+
+def submit_all(machine: FsmDriver, *commands: c.AnyCommand) -> None:
+    for command in commands:
+        assert not machine.submit(command)
+
+
+@pytest.mark.parametrize(
+    ("history", "command", "reason"),
+    [
+        ([c.SetNodeStatus("node-2", "down")], MOVE, "node-2 is down"),
+        ([], c.MoveVolumes(("data", "typo"), "node-2"), "typo has no data to move"),
+        ([LOSE], MOVE, "data has no data to move"),
+        ([], replace(MOVE, to="node-1"), "is already on node-1"),
+        ([], replace(MOVE, to="node-3"), "not a node of this cluster"),
+        (REMOVE_NODE[:1], MOVE, "volume data: its node node-1 is down"),
+        ([MOVE], MOVE, "already moving"),
+        (REMOVE_NODE, MOVE, "no longer in the cluster"),
+        ([MOVE], c.EndVolumeMove(("data", "typo")), "typo is not moving"),
+        ([], c.RecordVolumeCopyRemoved("typo", "data.1"), "has no copy"),
+        ([LOSE], c.RecordVolumeCopyRemoved("data", "data.1"), "has no copy"),
+        ([], c.DeleteVolume("typo"), "not found"),
+        ([], c.MarkVolumeLost("typo"), "not found"),
+        ([], replace(HOLD, missing=False), "is not lost"),
+        ([LOSE], LOSE, "no data to mark as lost"),
+        ([MOVE], LOSE, "is moving"),
+        ([HOLD, RESTORE], LOSE, "is being restored"),
+        ([], replace(ADOPT, name="new", node="node-9"), "node-9 not found"),
+        ([MOVE], ADOPT, "is moving"),
+        ([], ACTIVATE, "not being restored"),
+        ([BACKUP], ACTIVATE, "not being restored"),
+        ([replace(RESTORE, job="other")], ACTIVATE, "not being restored"),
+        ([RESTORE, MOVE], ACTIVATE, "is moving"),
+        ([RESTORE, MOVE, c.EndVolumeMove(("data",))], ACTIVATE, "moved to node-2"),
+        ([HOLD], BACKUP, "is held"),
+        (
+            [replace(BACKUP, is_first_in_store=True)],
+            replace(BACKUP, is_first_in_store=True),
+            "in progress",
+        ),
+        ([], c.RequeueBackupJob("data", "j"), "has ended"),
+        ([BACKUP], c.RequeueBackupJob("data", "other"), "has ended"),
+        ([], END_JOB, "no longer in progress"),
+        ([BACKUP], replace(END_JOB, job="other"), "no longer in progress"),
+        ([], c.SetBackupStore(None), "no backup location"),
+    ],
+)
+def test_command_that_does_not_fit_the_volume_is_rejected_and_changes_nothing(
+    machine: FsmDriver, history, command, reason: str
+) -> None:
+    submit_all(machine, *history)
+    before = machine.state
+    assert reason in machine.submit(command)
+    for field in ("volumes", "backups", "allocations"):
+        assert getattr(machine.state, field) == getattr(before, field)
+
+
+@pytest.mark.parametrize("command", [MOVE, ADOPT, ACTIVATE, c.DeleteVolume("data")])
+@pytest.mark.parametrize("mounted", ["data", "other"])
+def test_deploy_blocks_changes_only_to_the_volumes_that_it_mounts(
+    machine: FsmDriver, command, mounted: str
+) -> None:
+    machine.deploy(remove=("db",))
+    submit_all(machine, RESTORE)
+    before = data_volume_record(machine)
+    deploy = machine.start_deploy(make_service(volumes=(replace(DATA_VOLUME, name=mounted),)))
+    assert (deploy in machine.submit(command)) == (mounted == "data")
+    assert (data_volume_record(machine) == before) == (mounted == "data")
+
+
+def test_deploy_that_leaves_a_service_unchanged_does_not_block_its_move(machine: FsmDriver) -> None:
+    deploy_id = machine.start_deploy(machine.state.live_spec("db"))
+    deploy = machine.state.deploys[deploy_id]
+    deploy = replace(deploy, changes=(replace(deploy.changes[0], action="unchanged"),))
+    machine.state = replace(machine.state, deploys={deploy_id: deploy})
+    submit_all(machine, MOVE)
+
+
+@pytest.mark.parametrize("command", [MOVE, ADOPT, HOLD, LOSE])
+def test_volume_change_stops_only_the_containers_that_are_in_its_way(
+    machine: FsmDriver, command
+) -> None:
+    machine.deploy(make_service("web", volumes=(replace(DATA_VOLUME, name="other"),)))
+    task = TaskSpec(name="job", image="job:1", volumes=(DATA_VOLUME,))
+    key = spec_hash(task)
+    submit_all(
+        machine,
+        c.StoreSpec(key, 0, 1, encode_canonical_spec(task), kind="task"),
+        c.StartRun(run="job-1", name="job", spec_hash=key, digest="d", node="node-1"),
+        command,
+    )
+    statuses = {alloc.service: alloc.status for alloc in machine.state.allocations.values()}
+    assert statuses == {"web": "healthy", "db": "healthy" if command is LOSE else "stopping"}
+    assert (machine.state.runs["job-1"].status == "stopping") == (command is MOVE)
+
+
+FAIL_JOB = replace(END_JOB, error="failed")
+REQUEST = c.RequestVolumeRestores(names=("typo", "data"), id="r", by="")
+
+
+@pytest.mark.parametrize(
+    ("history", "status", "copies"),
+    [
+        ([LOSE, HOLD], "requested", "lost"),
+        ([HOLD, LOSE], None, "lost"),
+        ([RESTORE, LOSE], None, "lost"),
+        ([BACKUP, HOLD, LOSE], None, "lost"),
+        ([BACKUP, HOLD, FAIL_JOB], "requested", "lost"),
+        ([HOLD, RESTORE, HOLD], "requested", "lost"),
+        ([HOLD, RESTORE, END_JOB], "requested", "lost"),
+        ([HOLD, RESTORE, FAIL_JOB], "failed", "lost partial"),
+        ([HOLD, RESTORE, FAIL_JOB, REQUEST], "requested", "lost partial"),
+        ([HOLD, RESTORE, replace(FAIL_JOB, no_backup=True)], "empty", "lost"),
+        ([HOLD, RESTORE, REMOVE_NODE[0], FAIL_JOB], "requested", "lost partial"),
+        ([HOLD, RESTORE, *REMOVE_NODE, FAIL_JOB], "requested", "lost partial"),
+        (
+            [
+                replace(LOSE, recovery=VolumeRecovery(status="held")),
+                RESTORE,
+                *REMOVE_NODE,
+                FAIL_JOB,
+            ],
+            "failed",
+            "lost partial",
+        ),
+        ([HOLD, RESTORE, ACTIVATE, FAIL_JOB, REQUEST], "restored", "lost"),
+        ([HOLD, RESTORE, ACTIVATE, END_JOB, RESTORE, FAIL_JOB], "restored", "lost partial"),
+        ([REQUEST], None, ""),
+        ([MOVE, c.EndVolumeMove(("data",)), LOSE, *REMOVE_NODE, LOSE], None, "lost"),
+    ],
+)
+def test_history_decides_whether_a_volume_is_held_and_which_copies_it_has(
+    machine: FsmDriver, history, status: str | None, copies: str
+) -> None:
+    submit_all(machine, *history)
+    record = data_volume_record(machine)
+    assert (record.recovery and record.recovery.status) == status
+    assert [copy.reason for copy in record.copies] == copies.split()
+
+
+def test_older_copy_outlives_a_failed_restore_and_the_removal_of_another_copy(
+    machine: FsmDriver,
+) -> None:
+    submit_all(machine, ADOPT, replace(ADOPT, folder="data.newest"))
+    first, second = data_volume_record(machine).copies
+    restore = replace(RESTORE, snapshot=second.folder)
+    submit_all(machine, restore, FAIL_JOB, c.RecordVolumeCopyRemoved("data", first.folder))
+    assert data_volume_record(machine).copies == (second,)
+    submit_all(machine, restore, ACTIVATE)
+    assert [copy.folder for copy in data_volume_record(machine).copies] == ["data.newest"]
+
+
+def test_restore_never_reuses_a_directory_that_is_being_deleted(machine: FsmDriver) -> None:
+    directory = data_volume_record(machine).folder
+    machine.deploy(remove=("db",))
+    submit_all(machine, c.DeleteVolume("data"), replace(RESTORE, snapshot=directory))
+    assert machine.state.backups["data"].job.folder != directory
+
+
+@pytest.mark.parametrize(
+    ("node_format", "read_only", "preview", "first_start"),
+    [(11, False, "pr", ""), (12, False, "", "pending"), (12, True, "", "")],
+)
+def test_service_takes_over_the_record_of_a_previews_volume_only_if_all_nodes_can(
+    node_format: int, read_only: bool, preview: str, first_start: str
+) -> None:
+    machine = make_cluster(nodes=1)
+    nodes = {"node-1": replace(machine.state.nodes["node-1"], format=node_format)}
+    volumes = {"data": VolumeRecord(name="data", preview="pr")}
+    machine.state = replace(machine.state, nodes=nodes, volumes=volumes)
+    spec = make_service(volumes=(replace(DATA_VOLUME, read_only=read_only),))
+    machine.schedule_allocs(machine.start_deploy(spec))
+    record = data_volume_record(machine)
+    assert (record.preview, record.first_start) == (preview, first_start)

@@ -97,3 +97,12 @@ def test_directory_is_remote_only_on_a_network_file_system(
     )
     assert is_remote_store(str(tmp_path), mountinfo) == is_remote
     assert is_remote_store("s3:https://s3.example.com/backups", mountinfo)
+
+
+@pytest.mark.parametrize("line", ["test-2", ""])
+def test_too_many_first_passes_expire_although_no_backup_does(line: str) -> None:
+    names = set(map(str, range(lineage.MAX_FIRST_PASS_SNAPSHOTS + 1)))
+    snapshots = [snapshot(name, 2, line, kind="mill-warm") for name in names]
+    snapshots += [snapshot("theirs", 1, "prod-1", kind="mill-warm"), snapshot("own", 0, "test-2")]
+    assert lineage.find_expired_snapshots(snapshots, "test-2", 1) == names
+    assert lineage.find_expired_snapshots(snapshots[1:], "test-2", 1) == set()

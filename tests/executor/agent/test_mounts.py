@@ -7,7 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.volumes import VolumeBusyError, VolumeMissingError, VolumeMounts
+from reconciler.executor.agent.volumes import (
+    VolumeBusyError,
+    VolumeMissingError,
+    VolumeMounts,
+    ephemeral_volume_mount_paths,
+)
 from reconciler.executor.rpc.messages import ContainerMount
 
 EXCLUSIVE_MOUNT = ContainerMount(name="data", path="/data", folder="data.1")
@@ -78,3 +83,12 @@ async def test_missing_volume_data_is_an_error_and_not_recreated(mounts: VolumeM
     missing = ContainerMount(name="data", path="/data", folder="data.2")
     with pytest.raises(VolumeMissingError, match=r"directory .*data\.2 not found"):
         await mounts.reserve_for_container("db-1", (missing,))
+
+
+async def test_scratch_mount_is_neither_reserved_nor_bound_to_the_volumes_directory(
+    mounts: VolumeMounts,
+) -> None:
+    both = (EXCLUSIVE_MOUNT, ContainerMount(name="tmp", path="/scratch", folder=""))
+    assert await mounts.reserve_for_container("db-1", both) == "data.1"
+    assert [Path(bind.source).name for bind in mounts.build_bind_mounts(both)] == ["data.1"]
+    assert ephemeral_volume_mount_paths(both) == ("/scratch",)

@@ -7,9 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.errors import NotFound
+from reconciler.errors import NotFound, Unprocessable
 from reconciler.executor.agent.volumes import (
     ORPHAN_RETENTION_MS,
+    AdoptOrphanedVolumeRequest,
     OrphanedVolumes,
     select_orphans_to_delete,
 )
@@ -166,3 +167,53 @@ async def test_replaced_volume_copy_is_deleted_by_directory_name(tmp_path: Path)
         )
         after = w.ledger.state.volumes["data"]
         assert (after.folder, after.copies) == (current.folder, ())
+
+
+async def test_orphan_is_reported_until_it_expires_and_is_adopted_only_once(tmp_path: Path) -> None:
+    async def measure(_directory: Path) -> int:
+        return 1
+
+    changes = []
+    orphans = OrphanedVolumes(
+        tmp_path / "orphans", tmp_path / "volumes", measure, lambda: changes.append(1)
+    )
+    await orphans.rescan_and_prune()
+    for name, age_ms in (("new", 0), ("empty", 0), ("old", 2 * ORPHAN_RETENTION_MS)):
+        metadata = OrphanedVolumeMetadata("db", "/data", RealClock().wall_ms() - age_ms)
+        write_private_file(orphans.directory / name / METADATA_FILE, msgspec.json.encode(metadata))
+    for name in ("new", "old", "unknown"):
+        (orphans.directory / name / DATA_DIR).mkdir(parents=True)
+    for into in ("data.1", "data.2"):
+        request = AdoptOrphanedVolumeRequest(term=1, id="new", into=into)
+        assert (await orphans.convert_to_named_volume(request)).folder == "data.1"
+        await orphans.rescan_and_prune()
+        assert [(report.id, report.kept) for report in orphans.reports] == [("new", "data.1")]
+    assert len(changes) == 1
+    with pytest.raises(NotFound, match="no longer exists"):
+        await orphans.convert_to_named_volume(
+            AdoptOrphanedVolumeRequest(term=1, id="old", into="a")
+        )
+
+
+async def test_services_latest_orphan_does_not_replace_a_volume_at_another_path(
+    tmp_path: Path,
+) -> None:
+    async with world(tmp_path, 1) as w:
+        logs = Volume(name="logs", path="/logs", size_bytes=GIB)
+        await w.has_ended(await w.deploy(service("db", volumes=(logs,))))
+        before, operations = w.ledger.state.volumes["logs"], VolumeOperations(w.ledger, w.volumes)
+        for name in ("db.2", "db.1"):
+            await create_orphan(w, "node-1", name)
+            w.clock.step_ms += 10
+        await wait_until(lambda: len(operations.list_orphaned_data()) == 2)
+        with pytest.raises(NotFound, match="orphaned data web not found"):
+            await operations.adopt_orphaned_data("web", "")
+        with pytest.raises(Unprocessable, match="invalid volume name"):
+            await operations.adopt_orphaned_data("db", "My Data")
+        orphan, name, _ = await operations.adopt_orphaned_data("db", "")
+        assert (orphan.id, name, w.ledger.state.volumes["logs"]) == ("db.1", "db", before)
+        await operations.delete("db")
+        assert [orphan.id for _, orphan in operations.list_orphaned_data()] == ["db.2"]
+        await w.nodes["node-1"].down()
+        await wait_until(lambda: not operations.list_orphaned_data())
+        assert w.volumes.free_bytes_by_node() == {}

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.restore_rules import evaluate_rival_alarms
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
@@ -564,3 +564,67 @@ async def test_restore_of_all_volumes_gives_each_volume_of_a_node_its_own_data(
     assert last.phase == "done"
     for name, record in cluster.ledger.state.volumes.items():
         assert (node.volumes / record.folder / "rows").read_text().startswith(f"rows of {name}")
+
+
+async def test_store_that_cannot_be_opened_does_not_replace_the_current_one(
+    backup_harness: BackupHarness, tmp_path: Path
+) -> None:
+    backup_harness.start_leader()
+    await backup_harness.stop_leader()
+    ledger, before = backup_harness.cluster.ledger, backup_harness.cluster.ledger.state.store
+    init_repository(tmp_path / "taken/cluster", "somebody else's password")
+    (tmp_path / "file").touch()
+    for name, password, hint in (
+        ("taken", "", "--password-file"),
+        ("taken", "a wrong password", "check the password"),
+        ("file", "", ""),
+    ):
+        with pytest.raises(MillError) as caught:
+            await backup_harness.operations.set_backup_location(
+                str(tmp_path / name), None, password
+            )
+        assert (caught.value.problem_type == "store-taken") == (name == "taken")
+        assert not hint or hint in caught.value.hint
+        assert ledger.state.store == before
+
+
+async def test_restore_of_all_volumes_does_not_use_another_clusters_backup(
+    backup_harness: BackupHarness,
+) -> None:
+    cluster, node = backup_harness.cluster, backup_harness.node
+    volume = Volume(name="db", path="/data", size_bytes=1_000_000)
+    await cluster.has_ended(
+        await cluster.deploy(slow_start_service("db", volumes=(volume,), strategy="recreate"))
+    )
+    backup_harness.start_leader()
+    await backup_harness.stop_leader()
+    recovery = RecoveryOperations(backup_harness.operations)
+    with pytest.raises(MillError, match="nothing to restore"):
+        await recovery.restore_all("", "")
+    await node.back_up("theirs", line="other-1", dumps=True)
+    refused, last = await collect_steps(await recovery.restore_all("", ""))
+    assert "only another cluster's backups" in refused.reason
+    assert (last.phase, last.reason, cluster.ledger.state.backups) == ("failed", "db", {})
+    await node.back_up("own", line="test-1", dumps=True, anew=True)
+    await recovery.restore_all("", "")
+    assert cluster.ledger.state.backups["db"].job.kind == "restore"
+
+
+@pytest.mark.parametrize("backup_harness", [3], indirect=True)
+async def test_first_store_warns_about_running_nodes_that_cannot_use_it(
+    backup_harness: BackupHarness,
+) -> None:
+    backup_harness.start_leader()
+    await backup_harness.stop_leader()
+    await backup_harness.cluster.unlead()
+    operations, ledger = backup_harness.operations, backup_harness.cluster.ledger
+    await ledger.propose_command(c.SetNodeStatus("node-3", "down"))
+    await operations.unset_backup_location()
+    for password in (backup_node.PASSWORD_TEXT, ""):
+        _, warnings = await operations.set_backup_location(
+            backup_harness.node.location, None, password
+        )
+        assert [text.split()[0] for text in warnings if "cannot use" in text] == ["node-2"]
+        assert "is on the disk of node-1" in warnings[-1]
+        assert not any("backups will fail" in text for text in warnings)
+        assert not ledger.state.store.returned_ms, "the cluster has had no other store"

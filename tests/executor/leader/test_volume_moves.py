@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.agent.container_runtime_interface import ContainerNotRemovedError
@@ -28,10 +29,11 @@ from reconciler.executor.requests import VolumeMoveProgress
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import VolumeRecord
+from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
 from tests.executor.drain_helpers import drain_node, fail_probes, service
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, world
+from tests.support.wait import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -405,3 +407,85 @@ async def test_volume_moves_off_a_disk_on_which_its_container_cannot_be_removed(
         runtime.mounts.release_for_container(alloc)  # as the real runtime does before that error
         assert (await move_volume(w))[-1].phase == "done"
         assert (volume_record(w).node, read_rows(w)[0]) == ("node-2", alloc)
+
+
+async def test_volume_on_a_running_node_is_lost_only_if_its_directory_is_missing(
+    tmp_path: Path,
+) -> None:
+    async with world(tmp_path, 2) as w:
+        await deploy_db(w)
+        operations = VolumeOperations(w.ledger, w.volumes)
+        with pytest.raises(MillError, match=r"typo.* not found"):
+            await operations.mark_data_as_lost("typo")
+        with pytest.raises(MillError, match="node typo not found"):
+            await move_volume(w, "typo")
+        assert [step.phase for step in await move_volume(w, "node-1")] == ["done"]
+        await wait_until(lambda: w.volumes.reported_volume_directories("node-1"))
+        with pytest.raises(MillError, match="is not lost"):
+            await operations.mark_data_as_lost("data")
+        volume_dir(w).rename(tmp_path / "elsewhere")
+        with pytest.raises(Conflict, match="cannot move data to node-2"):
+            await move_volume(w, "node-2")
+        w.nodes["node-1"].server.send_heartbeat()
+        await wait_until(lambda: operations.is_data_missing("data"))
+        await operations.mark_data_as_lost("data")
+        assert not volume_record(w).has_data
+
+
+async def test_leader_prunes_no_copy_that_may_be_the_last_one(tmp_path: Path) -> None:
+    def make_copy(node: str, reason: str) -> InactiveVolumeCopy:
+        return InactiveVolumeCopy(node=node, folder=f"{node}.{reason}", reason=reason, since_ms=0)
+
+    kept = (make_copy("node-1", "moved"), make_copy("node-1", "lost"), make_copy("removed", "lost"))
+    pruned = (
+        make_copy("node-1", "replaced"),
+        make_copy("removed", "deleted"),
+        make_copy("node-1", "deleted"),
+    )
+    directories = [tmp_path / "node-1.volumes" / copy.folder for copy in (*kept[:2], pruned[-1])]
+    for directory in directories:
+        directory.mkdir(parents=True)
+    async with world(tmp_path, 1) as w:
+        await wait_until(lambda: w.volumes.reported_volume_directories("node-1"))
+        record = VolumeRecord(name="data", node="node-1", folder="missing.1", copies=kept + pruned)
+        w.replica.machine.state = replace(w.ledger.state, volumes={"data": record})
+        await w.ledger.propose_command(c.SetSecret("a", b"n", b"s"))  # wake the loop
+        await w.until(lambda s: pruned[-1] not in s.volumes["data"].copies)
+        operations = VolumeOperations(w.ledger, w.volumes)
+        with pytest.raises(MillError, match="removed is not a node"):
+            await operations.delete("removed.lost")
+        assert volume_record(w).copies == kept
+        assert [directory.exists() for directory in directories] == [True, True, False]
+        assert not operations.is_data_missing("data"), "no container has written to it yet"
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+async def test_move_to_an_unreachable_node_times_out_unless_there_is_nothing_to_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_data: bool
+) -> None:
+    monkeypatch.setattr(volumes_service, "UNREACHABLE_TIMEOUT_S", -1.0)
+    async with world(tmp_path, 2) as w:
+        await w.nodes["node-2"].down()
+        record = VolumeRecord(name="data", node="node-1", folder="data.1", has_data=has_data)
+        w.replica.machine.state = replace(w.ledger.state, volumes={"data": record})
+        await w.ledger.propose_command(c.MoveVolumes(("data",), "node-2"))
+        *_, last = await move_volume(w)  # follows the running move
+        assert (last.phase, last.node) == (("failed", "node-1") if has_data else ("done", "node-2"))
+        assert "went down" not in last.reason
+
+
+async def test_drain_leaves_a_volume_in_place_if_no_node_can_accept_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes_service, "POLL_INTERVAL_S", 0.01)
+    async with world(tmp_path, 2) as w:
+        await w.nodes["node-1"].down()
+        await wait_until(lambda: "node-1" not in w.volumes.free_bytes_by_node())
+        await w.ledger.propose_command(
+            c.AdoptOrphanedVolume(name="data", node="node-2", folder="data.1")
+        )
+        await w.ledger.propose_command(c.DrainNode("node-2"))
+        await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert (volume_record(w).node, volume_record(w).move) == ("node-2", None)
+        await w.ledger.propose_command(c.DeleteVolume("data"))
+        await wait_until(lambda: not w.volumes.blocked_reasons)

@@ -1,0 +1,165 @@
+"""A node frees only as much of its disk as it must. containerd and the free space are fakes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.errors import Unavailable
+from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.builds.builder import ImageBuilder
+from reconciler.executor.containerd import grpc_methods
+from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.containerd.generated import images_pb2
+from reconciler.executor.containerd.pull import _CHAIN_LABEL, _IMAGE_LABEL
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
+from reconciler.executor.storage.disk_usage import MAX_DISK_RESERVE_BYTES
+from reconciler.executor.storage.image_pruning import PruneNodeImagesRequest
+from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.executor.storage.image_store import _RECORD_PREFIX, PushedImageStore
+from reconciler.fsm import commands as c
+from reconciler.net.netns import NodeNetworkLayout
+from reconciler.node import disk_cleanup
+from tests.fsm.machine import make_cluster, make_service
+from tests.support.fake_replica import memory_ledger
+from tests.support.wait import wait_until
+
+AMPLE_BYTES, LOW_BYTES = MAX_DISK_RESERVE_BYTES, MAX_DISK_RESERVE_BYTES - 1
+ENDED = [f"web-{number:02}" for number in range(disk_cleanup.MIN_RETAINED_LOGS + 2)]
+
+
+class FakeContainerd(ContainerdClient):
+    """Lists the `unpacked` digests, and records the digests of deleted images."""
+
+    def __init__(self, directory: Path, *unpacked: str) -> None:
+        super().__init__(directory / "containerd.sock", "test", runc_root=directory)
+        self.unpacked, self.deleted = unpacked, set()
+
+    async def call(self, method, request, **_):
+        if method is grpc_methods.IMAGE_LIST:
+            labels = {_CHAIN_LABEL: "chain", _IMAGE_LABEL: "web"}
+            images = [{"name": f"web@{digest}", "labels": labels} for digest in self.unpacked]
+            return images_pb2.ListImagesResponse(images=images)
+        if method is grpc_methods.IMAGE_DELETE:
+            self.deleted.add(request.name.removeprefix(_RECORD_PREFIX).rpartition("@")[2])
+        return images_pb2.GetImageResponse()
+
+
+class Node:
+    """A node with a build cache and three images: a running, a replaced and a newly pulled one."""
+
+    def __init__(self, directory: Path) -> None:
+        machine = make_cluster(nodes=1)
+        machine.deploy(make_service())
+        (self.running,) = machine.state.allocations.values()
+        old = replace(self.running, status="stopped", live=False, digest="replaced", ended_ms=1)
+        allocations = machine.state.allocations | {name: replace(old, id=name) for name in ENDED}
+        self.ledger, replica = memory_ledger()
+        replica.machine.state = replace(machine.state, allocations=allocations, nodes={}, index=0)
+        self.containerd = FakeContainerd(directory, self.running.digest, "replaced", "pulled")
+        store = PushedImageStore(self.containerd, DiskSpaceGuard("node-1", directory))
+        images = ClusterImageRegistry("node-1", store, self.ledger, None)
+        builder = ImageBuilder(
+            images, None, NodeNetworkLayout("t", "node-1", 1), directory, "/t", b""
+        )
+        self.cache = builder.sandbox.disk.file
+        self.cache.write_bytes(os.urandom(10_000))
+        (directory / "logs").mkdir()
+        self.logs = LogStore(directory / "logs")
+        self.free_bytes, self.is_current, self.passes = AMPLE_BYTES, True, 0
+        self.bytes_per_log = 0
+        self.cleanup = disk_cleanup.DiskCleanup(images, self.logs, builder, self._begin_pass)
+
+    def _begin_pass(self) -> bool:
+        self.passes += 1
+        return self.is_current
+
+    def measure_disk(self, _path: Path) -> SimpleNamespace:
+        free = self.free_bytes - self.bytes_per_log * len(self.logs.list_allocs())
+        return SimpleNamespace(
+            total=2 * AMPLE_BYTES, free=free + (0 if self.cache.exists() else 10**6)
+        )
+
+    async def run_cleanup(self) -> None:
+        self.passes = 0
+        async with asyncio.TaskGroup() as group:
+            loop = group.create_task(self.cleanup.run())
+            await wait_until(lambda: self.passes > 1)
+            loop.cancel()
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    node = Node(tmp_path)
+    monkeypatch.setattr(disk_cleanup, "POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(disk_cleanup, "CATCH_UP_TIMEOUT_S", 0.005)
+    monkeypatch.setattr(shutil, "disk_usage", node.measure_disk)
+    yield node
+    await node.logs.stop()
+    await node.containerd.close()
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "is_current", "deleted", "keeps_cache"),
+    [
+        (AMPLE_BYTES, True, set(), True),
+        (LOW_BYTES, True, {"replaced"}, True),
+        (10**6, True, {"replaced"}, True),
+        (0, True, {"replaced"}, False),
+        (0, False, set(), True),
+    ],
+)
+async def test_node_that_follows_a_leader_deletes_more_as_its_disk_fills(
+    node: Node, free_bytes: int, is_current: bool, deleted: set[str], keeps_cache: bool
+) -> None:
+    node.free_bytes, node.is_current = free_bytes, is_current
+    await node.run_cleanup()
+    assert (node.containerd.deleted, node.cache.exists()) == (deleted, keeps_cache)
+
+
+@pytest.mark.parametrize("build_cache", [False, True])
+async def test_prune_removes_all_unused_images_unless_the_node_is_behind(
+    node: Node, build_cache: bool
+) -> None:
+    with pytest.raises(Unavailable, match="has not caught up"):
+        await node.cleanup.prune(PruneNodeImagesRequest(index=1))
+    assert not node.containerd.deleted
+    response = await node.cleanup.prune(PruneNodeImagesRequest(index=0, build_cache=build_cache))
+    assert (response.unpacked, node.containerd.deleted) == (2, {"replaced", "pulled"})
+    assert node.cache.exists() != build_cache
+
+
+async def test_removed_image_is_deleted_unless_it_was_pushed_again(node: Node) -> None:
+    pushes = [
+        c.PushImage(repository="web", tag="", digest=digest, size_bytes=1, nodes=("node-1",))
+        for digest in ("removed", "back")
+    ]
+    node.is_current = False
+    for command in (*pushes, *(c.UnnameImage("web", push.digest) for push in pushes), pushes[1]):
+        await node.ledger.propose_command(command)
+        await node.run_cleanup()
+    node.is_current = True
+    await node.run_cleanup()
+    assert node.containerd.deleted == {"removed"}
+
+
+async def test_full_disk_loses_only_the_oldest_logs_of_ended_containers(
+    node: Node, tmp_path: Path
+) -> None:
+    names = {*ENDED, node.running.id, "unknown"}
+    for name in names:
+        (tmp_path / "logs" / name).mkdir()
+        (tmp_path / "logs" / name / "current").touch()
+    await node.logs.ensure_log_writer_running()
+    node.free_bytes, node.bytes_per_log = len(names) * AMPLE_BYTES, AMPLE_BYTES
+    await node.run_cleanup()
+    assert names - set(node.logs.list_allocs()) == {ENDED[0]}
+    node.free_bytes = node.bytes_per_log = 0
+    await node.run_cleanup()
+    assert names - set(node.logs.list_allocs()) == set(ENDED[:2])
