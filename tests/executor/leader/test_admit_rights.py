@@ -1,17 +1,37 @@
-"""Admission: who may deploy containers with access to the host."""
+"""Admission: the rights that a deploy needs for host access, images, routes and secrets."""
 
 from __future__ import annotations
+
+import re
 
 import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
+from reconciler.executor.leader.admission.change_requests import (
+    RollbackRequest,
+    SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
+from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FORMAT
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.node_versions import OutdatedNodeError
-from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.fsm.state_records import DeployTrigger, Preview, Source
+from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
-from tests.executor.admission_harness import AdmissionHarness
+from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
+from tests.executor.leader.test_admit_builds import record_push
+from tests.executor.leader.test_declared_secrets import (
+    FILES,
+    FIRST,
+    FROM_FILE,
+    ROLLBACK,
+    SECOND,
+    USES_KEY,
+    WEB,
+    SourceUnderTest,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -117,3 +137,211 @@ async def test_alarm_deploys_by_itself_and_is_denied_to_service_scoped_token(
     assert not (await harness.admit(text)).start.alarms
     (removed,) = (await harness.admit("", prune=True)).start.alarms
     assert (removed.alarm, removed.action) == ("team", "remove")
+
+
+LOGIN = 'registry_auth = "login"'
+OTHER_IMAGE = PINNED.replace("1" * 64, "2" * 64)
+
+
+def make_volume(backup: str) -> str:
+    return f'volume "data" {{ path = "/data"; size = "1G"; backup {{ {backup} }} }}'
+
+
+async def read_problems(harness: AdmissionHarness, text: str, **fields: object) -> str:
+    """Return the problems of a manifest, or "" if it is admitted."""
+    request = DeployRequest(files={"app.mill": text.encode(), "./": b"f1"}, **fields)
+    try:
+        await harness.admission.admit(harness.cluster.state, request)
+    except InvalidManifestError as error:
+        return "\n".join(f"{problem.message}: {problem.hint}" for problem in error.problems)
+    return ""
+
+
+async def test_restore_command_beside_dump_waits_for_older_nodes(harness: AdmissionHarness) -> None:
+    state = harness.cluster.state
+    old = replace(state.nodes["node-2"], format=EXACT_RESTORE_FORMAT - 1)
+    harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old})
+    backup = 'to = "/srv/backups"; dump = "postgres"'
+    await harness.admit(service_manifest(extra=make_volume(backup)), privileged=True)
+    text = service_manifest(extra=make_volume(f'{backup}; restore_command = ["psql"]'))
+    with pytest.raises(OutdatedNodeError, match="`restore_command` beside `dump`"):
+        await harness.admit(text, privileged=True)
+
+
+async def test_only_an_unlimited_source_sends_a_login_to_a_new_registry(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("login", "user:password")
+    for name, services in (("shop", ()), ("shop-fix", ()), ("team", ("web",))):
+        harness.cluster.submit(c.PutSource(Source(name=name, url=f"/{name}", services=services)))
+    preview = PreviewNamespace(
+        name="shop-fix",
+        parent_source="shop",
+        slug="fix",
+        ref="fix",
+        domain="p.test",
+        secrets=("login",),
+    )
+    text = service_manifest(extra=LOGIN)
+    assert not await read_problems(harness, text, owner="shop")
+    for fields in ({"owner": "team"}, {"owner": "shop-fix", "preview": preview}):
+        assert "an admin must approve it" in await read_problems(harness, text, **fields)
+
+
+async def test_login_needs_approval_for_a_build_but_not_for_a_cluster_image(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("login", "user:password")
+    digest = PINNED.partition("@")[2]
+    record_push(harness, "web", "v1", digest)
+    record_push(harness, "mill.folder/f1", "", OTHER_IMAGE.partition("@")[2])
+    await harness.deploy(service_manifest("web", f"images.mill/web@{digest}", LOGIN))
+    assert harness.cluster.state.secrets["login"].registries == ()
+    harness.set_secret("base", "user:password")
+    build = 'service "app" { build { }; registry_auth = "base" }'
+    assert "to the registries of base images" in await read_problems(harness, build)
+    harness.cluster.submit(c.BindSecretToRegistries("base", ("r.test",)))
+    assert not await read_problems(harness, build)
+
+
+async def test_limited_token_uses_an_unreadable_secret_only_as_before(
+    harness: AdmissionHarness,
+) -> None:
+    for name in ("login", "store", "data"):
+        harness.set_secret(name, "user:password")
+    volume = make_volume('to = "s3:https://s.test/a"; secret = "store"')
+    text = service_manifest(extra=f"{LOGIN}\n{volume}")
+    await harness.deploy(text, privileged=True)
+    await harness.admit(text.replace(PINNED, OTHER_IMAGE), allowed_services=("web",))
+    for old, new, secret in (
+        ("/x@", "/y@", "login"),
+        ("s.test/a", "s.test/b", "store"),
+        (LOGIN, 'env { A = "${secret(login)}" }', "login"),
+        (LOGIN, 'env { A = "${secret(data)}" }', "data"),
+    ):
+        problems = await read_problems(harness, text.replace(old, new), allowed_services=("web",))
+        assert f"not allowed to use the secret {secret}" in problems
+
+
+async def test_limited_token_adds_only_routes_that_its_services_serve(
+    harness: AdmissionHarness,
+) -> None:
+    def routes(*addresses: str) -> str:
+        parts = (address.partition("/") for address in addresses)
+        return "\n".join(f'route "{host}" {{ path = "/{path}" }}' for host, _, path in parts)
+
+    own = routes("a.test", "*.b.test/app", "*.test/long")
+    await harness.deploy(
+        service_manifest(extra=own) + service_manifest("bank", extra=routes("*.test/api", "c.test"))
+    )
+    for address, is_allowed in (
+        ("a.test/api/v1", True),
+        ("x.b.test/app", True),
+        ("x.b.test/apple", False),
+        ("c.test/long/er", False),
+        ("xa.test", False),
+    ):
+        text = service_manifest(extra=f"{own}\n{routes(address)}")
+        problems = await read_problems(harness, text, allowed_services=("web",))
+        assert (not problems) if is_allowed else (f"the host {address}" in problems), address
+
+
+async def test_limited_source_shares_hosts_and_listed_secrets_but_nothing_else(
+    harness: AdmissionHarness,
+) -> None:
+    for name in ("login", "api.key"):
+        harness.set_secret(name, "user:password")
+    digest = "sha256:" + "3" * 64
+    record_push(harness, "bank/api", "v1", digest)
+    private = OTHER_IMAGE.replace("/x@", "/bank@")
+    bank = service_manifest("bank", private, f'{LOGIN}\n{USES_KEY}\nroute "a.test" {{ }}')
+    await harness.deploy(bank, privileged=True)
+    staging = SourceUnderTest(
+        harness, "staging", environment="staging", services=("web*",), shared_secrets=("*",)
+    )
+    await staging.admit(WEB)
+    shop = SourceUnderTest(harness, services=("web",))
+    await shop.admit(service_manifest(extra='route "a.test" { path = "/web" }'))
+    for image in (
+        private,
+        "images.mill/bank:v2",
+        f"images.mill/bank@{digest}",
+        f"images.mill/web@{digest}",
+        f"{harness.host}/any@{digest}",
+    ):
+        with pytest.raises(InvalidManifestError, match="which belongs to bank"):
+            await staging.admit(service_manifest(image=image))
+    record_push(harness, "web", "v1", digest)
+    await harness.deploy(service_manifest("borrower", f"images.mill/web@{digest}"))
+    await shop.admit(service_manifest(image=f"images.mill/web@{digest}"))
+    with pytest.raises(InvalidManifestError, match="outside the scope of this token or source"):
+        await shop.admit('alarm "ops" { slack = "api.key" }')
+
+
+@pytest.mark.parametrize(
+    ("text", "user"),
+    [
+        ('alarm "ops" { slack = "NAME" }', "alarm ops"),
+        ('log_export "out" { url = "https://logs.test"; auth = "NAME" }', "log export out"),
+        (service_manifest("bank", extra='env { A = "${secret(NAME)}" }'), "bank"),
+    ],
+    ids=["alarm", "log export", "service"],
+)
+async def test_limited_token_rolls_back_only_a_secret_without_outside_users(
+    harness: AdmissionHarness, text: str, user: str
+) -> None:
+    shop = SourceUnderTest(harness)
+    for value in (FIRST, SECOND):
+        await shop.push(FROM_FILE + WEB, FILES[value])
+    harness.set_secret("other", "value")
+    await harness.deploy(text.replace("NAME", "other"), privileged=True)
+    await SourceUnderTest(harness, "shop-fix").push(service_manifest("web-fix", extra=USES_KEY))
+    previews = {"shop-fix": Preview(parent_source="shop", ref="fix", slug="fix")}
+    harness.cluster.state = replace(harness.cluster.state, preview_sources=previews)
+    request = SourceRollbackRequest("shop", "", ROLLBACK, allowed_services=("web",))
+    assert (await harness.admission.admit(harness.cluster.state, request)).start.secrets
+    await harness.deploy(text.replace("NAME", "api.key"), privileged=True)
+    with pytest.raises(OutsideTokenScopeError, match=f"which {user} uses too"):
+        await harness.admission.admit(harness.cluster.state, request)
+
+
+async def test_limited_token_needs_an_admin_only_for_a_private_image_of_others(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("login", "user:password")
+    scope, renamed = ("web",), PINNED.replace("/x@", "/y@")
+    await harness.deploy(service_manifest("bank"))
+    await harness.deploy(service_manifest(), allowed_services=scope)
+    await harness.deploy(service_manifest(image=OTHER_IMAGE.replace("/x@", "/web@")))
+    await harness.deploy(service_manifest("bank", extra=LOGIN), privileged=True)
+    for image in (OTHER_IMAGE, renamed):
+        with pytest.raises(ManifestForbiddenError, match="not allowed to use the image"):
+            await harness.admit(service_manifest(image=image), allowed_services=scope)
+    rollback = RollbackRequest("web", None, ROLLBACK, allowed_services=scope)
+    assert (await harness.admission.admit(harness.cluster.state, rollback)).start.changes
+
+
+async def test_refusal_names_its_object_and_the_fix(harness: AdmissionHarness) -> None:
+    SourceUnderTest(harness, services=("web",), hosts=("a.test",))
+    for name in ("git.shop.webhook", "api.key", "other"):
+        harness.set_secret(name, "value")
+    shop, project = {"owner": "shop"}, {"allowed_project": "a"}
+    for text, fields, pattern in (
+        (service_manifest("api"), shop, "deploy service api"),
+        (f'task "job" {{ image = "{PINNED}" }}', shop, "deploy task job"),
+        (service_manifest(extra='route "b.test" { }'), shop, "allowed hosts: a.test$"),
+        (service_manifest(extra='listen "tcp" { port = 2222 }'), shop, "or add tcp:2222"),
+        ('alarm "ops" { slack = "new" }', {}, "not found: set it first"),
+        ('alarm "ops" { slack = "git.shop.webhook" }', {}, "alarm: create a secret"),
+        (service_manifest(), project, "has no project"),
+        ('project = "b"\n' + service_manifest(), project, "is in project b"),
+    ):
+        assert re.search(pattern, await read_problems(harness, text, **fields)), pattern
+    text = service_manifest(extra=f'{USES_KEY}\nfile "/a" {{ content = "${{secret(other)}}" }}')
+    with pytest.raises(ManifestForbiddenError) as caught:
+        await harness.admit(text, allowed_services=("web",))
+    assert [problem.line for problem in caught.value.problems] == [5, 6]
+    for names, ending in (("abc", "a, b, c"), ("abcd", "a, b, c and 1 more")):
+        with pytest.raises(OutsideTokenScopeError) as refused:
+            await harness.admit("".join(map(service_manifest, names)), allowed_services=("web",))
+        assert refused.value.what.endswith(ending)
