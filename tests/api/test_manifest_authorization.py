@@ -9,6 +9,7 @@ from typing import Any
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from reconciler.executor.builds.buildkit import BaseImageResolver
 from reconciler.executor.builds.sandbox import BuildError
@@ -19,7 +20,7 @@ from reconciler.executor.leader.admission.authorization import (
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.image_push import ImageCatalog
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, Source, Token
+from reconciler.fsm.state_records import DeployTrigger, Preview, Source, Token
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
@@ -315,6 +316,9 @@ async def test_only_admin_builds_may_send_credentials_to_a_new_registry(
         allowed_registries = base_image_registries_for_secret(state, "ghcr", origin)
         assert (allowed_registries == ()) == anywhere
         assert anywhere or "ghcr.io" in allowed_registries
+    state = replace(state, preview_sources={"ours": Preview(parent_source="a", ref="b", slug="b")})
+    origin = DeployTrigger(kind="git", source="ours")
+    assert base_image_registries_for_secret(state, "ghcr", origin) == ("ghcr.io", "r.test")
 
 
 async def test_unbound_registry_secret_is_unusable_by_callers_who_cannot_read_it(
@@ -346,6 +350,11 @@ async def test_unbound_registry_secret_is_unusable_by_callers_who_cannot_read_it
             origin,
             allowed_registries,
         )
+    await ledger.propose_command(c.BindSecretToRegistries("old", ("r.test",)))
+    assert base_image_registries_for_secret(ledger.state, "old", DeployTrigger(token="ci")) == (
+        "r.test",
+    )
+    assert base_image_registries_for_secret(ledger.state, "", DeployTrigger(token=bound)) == ()
 
 
 async def test_scoped_token_cannot_build_from_an_image_of_another_service(

@@ -10,23 +10,37 @@ from typing import Any
 
 import httpx
 import pytest
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
+from reconciler.api.calls import sources
 from reconciler.api.calls.secrets import DeleteSecret
+from reconciler.api.calls.task_runs import StartTaskRun
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.app import CALLS
 from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.auth import PERMISSIONS, required_permission
+from reconciler.api.server.call_permissions import LocalCaller, check_call_permissions
 from reconciler.api.server.endpoint_definitions import Endpoint
+from reconciler.errors import MillError
 from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.executor.storage import git_repository_store as of_git
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    ReleaseGates,
+    ServiceChange,
+    SignInProvider,
+    Source,
+    SourceDeployHold,
+    Token,
+    UiSettings,
+)
 from reconciler.language.spec import encode_canonical_spec, spec_hash
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.versioned_structs import FORMAT
@@ -205,7 +219,8 @@ async def test_every_write_or_sensitive_read_is_audited(cluster: ApiTestCluster)
 async def add_owning_source(cluster: ApiTestCluster, service: str, source: str) -> None:
     """Add a source that owns a running service."""
     ledger = cluster.nodes[0].ledger
-    await ledger.propose_command(c.PutSource(Source(name=source, url=f"file:///{source}")))
+    if source not in ledger.state.sources:
+        await ledger.propose_command(c.PutSource(Source(name=source, url=f"file:///{source}")))
     live = ledger.state.live_revision(service)
     assert live is not None
     change = ServiceChange(
@@ -345,3 +360,105 @@ async def test_exec_websocket_enforces_the_endpoint_permission(cluster: ApiTestC
                 async with client.open_exec_session(alloc, []):
                     pass
         assert rejected.value.status == (401 if credential in INVALID_CREDENTIALS else 403)
+
+
+async def test_source_calls_depend_on_gates_and_refuse_an_unknown_user(
+    cluster: ApiTestCluster,
+) -> None:
+    backend, machine = (
+        cluster.nodes[0].server.api.server_context.backend,
+        cluster.log.nodes["node-1"][0],
+    )
+    token = Token(id="t-1", sha256="", role="deploy", name="release")
+    users = {
+        "admin": replace(token, role="admin", name="ops"),
+        "approver": token,
+        "namesake": replace(token, issuer="sso"),
+        "other": replace(token, name="ci"),
+    }
+    named, protected = ReleaseGates(approvers=("release",)), ReleaseGates(protected=True)
+    both, held = replace(named, protected=True), SourceDeployHold(source="prod")
+    approve, resume = sources.ApproveCommit("prod"), sources.ResumeSource("prod")
+    retry = sources.SyncSource("prod", retry=True)
+    for call, gates, hold, allowed in (
+        (approve, None, None, users),
+        (approve, protected, None, users),
+        (approve, named, None, ["approver"]),
+        (sources.WithdrawApproval("prod"), named, None, ["admin", "approver"]),
+        (sources.SyncSource("prod"), both, None, users),
+        (retry, named, None, users),
+        (retry, both, None, ["admin"]),
+        (resume, both, None, users),
+        (resume, named, held, users),
+        (resume, protected, held, ["admin"]),
+        (resume, both, held, ["admin", "approver"]),
+    ):
+        source = Source(name="prod", url="/srv/prod", gates=gates, hold=hold)
+        machine.state = replace(machine.state, sources={"prod": source})
+        granted = [
+            name for name, user in users.items() if LocalCaller(backend, user).may_make(call)
+        ]
+        assert granted == list(allowed), (call, gates, hold)
+        assert not LocalCaller(backend, None).may_make(call)
+        if allowed != users:
+            with pytest.raises(MillError, match=r"not one of its approvers|needs an admin"):
+                check_call_permissions(LocalCaller(backend, None), type(call), call)
+    source = replace(source, gates=ReleaseGates(approvers=("release", "this user")))
+    machine.state = replace(machine.state, sources={"prod": source})
+    for user, reason in (
+        (users["namesake"], "release is from single sign-on"),
+        (users["other"], "ci is not one of its approvers"),
+        (None, "this user is not one of its approvers"),
+    ):
+        with pytest.raises(MillError, match=reason):
+            check_call_permissions(LocalCaller(backend, user), type(approve), approve)
+
+
+async def test_each_approver_who_cannot_approve_gets_a_warning(cluster: ApiTestCluster) -> None:
+    api, ledger = cluster.client(), cluster.nodes[0].ledger
+    await ledger.propose_command(c.PutSource(Source(name="prod", url="/srv/prod")))
+    for name, body in TOKEN_BODIES.items():
+        await api.post("/v1/tokens", json={"name": name, **body})
+    approvers = [*TOKEN_BODIES, "ops@example.com"]
+    for sign_in, unknown in (
+        (None, {"read", "bound", "ops@example.com"}),
+        (SignInProvider(issuer="sso", client="mill"), {"read", "bound"}),
+    ):
+        await ledger.propose_command(c.ConfigureWebUi(UiSettings(sign_in=sign_in)))
+        response = await api.put("/v1/sources/prod/gates", json={"approvers": approvers})
+        assert {name for name in approvers if f"is named {name};" in response.text} == unknown
+
+
+async def test_limited_token_holds_only_a_source_whose_services_it_all_covers(
+    cluster: ApiTestCluster,
+) -> None:
+    client = cluster.client(token=(await create_tokens(cluster))["bound"])
+    for service, hold, status in (("mine", True, 202), ("yours", True, 403), ("yours", False, 202)):
+        await add_owning_source(cluster, service, source="shop")
+        response = await client.post(
+            "/v1/services/mine/rollback?detach=true", json={"to": 1, "hold": hold}
+        )
+        assert response.status_code == status, response.text
+
+
+async def test_project_token_cannot_cancel_a_deploy_without_services(
+    cluster: ApiTestCluster,
+) -> None:
+    created = await cluster.client().post("/v1/tokens", json={"role": "deploy", "project": "a"})
+    deploy = await cluster.nodes[0].deploys.propose_deploy((), DeployTrigger())
+    client = cluster.client(token=created.json()["token"])
+    response = await client.post(f"/v1/deploys/{deploy}/cancel")
+    assert (response.status_code, "changes none of its services" in response.text) == (403, True)
+
+
+async def test_only_a_run_that_changes_its_program_needs_exec_and_host_access(
+    cluster: ApiTestCluster,
+) -> None:
+    cluster.nodes[0].deploys.privileged.add("yours")
+    await complete_deploy(cluster, "service yours")
+    backend = cluster.nodes[0].server.api.server_context.backend
+    token = Token(id="t-1", sha256="", role="deploy")
+    for user, name in ((token, "yours"), (replace(token, without=("exec",)), "mine")):
+        for command in ((), ("sh",)):
+            call = StartTaskRun(StartTaskRunRequest(task=name, command=command))
+            assert LocalCaller(backend, user).may_make(call) == (not command)

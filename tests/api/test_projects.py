@@ -88,6 +88,7 @@ async def test_project_token_changes_only_its_project(admission_cluster: Admissi
     assert sorted(state.services) == ["web-my-photos", "web-photos"]
     scaled = await api.post("/v1/services/web-photos/scale?detach=true", json={"replicas": 0})
     assert scaled.status_code == 202
+    assert (await api.post(f"/v1/deploys/{scaled.json()['id']}/cancel")).status_code == 202
     (token,) = (token for token in state.tokens.values() if token.project)
     repositories = image_repositories_of_token(state, token)
     assert {"photos", "web-photos"} <= {*repositories}
@@ -108,18 +109,6 @@ async def test_project_token_sets_only_its_secrets(admission_cluster: AdmissionC
     for name, status in (expected | {"key": 403}).items():
         response = await api.put(f"/v1/secrets/{name}", json={"value": "a"})
         assert response.status_code == status, name
-
-
-@pytest.mark.parametrize(
-    "body",
-    [{"role": "admin"}, {"role": "read"}, {"join": True}, {"role": "deploy", "project": ""}],
-)
-async def test_project_limit_is_never_ignored(
-    admission_cluster: AdmissionCluster, body: dict[str, object]
-) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
-    response = await admission_cluster.api.post("/v1/tokens", json={"project": "photos"} | body)
-    assert response.status_code == 422
 
 
 async def test_lists_show_one_project(admission_cluster: AdmissionCluster) -> None:

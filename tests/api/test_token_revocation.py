@@ -108,3 +108,18 @@ async def test_client_reports_token_revocation_that_closed_its_stream(
             async for _ in rows:
                 pass
     assert rejected.value.status == 401
+
+
+async def test_follower_keeps_a_session_only_if_it_learns_of_the_token_in_time(
+    two_nodes: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auth, "TOKEN_RECHECK_INTERVAL_S", 0)
+    backend = two_nodes.nodes[1].server.api.server_context.backend
+    two_nodes.log.lagging.add("node-2")
+    token = (await create_token(two_nodes, expires="1h"))["token"]
+    two_nodes.clock.advance(3_600)  # only a node that knows the token can report its expiry
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        assert "revoked" in await auth.wait_until_token_invalid(backend, None, token)
+        asyncio.get_running_loop().call_soon(two_nodes.log.catch_up, "node-2")
+        monkeypatch.setattr(auth, "MAX_UNKNOWN_TOKEN_CHECKS", 1)
+        assert "expired" in await auth.wait_until_token_invalid(backend, None, token)

@@ -7,10 +7,10 @@ import json
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
-from reconciler.api.server.auth import unknown_token_error
 from reconciler.api.token_formats import derive_root_token, parse_join_token
 from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.fsm import commands as c
@@ -102,9 +102,10 @@ async def test_expired_token_is_401(cluster: ApiTestCluster, api: httpx.AsyncCli
     assert (response.status_code, response.json()["detail"]) == (401, "this token has expired")
 
 
-@pytest.mark.parametrize(
-    ("body", "detail"),
-    [
+async def test_invalid_token_request_is_422(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    for body, detail in (
         ({}, "needs a role"),
         ({"role": "root"}, "invalid request body"),
         ({"role": "read", "x": 1}, "invalid request body"),
@@ -118,14 +119,20 @@ async def test_expired_token_is_401(cluster: ApiTestCluster, api: httpx.AsyncCli
         ({"join": True, "services": ["a"]}, "cannot have a role"),
         ({"join": True, "uses": 0}, "invalid number of uses for the join token: 0"),
         ({"join": True, "uses": 254}, "invalid number of uses"),
-    ],
-)
-async def test_invalid_token_request_is_422(
-    cluster: ApiTestCluster, api: httpx.AsyncClient, body: dict[str, object], detail: str
-) -> None:
-    response = await api.post("/v1/tokens", json=body)
-    assert response.status_code == 422
-    assert detail in response.json()["detail"]
+        ({"join": True, "name": "ci"}, "cannot have a role, services or a name"),
+        ({"role": "read", "name": "a" * 61}, "invalid token name"),
+        ({"role": "read", "name": "a\x1b"}, "invalid token name"),
+        ({"role": "read", "issuer": "sso", "name": "ci"}, "needs a name and an expiry"),
+        ({"role": "read", "issuer": "sso", "expires": "1h"}, "needs a name and an expiry"),
+        ({"role": "deploy", "project": ""}, "invalid project name"),
+        ({"role": "deploy", "project": "a", "services": ["web"]}, "limited to a project"),
+        ({"role": "deploy", "project": "a", "join": True}, "limited to a project"),
+        ({"role": "admin", "project": "a"}, "limited to a project"),
+        ({"role": "read", "project": "a"}, "limited to a project"),
+        ({"join": True, "project": "a"}, "limited to a project"),
+    ):
+        response = await api.post("/v1/tokens", json=body)
+        assert (response.status_code, detail in response.text) == (422, True), body
     assert list(cluster.nodes[0].state.tokens) == ["t-admin"]
 
 
@@ -276,7 +283,38 @@ async def upgrade_all_nodes(cluster: ApiTestCluster) -> None:
         )
 
 
-def test_node_started_with_a_full_disk_reports_the_disk_error() -> None:
-    rejected = unknown_token_error(State(), "No space left on device (/var/lib/mill/log)")
-    assert rejected.status == 503
-    assert "cannot open its Raft log: No space left on device" in rejected.what
+async def test_unknown_token_is_503_only_until_the_node_has_its_state(
+    cluster: ApiTestCluster,
+) -> None:
+    machine, client = cluster.log.nodes["node-1"][0], cluster.client(token="unknown")
+    health = cluster.nodes[0].server.api.server_context.backend.health
+    for state, log_error, status, detail in (
+        (machine.state, "No space left", 401, "not valid for this cluster"),
+        (State(), "No space left", 503, "cannot open its Raft log: No space left"),
+        (State(), "", 503, "has not loaded the cluster state"),
+    ):
+        machine.state, health.log_errors["node-1"] = state, log_error
+        response = await client.get("/v1/services")
+        assert (response.status_code, detail in response.text) == (status, True)
+
+
+async def test_unregistered_node_creates_no_join_token(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    machine = cluster.log.nodes["node-1"][0]
+    machine.state = replace(machine.state, nodes={})
+    response = await api.post("/v1/tokens", json={"join": True})
+    assert (response.status_code, "its own address" in response.text) == (503, True)
+    assert list(machine.state.tokens) == ["t-admin"]
+
+
+async def test_read_token_gets_a_login_link_but_only_as_a_bearer(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    # The web UI is slow to load.
+    object.__setattr__(cluster.nodes[0].server.api.server_context, "preload_ui", None)
+    token = (await create_token(api, role="read"))["token"]
+    assert (await cluster.client(token=token).post("/v1/session")).is_success
+    for header in (f"Basic {token}", "Bearer"):
+        response = await api.post("/v1/session", headers={"authorization": header})
+        assert response.json()["detail"] == "the request has no bearer token"

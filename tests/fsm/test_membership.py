@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_tokens import MAX_SIGN_INS_PER_USER
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import DeployFailure, EncryptedClusterCa, Token
@@ -325,3 +326,30 @@ def test_cluster_ca_is_set_once_and_survives_snapshot() -> None:
     assert "already" in machine.submit(c.SetClusterCa(replace(authority, sealed=b"other")))
     assert machine.state.authority == authority
     assert decode_state_snapshot(encode_state_snapshot(machine.state)) == machine.state
+
+
+def test_node_cannot_join_again_with_a_token_that_another_node_used_up() -> None:
+    machine = make_cluster()
+    assert not machine.submit(make_join_command(create_join_token(machine, "t-1")))
+    assert not machine.submit(make_join_command(create_join_token(machine, "t-2"), "m-2", "b"))
+    assert "no uses left" in machine.submit(make_join_command("t-2"))
+    assert not machine.submit(make_join_command("t-1"))
+
+
+def test_sign_in_removes_only_expired_sessions_and_the_oldest_of_its_user() -> None:
+    machine = make_cluster()
+    before = set(machine.state.tokens)
+    session = Token(
+        id="", sha256="", name="user", issuer="sso", expires_ms=machine.now_ms + HOUR_MS
+    )
+    tokens = {
+        "expired": replace(session, name="gone", expires_ms=machine.now_ms + 5_000),
+        "other-user": replace(session, name="other"),
+        "other-issuer": replace(session, issuer="other"),
+        "manual": replace(session, issuer=""),
+        "oldest": session,
+    } | {f"t-{number}": session for number in range(MAX_SIGN_INS_PER_USER)}
+    for number, (name, token) in enumerate(tokens.items(), 1):
+        machine.now_ms += 1_000
+        assert not machine.submit(c.CreateToken(replace(token, id=name, sha256=f"{number:064x}")))
+    assert machine.state.tokens.keys() == before | tokens.keys() - {"expired", "oldest"}

@@ -35,7 +35,7 @@ class FakeOidcProvider:
 
     `claims` override those of a valid ID token. `userinfo` holds claims that only /userinfo
     returns. `signer` is the signing key. `metadata` and `key_set_members` are added to those
-    documents.
+    documents, and `token_members` to the token response. `statuses` override those of paths.
     """
 
     now_s: float
@@ -45,6 +45,10 @@ class FakeOidcProvider:
     signer: Any = SIGNING_KEY
     metadata: dict[str, Any] = field(default_factory=dict)
     key_set_members: dict[str, Any] = field(default_factory=dict)
+    token_members: dict[str, Any] = field(default_factory=dict)
+    statuses: dict[str, int] = field(default_factory=dict)
+    key_id: str | None = None
+    token_form: dict[str, str] = field(default_factory=dict)
     auth_params: dict[str, str] = field(default_factory=dict)
 
     def sign_in(self, address: str) -> str:
@@ -80,6 +84,7 @@ class FakeOidcProvider:
                 return 404, {}
 
     def _token(self, headers: dict[str, str], form: dict[str, str]) -> tuple[int, Any]:
+        self.token_form = form
         credentials = f"{quote('mill', safe='')}:{quote(CLIENT_SECRET, safe='')}".encode()
         if "authorization" in headers and "client_id" in form:  # Okta counts two credentials
             return 400, {"error": "invalid_request"}
@@ -114,13 +119,19 @@ class FakeOidcProvider:
                 json.dumps(payload).encode(),
                 key=self.signer,
                 alg=alg,
-                protect={"alg"},
+                protect={"alg", "kid"},
+                kid=self.key_id,
                 include_jwk=False,
             )
             .to_compact()
             .decode()
         )
-        return 200, {"id_token": token, "access_token": "a-1", "token_type": "Bearer"}
+        return 200, {
+            "id_token": token,
+            "access_token": "a-1",
+            "token_type": "Bearer",
+            **self.token_members,
+        }
 
     async def handle_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -133,10 +144,13 @@ class FakeOidcProvider:
             }
             form = dict(
                 parse_qsl(
-                    (await reader.readexactly(int(headers.get("content-length", 0)))).decode()
+                    (await reader.readexactly(int(headers.get("content-length", 0)))).decode(),
+                    keep_blank_values=True,
                 )
             )
-            status, payload = self.respond(head.split()[1], headers, form)
+            path = head.split()[1]
+            status, payload = self.respond(path, headers, form)
+            status = self.statuses.get(path, status)
             body = json.dumps(payload).encode()
             writer.write(
                 f"HTTP/1.1 {status} Said\r\ncontent-length: {len(body)}\r\n"

@@ -12,13 +12,20 @@ import pytest
 from josepy.jwk import JWKOct
 
 from reconciler.api.server.browser_session import SESSION_TTL_MS
+from reconciler.api.server.oidc import MAX_RESPONSE_BYTES, check_issuer_url
 from reconciler.fsm import commands as c
 from reconciler.fsm.commands import PutSource
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import same_origin_headers
-from tests.ui.oidc_provider import CLIENT_SECRET, UNTRUSTED_KEY, FakeOidcProvider, run_oidc_provider
+from tests.ui.oidc_provider import (
+    CLIENT_SECRET,
+    SIGNING_KEY,
+    UNTRUSTED_KEY,
+    FakeOidcProvider,
+    run_oidc_provider,
+)
 
 ROLES = {"admin": ["ops"], "read": ["staff"]}
 
@@ -421,3 +428,86 @@ async def test_removing_the_provider_ends_its_sessions_but_changing_roles_does_n
         {"issuer": oidc.url, "client": "mill", "secret": "oidc", "roles": {"admin": ["ops"]}}
     ) == ["ann@example.com"]
     assert await signed_in_after(None) == []
+
+
+async def test_provider_response_decides_the_result_and_the_advice(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    oidc.userinfo["groups"] = ["staff"]
+    valid = dict(vars(oidc))
+    encryption_key = SIGNING_KEY.public_key().to_json() | {"use": "enc"}
+    for fields, status, text in (
+        ({"key_set_members": {"padding": "x" * MAX_RESPONSE_BYTES}}, 502, "is too large"),
+        ({"key_set_members": {"keys": [encryption_key]}}, 502, "is not signed by"),
+        ({"key_set_members": {"keys": 1}}, 502, "invalid OpenID Connect response"),
+        ({"key_id": "2"}, 502, "is not signed by"),
+        ({"statuses": {"/keys": 404}}, 502, "returned HTTP 404"),
+        ({"statuses": {"/token": 500}}, 502, "returned HTTP 500"),
+        ({"token_members": {"error": "invalid_grant"}}, 403, "authenticate you: invalid_grant"),
+        ({"token_members": {"id_token": ""}}, 403, "it sent no ID token"),
+        ({"token_members": {"id_token": "a.b"}}, 502, "parse the ID token"),
+        ({"token_members": {"access_token": ""}}, 403, "is missing"),
+        ({"claims": {"exp": None}}, 502, "has expired"),
+        ({"claims": {"groups": ["guests"], "hasgroups": True}}, 403, "contains guests"),
+        # A complete ID token needs no userinfo.
+        (
+            {
+                "key_id": "1",
+                "claims": {"groups": ["staff"], "email": "ann\x1b@example.com"},
+                "statuses": {"/userinfo": 500},
+            },
+            200,
+            "",
+        ),
+    ):
+        assert not signed_in_users(cluster)
+        vars(oidc).update(valid | fields)
+        response = await complete_oidc_flow(cluster, oidc)
+        assert (response.status_code, text in response.text) == (status, True), text
+    assert signed_in_users(cluster) == [("ann@example.com", "read")]
+
+
+async def test_user_without_a_role_gets_no_advice_about_another_cause(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    oidc.metadata["userinfo_endpoint"] = ""
+    await configure_roles(cluster, oidc, "email", admin=[ADMIN_EMAIL])
+    for claims, text in (
+        ({"email_verified": True}, "contains ann@example.com"),
+        ({"email": None, "hasgroups": True}, "is missing"),
+    ):
+        oidc.claims = claims
+        assert text in (await complete_oidc_flow(cluster, oidc)).text
+
+
+async def test_refused_issuer_leaves_the_settings_unchanged(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    admin, before = cluster.client(), cluster.nodes[0].state.ui_settings
+    for issuer, text in (
+        ("https:///realm", "invalid issuer URL"),
+        (oidc.url.replace("http", "ftp"), "invalid issuer URL"),
+        (oidc.url.replace("//", "//user:hunter2@"), "invalid issuer URL"),
+        (f"{oidc.url}?a=1", "invalid issuer URL"),
+        (f"{oidc.url}#a", "invalid issuer URL"),
+        (f"{oidc.url}/", "reports a different issuer"),
+    ):
+        sign_in = {"issuer": issuer, "client": "mill", "roles": ROLES}
+        response = await admin.put("/v1/pages", json={"sign_in": sign_in})
+        assert text in response.text, issuer
+        assert "hunter2" not in response.text
+    assert cluster.nodes[0].state.ui_settings == before
+
+
+def test_https_issuer_need_not_be_on_a_loopback_address() -> None:
+    check_issuer_url("https://login.example.com/realms/team")
+
+
+async def test_client_without_a_secret_sends_only_its_id(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    sign_in = {"issuer": oidc.url, "client": "mill", "roles": ROLES}
+    await cluster.client().put("/v1/pages", json={"sign_in": sign_in})
+    assert "mill ui set --secret NAME" in (await complete_oidc_flow(cluster, oidc)).text
+    assert oidc.token_form["client_id"] == "mill"
+    assert "client_secret" not in oidc.token_form

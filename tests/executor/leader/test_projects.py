@@ -20,6 +20,13 @@ from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.leader.test_declared_secrets import (
+    FILES,
+    FIRST,
+    FROM_FILE,
+    WEB,
+    SourceUnderTest,
+)
 from tests.language.manifests import read_texts
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -306,3 +313,105 @@ async def test_longest_names_are_shortened_and_stay_distinct(harness: AdmissionH
     services = [service_manifest("s" * 39 + last) for last in "ab"]
     await deploy(harness, f'project = "{"p" * 40}"\n' + "".join(services))
     assert [len(name) for name in harness.cluster.state.services] == [40, 40]
+
+
+async def test_one_file_runs_as_several_projects_if_a_variable_names_them(
+    harness: AdmissionHarness,
+) -> None:
+    text = 'variables { name = "a" }\nproject = "${var.name}"\n' + DB
+    for name in ("photos", "wiki"):
+        await deploy(harness, text, variables={"name": name})
+    assert sorted(harness.cluster.state.volumes) == ["data-photos", "data-wiki"]
+
+
+async def test_other_images_on_the_host_of_a_deleted_stack_start_empty(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, PHOTOS + make_stack())
+    await delete(harness, "db-photos", "web-photos")
+    await deploy(harness, WIKI + make_stack().replace("/x@", "/y@"), "wiki/app.mill")
+    assert sorted(harness.cluster.state.volumes) == ["data-photos", "data-wiki"]
+
+
+async def test_data_without_a_record_counts_only_outside_projects(
+    harness: AdmissionHarness,
+) -> None:
+    for project in (WIKI, ""):
+        await deploy(harness, project + DB)
+        await delete(harness, *harness.cluster.state.services)
+        harness.cluster.state = replace(harness.cluster.state, stacks=())
+    assert "without the data in volume data:" in await refusal(harness, PHOTOS + DB)
+
+
+async def test_source_moves_its_own_suffixed_names_into_a_project(
+    harness: AdmissionHarness,
+) -> None:
+    harness.cluster.submit(c.PutSource(Source(name="a", url="/srv/a")))
+    harness.set_secret("key-photos", "value")
+    text = service_manifest("web-photos", extra='env { A = "${secret(key-photos)}" }')
+    await deploy(harness, text, source="a")
+    await deploy(harness, PHOTOS + text.replace("-photos", ""), source="a")
+    assert harness.cluster.state.live_spec("web-photos").project_name == "photos"
+
+
+async def test_project_keeps_a_volume_and_a_secret_that_it_already_uses(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, PHOTOS + DB)
+    borrower = service_manifest("report", extra='env { A = "${secret(password-photos)}" }')
+    await deploy(harness, borrower, "report/report.mill")
+    state = harness.cluster.state  # as after the project took the volume over
+    volumes = {name: replace(volume, project="") for name, volume in state.volumes.items()}
+    harness.cluster.state = replace(state, volumes=volumes)
+    assert not (await deploy(harness, PHOTOS + DB)).start.changes
+
+
+async def test_earlier_secret_is_reported_once_and_only_while_it_exists(
+    harness: AdmissionHarness,
+) -> None:
+    uses = 'env { A = "${secret(key)}" }'
+    text = 'secret "key" { generate = 32 }\n' + "".join(
+        service_manifest(name, extra=uses) for name in "ab"
+    )
+    await deploy(harness, text)
+    assert (await refusal(harness, PHOTOS + text)).count("without the value of secret key") == 1
+    harness.cluster.state = replace(harness.cluster.state, secrets={})
+    first, second = [await deploy(harness, PHOTOS + text) for _ in range(2)]
+    assert "seems to run already outside projects" in str(first.start.warnings)
+    assert "mill delete a b" in str(first.start.warnings)
+    assert "seems to run already" not in str(second.start.warnings)
+
+
+async def test_empty_or_preview_volume_does_not_block_a_project(harness: AdmissionHarness) -> None:
+    text = service_manifest("db", extra='volume "data" { path = "/data"; size = "1G" }')
+    await deploy(harness, text)
+    await delete(harness, "db")
+    state = harness.cluster.state
+    used = state.volumes["data"]
+    empty = replace(used, has_data=False)
+    for volume in (empty, replace(empty, name="data-photos"), replace(used, preview="a-fix")):
+        harness.cluster.state = replace(state, volumes={volume.name: volume})
+        assert (await harness.admit(PHOTOS + text)).start.changes
+
+
+async def test_shared_volume_does_not_make_two_stacks_one(harness: AdmissionHarness) -> None:
+    shared = service_manifest(
+        "files", extra='volume "media" { path = "/m"; size = "1G"; shared = true }'
+    )
+    for project, name in ((PHOTOS, "photos"), (WIKI, "wiki")):
+        text = f'{project}global_volumes = ["media"]\n{make_stack(name)}{shared}'
+        await deploy(harness, text, f"{name}/app.mill")
+    assert sorted(harness.cluster.state.volumes) == ["data-photos", "data-wiki", "media"]
+
+
+async def test_only_a_commit_brings_a_secret_from_its_file_into_a_project(
+    harness: AdmissionHarness,
+) -> None:
+    shop = SourceUnderTest(harness)
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    request = DeployRequest(files=shop.request(PHOTOS + FROM_FILE + WEB, FILES[FIRST]).files)
+    with pytest.raises(InvalidManifestError, match="without the value of secret"):
+        await harness.admission.admit(harness.cluster.state, request)
+    manual = await harness.admit(PHOTOS + service_manifest())
+    assert "commit the change to source shop instead" in str(manual.start.warnings)
+    assert (await shop.admit(PHOTOS + FROM_FILE + WEB, FILES[FIRST])).start.secrets

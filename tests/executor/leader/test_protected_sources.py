@@ -5,9 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
+from reconciler.executor.leader.admission.change_requests import (
+    RollbackRequest,
+    SourceRollbackRequest,
+)
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
-from reconciler.executor.leader.admission.source_protection import SourceProtectedError
+from reconciler.executor.leader.admission.source_protection import (
+    GATES_FORMAT,
+    SourceProtectedError,
+)
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
@@ -17,13 +23,27 @@ from reconciler.fsm.state_records import (
     PreviewSettings,
     ReleaseGates,
     Source,
+    SourceDeployHold,
     WorkloadMoveBetweenSources,
 )
 from reconciler.git.sources.commit_deployer import sync_result_from_error
 from reconciler.git.sources.sync_decisions import CommitInvalid
 from reconciler.language.preview_rewriting import PreviewNamespace
+from reconciler.plan.diff import OwnershipConflictError
 from reconciler.plan.tasks import NameConflictError
-from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from reconciler.versioned_structs import FORMAT
+from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
+from tests.executor.leader.test_declared_secrets import (
+    FILES,
+    FIRST,
+    FROM_FILE,
+    GENERATED,
+    OTHER,
+    SECOND,
+    USES_KEY,
+    WEB,
+    SourceUnderTest,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -156,8 +176,9 @@ async def test_preview_needs_a_domain_of_its_own(
     if is_allowed:
         await deploy
     else:
-        with pytest.raises(SourceProtectedError, match=f"host shop.{domain}"):
+        with pytest.raises(SourceProtectedError, match=f"host shop.{domain}") as caught:
             await deploy
+        assert "mill git previews prod --host DOMAIN" in caught.value.hint
 
 
 async def test_released_service_does_not_move_to_another_source(harness: AdmissionHarness) -> None:
@@ -245,3 +266,154 @@ async def test_name_that_two_services_share_already_only_warns(harness: Admissio
         await harness.deploy(SHOP + with_alias("trial", "db")),
     ):
         assert "only trial-shop answers to it" in admitted.start.warnings[-1]
+
+
+async def test_host_is_protected_while_its_first_deploy_runs(harness: AdmissionHarness) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    await prod.push(OTHER)
+    await prod.start(PROD)  # also removes a service
+    protect(harness)
+    with pytest.raises(SourceProtectedError, match="give blog the host"):
+        await harness.admit(service_manifest("blog", extra=LOGIN))
+
+
+async def test_resources_and_rollbacks_of_an_unprotected_source_need_no_admin(
+    harness: AdmissionHarness,
+) -> None:
+    protect(harness)
+    shop = SourceUnderTest(harness)
+    await shop.push(PROD)
+    await harness.admit(service_manifest("blog", extra=f"{LOGIN}\n{VOLUME}"))
+    bad = await shop.push(PROD.replace("0.1", "0.2"))
+    await shop.roll_back()
+    harness.cluster.submit(c.RecordSourcePoll(name="shop", status="synced", head="f" * 40))
+    await shop.roll_back(bad.start.origin.commit)
+
+
+async def test_environment_domain_allows_no_other_host_even_in_a_plan(
+    harness: AdmissionHarness,
+) -> None:
+    await commit(harness, "prod", PROD)
+    protect(harness)
+    blog = SourceUnderTest(harness, "blog")
+    set_source(harness, "blog", environment_host="s.test", hosts=("*", "uploads", "other.test"))
+    for line, hint in (
+        (LOGIN, "mill git set blog --hosts"),
+        (VOLUME, "mill git sync blog"),
+        (PORT, "add blog to the repository of prod"),
+    ):
+        text = service_manifest("blog", f"{harness.host}/blog:v1", line)
+        with pytest.raises(SourceProtectedError) as caught:
+            await harness.admission.plan(blog.request(text))
+        assert hint in caught.value.hint
+
+
+async def test_manual_service_does_not_pass_a_protected_host_to_another(
+    harness: AdmissionHarness,
+) -> None:
+    await commit(harness, "prod", PROD)
+    await harness.deploy(service_manifest("blog", extra=LOGIN))
+    protect(harness)
+    await harness.admit(service_manifest("blog", extra=LOGIN))
+    with pytest.raises(SourceProtectedError, match="give news the host"):
+        await harness.admit(service_manifest("news", extra=LOGIN), prune=True)
+
+
+async def test_user_changes_no_alarm_or_task_of_a_protected_source(
+    harness: AdmissionHarness,
+) -> None:
+    blocks = {
+        "alarm ops": 'alarm "ops" { slack = "old" }\n',
+        "task job": f'task "job" {{ image = "{PINNED}"; command = ["old"] }}\n',
+    }
+    for name in ("old", "new"):
+        harness.set_secret(name, "https://hook.test")
+    await commit(harness, "prod", "".join(blocks.values()))
+    protect(harness)
+    for name, text in blocks.items():
+        with pytest.raises((SourceProtectedError, OwnershipConflictError), match=f"{name} .* prod"):
+            await harness.admit(text.replace("old", "new"))
+    own = GENERATED + "".join(blocks.values()).replace("ops", "team").replace("job", "report")
+    assert (await harness.admit(own, privileged=True)).start.secrets
+
+
+async def test_released_secret_does_not_move_to_another_source(harness: AdmissionHarness) -> None:
+    prod, blog = SourceUnderTest(harness, "prod"), SourceUnderTest(harness, "blog")
+    await prod.push(FROM_FILE + WEB + OTHER, FILES[FIRST])
+    set_source(harness, "prod", moves=(WorkloadMoveBetweenSources("web", "blog"),))
+    await prod.push(OTHER)
+    await blog.push(WEB)
+    protect(harness)
+    await blog.admit(GENERATED.replace("api.key", "own") + WEB)
+    with pytest.raises(SourceProtectedError, match=r"move secret api\.key to source blog"):
+        await blog.admit(FROM_FILE + WEB, FILES[SECOND])
+
+
+async def test_only_an_admin_returns_to_a_secret_that_was_rolled_back(
+    harness: AdmissionHarness,
+) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    text = FROM_FILE + WEB + service_manifest("api", extra=USES_KEY)
+    for value in (FIRST, SECOND):
+        await prod.push(text, FILES[value])
+    await prod.push(text.replace(USES_KEY, "", 1), FILES[SECOND])
+    harness.execute(await harness.rollback("api", None, ROLLBACK))
+    protect(harness)
+    assert (await harness.rollback("web", 2, replace(ADMIN, kind="rollback"))).start.changes
+    with pytest.raises(SourceProtectedError, match="a secret's value that was rolled back"):
+        await harness.rollback("web", 2, ROLLBACK)
+
+
+async def test_rollback_with_a_hold_keeps_each_running_secret_and_adds_none(
+    harness: AdmissionHarness,
+) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    for name in "ab":
+        harness.set_secret(name, "first")
+    text = service_manifest(extra='env { A = "${secret(a)}"; B = "${secret(b)}" }')
+    await prod.push(text)
+    await prod.push(text.replace("0.1", "0.2"))
+    protect(harness)
+    harness.set_secret("b", "second")
+    request = RollbackRequest("web", None, ROLLBACK, hold=True)
+    (change,) = (await harness.admission.admit(harness.cluster.state, request)).start.changes
+    assert [(pin.name, pin.version) for pin in change.secrets] == [("a", 1), ("b", 1)]
+
+
+async def test_bypass_is_recorded_only_for_a_change_and_if_all_nodes_can_read_it(
+    harness: AdmissionHarness,
+) -> None:
+    text = service_manifest() + f'task "job" {{ image = "{PINNED}" }}'
+    await commit(harness, "prod", text)
+    set_source(harness, "prod", hold=SourceDeployHold(source="prod"))
+    state, changed = harness.cluster.state, text.replace("0.1", "0.2")
+    for data_format, manifest, user in (
+        (FORMAT, text, ""),
+        (GATES_FORMAT, changed, ROOT_TOKEN_ID),
+        (GATES_FORMAT - 1, changed, ""),
+    ):
+        nodes = {name: replace(node, format=data_format) for name, node in state.nodes.items()}
+        harness.cluster.state = replace(state, nodes=nodes)
+        start = (await harness.admit(manifest, origin=ADMIN)).start
+        assert start.origin.gates_bypassed_by == user
+        assert ("bypasses the hold" in str(start.warnings)) == (manifest == changed)
+        assert "release gates" not in str(start.warnings)
+
+
+async def test_user_returns_to_no_rolled_back_version_or_hotfix_of_a_user(
+    harness: AdmissionHarness,
+) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    texts = [service_manifest(extra=f'user = "{user}"') for user in range(5)]
+    await prod.push(texts[0])
+    await harness.deploy(texts[1])
+    await harness.deploy(texts[2], origin=ADMIN)
+    for text in texts[3:]:
+        await prod.push(text)
+    protect(harness)
+    harness.execute(await harness.rollback("web", None, ROLLBACK))
+    for revision in (1, 3):
+        assert (await harness.rollback("web", revision, ROLLBACK)).start.changes
+    for revision, problem in ((2, "is not from a good release"), (5, "was rolled back")):
+        with pytest.raises(SourceProtectedError, match=f"a version that {problem}"):
+            await harness.rollback("web", revision, ROLLBACK)
