@@ -592,3 +592,15 @@ async def test_hotfix_that_was_rolled_back_is_a_target_again_once_it_is_redeploy
     await shop.harness.deploy(service_manifest("worker", extra='user = "8"'))
     await shop.roll_back()
     assert shop.state.live_spec("worker").user == "7"
+
+
+async def test_rollback_skips_the_running_version_of_a_service_that_a_revert_left(shop: Shop):
+    for user, worker, strategy in ((1, 1, "auto"), (1, 2, "auto"), (2, 2, "rolling")):
+        await shop.harness.deploy(
+            service_manifest("web", extra=f'user = "{user}"{WATCHED}')
+            + service_manifest("worker", extra=f'user = "{worker}"\n strategy = "{strategy}"')
+        )
+    shop.revert()
+    assert shop.state.services["worker"].live == 3
+    shop.harness.execute(await shop.harness.rollback("worker", None, ADA))
+    assert shop.state.live_spec("worker").user == "1"
