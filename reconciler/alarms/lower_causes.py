@@ -56,7 +56,8 @@ def link_to_lower_causes(
         if alarm.cause and alarm.kind in (AlarmKind.ERRORS, AlarmKind.DEPLOY):
             hint = _ADVICE  # The usual hint blames the release.
         elif not alarm.cause and not alarm.is_planned and alarm.kind in _WORKLOAD_KINDS:
-            suspect = memory.suspects.get(alarm.id) or finder.find_repaired_fault(alarm)
+            suspects = (memory.suspects.get(alarm.id), finder.find_repaired_fault(alarm))
+            suspect = "; ".join(filter(None, suspects))
         if suspect:
             advice = "if it continues, check its logs" if alarm.kind == AlarmKind.ERRORS else hint
             hint = f"{advice}; it may follow from an earlier fault: {suspect}"

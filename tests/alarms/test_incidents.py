@@ -318,3 +318,11 @@ async def test_run_that_a_short_fault_ends_is_sent_unless_its_incident_was(
     await shop.run(10)
     shop.reports.clear()
     assert await shop.run(100) == ([] if was_announced else ["task:job"])
+
+
+async def test_errors_name_a_repaired_fault_beside_their_last_cause(shop: Shop) -> None:
+    shop.reports["node-2"] = READ_ONLY
+    await shop.run(30, bad=10)
+    shop.cluster.submit(c.RecordDrift("net.ipv4.ip_forward", "node-1", "it was disabled"))
+    shop.reports.clear()
+    assert all(text in shop.alarms["errors:web"].hint for text in ("Read-only", "ip_forward"))
