@@ -335,6 +335,7 @@ async def test_secret_in_the_form_is_sent_with_client_id_and_never_shown(
     oidc.metadata = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}
     oidc.claims["groups"] = ["staff"]
     await client_from_sign_in(cluster, await complete_oidc_flow(cluster, oidc))
+    assert oidc.token_form["client_secret"] == CLIENT_SECRET
     await cluster.client().put("/v1/secrets/oidc", json={"value": "hunter2"})
     response = await complete_oidc_flow(cluster, oidc)
     assert (response.status_code, "hunter2" in response.text) == (502, False)

@@ -345,3 +345,35 @@ async def test_refusal_names_its_object_and_the_fix(harness: AdmissionHarness) -
         with pytest.raises(OutsideTokenScopeError) as refused:
             await harness.admit("".join(map(service_manifest, names)), allowed_services=("web",))
         assert refused.value.what.endswith(ending)
+
+
+async def test_limited_token_evicts_no_preview_that_has_only_data_left(
+    harness: AdmissionHarness,
+) -> None:
+    text = 'project = "fix"\n' + service_manifest(
+        extra='volume "data" { path = "/d"; size = "1G" }'
+    )
+    await harness.deploy(text)
+    await harness.deploy('project = "fix"\n' + service_manifest(), prune=True)
+    for name in ("shop", "shop-fix"):
+        SourceUnderTest(harness, name)
+    state = harness.cluster.state
+    harness.cluster.state = replace(
+        state,
+        volumes={"data-fix": replace(state.volumes["data-fix"], preview="shop-fix")},
+        preview_sources={"shop-fix": Preview(parent_source="shop", ref="fix", slug="fix")},
+    )
+    with pytest.raises(OutsideTokenScopeError, match="may not remove preview shop-fix"):
+        await harness.admit(text, allowed_project="fix")
+
+
+async def test_limited_caller_may_build_a_new_image(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(service_manifest())
+    record_push(harness, "mill.folder/f1", "", OTHER_IMAGE.partition("@")[2])
+    SourceUnderTest(harness, "staging", environment="staging", services=("*-staging",))
+    text = 'service "web" { build { } }'
+    assert not await read_problems(harness, text, owner="staging")
+    assert not await read_problems(harness, text, allowed_services=("web",))
+    assert not await read_problems(harness, f'project = "a"\n{text}', allowed_project="a")

@@ -415,3 +415,14 @@ async def test_only_a_commit_brings_a_secret_from_its_file_into_a_project(
     manual = await harness.admit(PHOTOS + service_manifest())
     assert "commit the change to source shop instead" in str(manual.start.warnings)
     assert (await shop.admit(PHOTOS + FROM_FILE + WEB, FILES[FIRST])).start.secrets
+
+
+async def test_volume_starts_empty_if_the_stack_still_mounts_its_earlier_data(
+    harness: AdmissionHarness,
+) -> None:
+    new = 'volume "data" { path = "/data"; size = "1G" }'
+    old = 'volume "data-photos" { path = "/old"; size = "1G" }'
+    await deploy(harness, PHOTOS + service_manifest("db", extra=new))
+    await delete(harness, "db-photos")
+    await deploy(harness, service_manifest("db", extra=f"{new}\n{old}"))
+    assert sorted(harness.cluster.state.volumes) == ["data", "data-photos"]
