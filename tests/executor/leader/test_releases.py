@@ -604,3 +604,35 @@ async def test_rollback_skips_the_running_version_of_a_service_that_a_revert_lef
     assert shop.state.services["worker"].live == 3
     shop.harness.execute(await shop.harness.rollback("worker", None, ADA))
     assert shop.state.live_spec("worker").user == "1"
+
+
+async def test_new_secret_does_not_turn_a_scaled_service_into_a_hotfix(shop: Shop):
+    await shop.release(1)
+    shop.harness.execute(await shop.harness.scale("web", 2, DeployTrigger(kind="scale")))
+    await shop.release(1, SECOND)
+    assert (live_value(shop.harness), shop.state.live_spec("web").replicas) == (SECOND, 2)
+    assert find_release_history(shop.state, "shop").live.hotfixed == []
+
+
+async def test_rollback_does_not_warn_about_an_unchanged_secret(shop: Shop):
+    for user in (1, 2):
+        await shop.release(user)
+    rollback = await shop.harness.rollback("web", None, ADA)
+    assert not [warning for warning in rollback.start.warnings if "secret" in warning]
+
+
+async def test_revert_keeps_the_earlier_versions_of_a_service_without_a_source(shop: Shop):
+    for user in range(1, 7):
+        await shop.harness.deploy(service_manifest(extra=f'user = "{user}"{WATCHED}'))
+    shop.revert()
+    revisions = list_good_revisions(shop.state, shop.state.services["web"])
+    assert [shop.state.spec_of_revision(item).user for item in revisions] == list("54321")
+
+
+@pytest.mark.parametrize("hold", [False, True])
+async def test_rollback_of_a_service_says_whether_its_source_is_held(shop: Shop, hold: bool):
+    for user in (1, 2):
+        await shop.release(user)
+    request = RollbackRequest("web", None, ADA, hold=hold)
+    [warning] = (await shop.harness.admission.admit(shop.state, request)).start.warnings
+    assert ("source shop is held" if hold else "use --hold to prevent that") in warning
