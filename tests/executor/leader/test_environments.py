@@ -251,6 +251,7 @@ async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
     assert isinstance(request, VolumeRestoreRequest)
     assert (request.place.store, request.place.name) == ("/mnt/production", "volumes/db")
     assert request.trial.service == "db-staging"
+    assert request.is_other_environment
     assert "password-staging" in repr(request.trial.env)
     assert restore_from_other_volume_warnings(state, "db-staging", "db") == ()
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.agent.container_runtime_interface import ContainerNotRemovedError
 from reconciler.executor.agent.volumes import (
+    CHUNK_BYTES,
     NodeVolumeManager,
     SendVolumeRequest,
     VolumeBusyError,
@@ -32,7 +33,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
 from tests.executor.drain_helpers import drain_node, fail_probes, service
-from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, world
+from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, virtual_time_world, world
 from tests.support.wait import wait_until
 
 
@@ -327,8 +328,12 @@ async def test_move_that_cannot_work_is_refused_before_anything_stops(
         assert volume_record(w).move is None
 
 
-async def test_starting_container_cancels_a_copy_whose_receiver_is_silent(tmp_path: Path) -> None:
+@pytest.mark.parametrize("size_bytes", [0, 2 * CHUNK_BYTES])
+async def test_starting_container_cancels_a_copy_whose_receiver_is_silent(
+    tmp_path: Path, size_bytes: int
+) -> None:
     (tmp_path / "data.1").mkdir()
+    (tmp_path / "data.1/rows").write_bytes(b"x" * size_bytes)
     mounts = VolumeMounts(tmp_path)
     sender = NodeVolumeManager(mounts, PeerCredentials(b"", b"", b""), lambda: None)
     chunks = sender.stream_volume_archive(SendVolumeRequest(folder="data.1"))
@@ -489,3 +494,15 @@ async def test_drain_leaves_a_volume_in_place_if_no_node_can_accept_it(
         assert (volume_record(w).node, volume_record(w).move) == ("node-2", None)
         await w.ledger.propose_command(c.DeleteVolume("data"))
         await wait_until(lambda: not w.volumes.blocked_reasons)
+
+
+async def test_drain_moves_only_the_volumes_of_its_node(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        volumes = {
+            name: VolumeRecord(name=name, node=node, folder=f"{name}.1")
+            for name, node in (("cache", "node-1"), ("data", "node-2"))
+        }
+        w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+        await w.ledger.propose_command(c.DrainNode("node-2"))
+        state = await w.until(lambda s: s.volumes["data"].node != "node-2")
+        assert state.volumes["cache"] == volumes["cache"]
