@@ -55,6 +55,8 @@ class AdmissionHarness:
             return await resolve_image_digest(name, auth)
 
         async def get_declared_volumes(name: str, digest: str, auth: str | None) -> tuple[str, ...]:
+            if not name.startswith("127."):
+                return ()  # No test may contact the registry of an example.
             async with RegistryClient(name, auth) as registry:
                 return (await fetch_image_config(registry, digest)).volumes
 
