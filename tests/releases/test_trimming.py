@@ -152,7 +152,7 @@ async def check_history(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [(28, 42, 55, 57), pytest.param(range(300), marks=pytest.mark.soak)]
+    "seeds", [(28, 42, 55, 57, 160), pytest.param(range(300), marks=pytest.mark.soak)]
 )
 async def test_trim_changes_no_decision(seeds: Iterable[int]) -> None:
     for seed in seeds:

@@ -21,6 +21,8 @@ class CommitWatch(NamedTuple):
     result: WatchResult
     deploy: Deploy
     services: tuple[str, ...]
+    replaces: tuple[str, ...] = ()
+    """The deploys that show that the commit's first watch was undecided, if this is a later one."""
 
 
 class MaskedWatch(NamedTuple):
@@ -66,15 +68,21 @@ class WatchTracker:
             if not is_hotfix and _list_replaced_services(deploy, self._source):
                 self._commit = ""  # later watches see another version than the commit's
             return
-        earlier = self.results.get(self._commit)
-        is_undecided = earlier is not None and (
-            earlier.result in ("running", "interrupted") or self._find_masked_watch(self._commit)
-        )
-        if is_commit or (is_undecided and not self.hotfixes.is_any_running):
+        undecided = () if is_commit else self._list_undecided_deploys(self._commit)
+        if is_commit or (undecided and not self.hotfixes.is_any_running):
             self._watches_by_commit[self._commit] = deploy, dict(self.last_watches)
             self.results.pop(self._commit, None)
             if watch := _combine_watches(self.last_watches):
-                self.results[self._commit] = watch
+                self.results[self._commit] = watch._replace(replaces=undecided)
+
+    def _list_undecided_deploys(self, commit: str) -> tuple[str, ...]:
+        """Return the ids of the deploys that show that a commit's watch is undecided, if it is."""
+        if (watch := self.results.get(commit)) is None:
+            return ()
+        masked = self._find_masked_watch(commit)
+        if not masked and watch.result not in ("running", "interrupted"):
+            return ()
+        return watch.replaces or (watch.deploy.id, *sorted(masked.evidence if masked else ()))
 
     def list_masked_watches(self) -> dict[str, MaskedWatch]:
         """Return the watches that are no evidence for their commits, by commit."""
