@@ -349,10 +349,10 @@ async def test_address_in_use_raises_bind_error(dns_dir: Path, kind: int) -> Non
 
 
 async def test_missing_namespace_raises_bind_error(dns_dir: Path) -> None:
-    process = DnsProcess(dns_dir, (DnsListenAddress("10.77.1.1", 53, "/run/netns/mill-none"),))
+    process = DnsProcess(dns_dir, (DnsListenAddress("10.77.1.1", 53, f"{dns_dir}/none"),))
     with pytest.raises(DnsBindError, match="No such file") as caught:
         await process.ensure_running()
-    assert caught.value.at == "10.77.1.1:53 in /run/netns/mill-none"
+    assert caught.value.at == f"10.77.1.1:53 in {dns_dir}/none"
 
 
 async def test_uncreatable_directory_raises_process_error(tmp_path: Path) -> None:

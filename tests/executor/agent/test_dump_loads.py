@@ -79,6 +79,7 @@ async def test_load_that_writes_outside_the_volume_fails(
 
 async def test_load_fails_if_the_store_cannot_deliver_the_whole_dump(node: BackupTestNode) -> None:
     pack = max((node.store / "volumes/db/data").glob("*/*"), key=lambda path: path.stat().st_size)
+    pack.chmod(0o600)
     with pack.open("r+b") as file:
         file.seek(len(DUMP) // 2)
         file.write(b"damaged")
