@@ -42,7 +42,7 @@ POLL_INTERVAL_S, DEPLOY_TIMEOUT_S = 0.02, 600
 DOCKERFILE = """\
 FROM scratch
 COPY . /app
-ENV VERSION={version} READY_AFTER_MS={ready}
+ENV APP={name} VERSION={version} READY_AFTER_MS={ready}
 ENTRYPOINT ["/app/server"]
 """
 
@@ -87,7 +87,10 @@ class App:
     def push(self) -> str:
         """Change one line, and return the new commit."""
         self.version += 1
-        text = DOCKERFILE.format(version=self.version, ready=READY_AFTER_MS).encode()
+        # With equal files, mill would reuse the image of another app and build nothing.
+        text = DOCKERFILE.format(
+            name=self.name, version=self.version, ready=READY_AFTER_MS
+        ).encode()
         return commit_files(self.repository, self.name, {f"{self.prefix}Dockerfile": text})
 
 
