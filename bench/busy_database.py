@@ -27,7 +27,7 @@ from tests.proof.real_clients.images import build_postgres_image
 DEPLOY = Figure(
     "deploying 5 new layers of 3 MB beside a busy database", "s", (Baseline("an idle one"),)
 )
-COMMIT = Figure("its longest commit meanwhile", "s", (Baseline("in the 2 s before"),))
+COMMIT = Figure("a database's longest commit during a pull", "s", (Baseline("in the 2 s before"),))
 LAYERS, FILES, FILE_BYTES, WARM_UP_S = 5, 100, 30_000, 2.0
 
 
