@@ -42,6 +42,7 @@ async def test_read_only_commands_import_no_slow_libraries(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
     """Every import delays the user: imports once cost `mill status` half a second."""
+    mill.monkeypatch.delenv("MILL_COVERAGE", raising=False)  # coverage.py has imports of its own
     await complete_deploy(cluster)
     code = (
         "import sys, json\n"
