@@ -636,3 +636,18 @@ async def test_rollback_of_a_service_says_whether_its_source_is_held(shop: Shop,
     request = RollbackRequest("web", None, ADA, hold=hold)
     [warning] = (await shop.harness.admission.admit(shop.state, request)).start.warnings
     assert ("source shop is held" if hold else "use --hold to prevent that") in warning
+
+
+@pytest.mark.parametrize(
+    ("to", "options", "message"),
+    [(1, {"also": ("blog",)}, "one service only"), (None, {"hold": True}, "belong to no source")],
+)
+async def test_rollback_options_that_do_not_fit_the_services_are_refused(
+    harness: AdmissionHarness, to: int | None, options: dict, message: str
+) -> None:
+    for user in (1, 2):
+        await harness.deploy(service_manifest(extra=f'user = "{user}"') + service_manifest("blog"))
+    with pytest.raises(Unprocessable, match=message):
+        await harness.admission.admit(
+            harness.cluster.state, RollbackRequest("web", to, ADA, **options)
+        )
