@@ -51,7 +51,7 @@ class FakeContainerd(ContainerdClient):
         return images_pb2.GetImageResponse()
 
 
-class Node:
+class DiskCleanupHarness:
     """A node with a build cache and three images: a running, a replaced and a newly pulled one."""
 
     def __init__(self, directory: Path) -> None:
@@ -96,7 +96,7 @@ class Node:
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    node = Node(tmp_path)
+    node = DiskCleanupHarness(tmp_path)
     monkeypatch.setattr(disk_cleanup, "POLL_INTERVAL_S", 0.005)
     monkeypatch.setattr(disk_cleanup, "CATCH_UP_TIMEOUT_S", 0.005)
     monkeypatch.setattr(shutil, "disk_usage", node.measure_disk)
@@ -116,7 +116,11 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     ],
 )
 async def test_node_that_follows_a_leader_deletes_more_as_its_disk_fills(
-    node: Node, free_bytes: int, is_current: bool, deleted: set[str], keeps_cache: bool
+    node: DiskCleanupHarness,
+    free_bytes: int,
+    is_current: bool,
+    deleted: set[str],
+    keeps_cache: bool,
 ) -> None:
     node.free_bytes, node.is_current = free_bytes, is_current
     await node.run_cleanup()
@@ -125,7 +129,7 @@ async def test_node_that_follows_a_leader_deletes_more_as_its_disk_fills(
 
 @pytest.mark.parametrize("build_cache", [False, True])
 async def test_prune_removes_all_unused_images_unless_the_node_is_behind(
-    node: Node, build_cache: bool
+    node: DiskCleanupHarness, build_cache: bool
 ) -> None:
     with pytest.raises(Unavailable, match="has not caught up"):
         await node.cleanup.prune(PruneNodeImagesRequest(index=1))
@@ -135,7 +139,9 @@ async def test_prune_removes_all_unused_images_unless_the_node_is_behind(
     assert node.cache.exists() != build_cache
 
 
-async def test_removed_image_is_deleted_unless_it_was_pushed_again(node: Node) -> None:
+async def test_removed_image_is_deleted_unless_it_was_pushed_again(
+    node: DiskCleanupHarness,
+) -> None:
     pushes = [
         c.PushImage(repository="web", tag="", digest=digest, size_bytes=1, nodes=("node-1",))
         for digest in ("removed", "back")
@@ -150,7 +156,7 @@ async def test_removed_image_is_deleted_unless_it_was_pushed_again(node: Node) -
 
 
 async def test_full_disk_loses_only_the_oldest_logs_of_ended_containers(
-    node: Node, tmp_path: Path
+    node: DiskCleanupHarness, tmp_path: Path
 ) -> None:
     names = {*ENDED, node.running.id, "unknown"}
     for name in names:

@@ -22,7 +22,8 @@ class CommitWatch(NamedTuple):
     deploy: Deploy
     services: tuple[str, ...]
     replaces: tuple[str, ...] = ()
-    """The deploys that show that the commit's first watch was undecided, if this is a later one."""
+    """Set if a restart or rollback repeated a watch that gave no verdict: the ids of the deploys
+    that record the first watch. Trimming keeps them, or the replay would ignore the repeat."""
 
 
 class MaskedWatch(NamedTuple):
