@@ -17,6 +17,7 @@ from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.images import (
     BUILD_CONTEXT_RETENTION_MS,
     IMAGE_RETENTION_MS,
+    MAX_IMAGES,
     NORMAL_RETENTION,
     RETAINED_TAGS,
     BuildInputs,
@@ -322,3 +323,14 @@ async def test_image_of_an_ended_container_is_pruned_only_if_no_node_is_too_old(
     images = await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
     assert [image.digest for image in images] == removed
     assert ledger.state.images.keys() == {"one"} - set(removed)
+
+
+def test_full_cluster_refuses_a_new_image_but_accepts_a_new_tag() -> None:
+    state = apply_all(make_push_command("web", "0"))
+    images = {str(n): replace(state.images["0"], digest=str(n)) for n in range(MAX_IMAGES)}
+    state = replace(state, images=images)
+    state, rejection = _try_apply_all(state, (make_push_command("web:v1", "new"),), 0)
+    assert "has reached the limit" in str(rejection)
+    assert state.images == images
+    state, _ = _try_apply_all(state, (make_push_command("web:v1", "0"),), 0)
+    assert list_tags(state.images, "web") == ["v1"]

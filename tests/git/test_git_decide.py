@@ -454,3 +454,10 @@ def test_reverted_cancelled_or_trimmed_deploy_does_not_count_as_deployed() -> No
     assert sync_result_from_deploy(reverted, "d-9") == CommitRolledBack("d-12", "500s")
     assert sync_result_from_deploy(cancelled, "d-9") == CommitRolledBack("d-9", "cancelled")
     assert isinstance(sync_result_from_deploy(None, "d-9"), RetryableFailure)
+
+
+def test_quarantine_is_recorded_even_if_the_status_is_unchanged() -> None:
+    result = CommitRolledBack("d-9", "x")
+    assert make_sync_result_command(QUARANTINED_SOURCE, SHA_B, result) is None
+    source = replace(QUARANTINED_SOURCE, quarantined=())
+    assert make_sync_result_command(source, SHA_B, result).quarantine == SHA_B

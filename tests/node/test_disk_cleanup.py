@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import grpc
 import pytest
 from msgspec.structs import replace
 
@@ -34,21 +35,24 @@ AMPLE_BYTES, LOW_BYTES = MAX_DISK_RESERVE_BYTES, MAX_DISK_RESERVE_BYTES - 1
 ENDED = [f"web-{number:02}" for number in range(disk_cleanup.MIN_RETAINED_LOGS + 2)]
 
 
-class FakeContainerd(ContainerdClient):
-    """Lists the `unpacked` digests, and records the digests of deleted images."""
+class FakeContainerd(grpc.GenericRpcHandler):
+    """A daemon that lists the `unpacked` digests, and records the digests of deleted images."""
 
-    def __init__(self, directory: Path, *unpacked: str) -> None:
-        super().__init__(directory / "containerd.sock", "test", runc_root=directory)
+    def __init__(self, *unpacked: str) -> None:
         self.unpacked, self.deleted = unpacked, set()
 
-    async def call(self, method, request, **_):
-        if method is grpc_methods.IMAGE_LIST:
-            labels = {_CHAIN_LABEL: "chain", _IMAGE_LABEL: "web"}
-            images = [{"name": f"web@{digest}", "labels": labels} for digest in self.unpacked]
-            return images_pb2.ListImagesResponse(images=images)
-        if method is grpc_methods.IMAGE_DELETE:
-            self.deleted.add(request.name.removeprefix(_RECORD_PREFIX).rpartition("@")[2])
-        return images_pb2.GetImageResponse()
+    def service(self, details):
+        async def respond(request: bytes, _context) -> bytes:
+            if details.method == grpc_methods.IMAGE_LIST.path:
+                labels = {_CHAIN_LABEL: "chain", _IMAGE_LABEL: "web"}
+                images = [{"name": f"web@{digest}", "labels": labels} for digest in self.unpacked]
+                return images_pb2.ListImagesResponse(images=images).SerializeToString()
+            if details.method == grpc_methods.IMAGE_DELETE.path:
+                name = images_pb2.DeleteImageRequest.FromString(request).name
+                self.deleted.add(name.removeprefix(_RECORD_PREFIX).rpartition("@")[2])
+            return b""
+
+        return grpc.unary_unary_rpc_method_handler(respond)
 
 
 class DiskCleanupHarness:
@@ -62,8 +66,9 @@ class DiskCleanupHarness:
         allocations = machine.state.allocations | {name: replace(old, id=name) for name in ENDED}
         self.ledger, replica = memory_ledger()
         replica.machine.state = replace(machine.state, allocations=allocations, nodes={}, index=0)
-        self.containerd = FakeContainerd(directory, self.running.digest, "replaced", "pulled")
-        store = PushedImageStore(self.containerd, DiskSpaceGuard("node-1", directory))
+        self.containerd = FakeContainerd(self.running.digest, "replaced", "pulled")
+        self.client = ContainerdClient(directory / "sock", "test", runc_root=directory)
+        store = PushedImageStore(self.client, DiskSpaceGuard("node-1", directory))
         images = ClusterImageRegistry("node-1", store, self.ledger, None)
         builder = ImageBuilder(
             images, None, NodeNetworkLayout("t", "node-1", 1), directory, "/t", b""
@@ -100,9 +105,13 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(disk_cleanup, "POLL_INTERVAL_S", 0.005)
     monkeypatch.setattr(disk_cleanup, "CATCH_UP_TIMEOUT_S", 0.005)
     monkeypatch.setattr(shutil, "disk_usage", node.measure_disk)
+    server = grpc.aio.server(handlers=(node.containerd,))
+    server.add_insecure_port(f"unix:{node.client.socket}")
+    await server.start()
     yield node
     await node.logs.stop()
-    await node.containerd.close()
+    await node.client.close()
+    await server.stop(None)
 
 
 @pytest.mark.parametrize(

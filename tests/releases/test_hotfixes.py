@@ -94,7 +94,7 @@ def test_rollback_of_a_hotfix_blames_no_commit(world: StoryWorld) -> None:
     hotfix(world, web="h1")
     hotfix(world, setting="replicas = 2", web="h1")
     for tag in ("h1", "v1"):
-        run(world, "mill git rollback prod")
+        assert "earlier settings" not in run(world, "mill git rollback prod")
         assert [version.tag for version in world.cluster.list_versions("web")] == [tag]
     assert "revert" not in run(world, "mill git show prod")
     assert world.forge.statuses[world.forge.head.sha, "mill/prod"]["state"] != "failure"

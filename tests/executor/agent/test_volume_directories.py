@@ -115,17 +115,17 @@ async def test_copy_that_cannot_be_written_leaves_nothing_behind(
 
 
 async def test_copy_that_was_damaged_in_transit_is_discarded(
-    cluster: ExecutorCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ExecutorCluster, tmp_path: Path
 ) -> None:
-    receive = volumes.call_streaming
+    source = cluster.nodes["node-1"]
 
-    async def receive_damaged(*arguments) -> AsyncIterator[volumes.VolumeChunk]:
-        async for chunk in receive(*arguments):
+    async def send_damaged(request) -> AsyncIterator[volumes.VolumeChunk]:
+        async for chunk in source.volumes.stream_volume_archive(request):
             yield volumes.VolumeChunk(
                 data=chunk.data.replace(b"good", b"gold"), sha256=chunk.sha256
             )
 
-    monkeypatch.setattr(volumes, "call_streaming", receive_damaged)
+    await source.restart_as_faulty_peer({volumes.SEND_VOLUME_RPC: send_damaged})
     (tmp_path / "node-1.volumes/data.1/rows").write_text("good")
     with pytest.raises(volumes.VolumeArchiveError, match="checksum does not match"):
         await copy_directory(cluster)

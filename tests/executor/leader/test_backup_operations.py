@@ -10,20 +10,25 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, NotFound, Unprocessable
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.recovery_operations import (
     RecoveryOperations,
     list_volumes_at_risk_of_replacement,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupSnapshot, VolumeRecovery
+from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupSnapshot, Preview, VolumeRecovery
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import NO_STORE_MESSAGE
 from tests.executor.world import service, virtual_time_world
+from tests.support.fake_replica import memory_ledger
 
 PASSWORD = "a long password"
 HOLD = c.MarkVolumeLost("db", True, VolumeRecovery(status="held"))
+
+
+def make_operations(ledger) -> BackupOperations:
+    return BackupOperations(ledger, None, "node-2", b"k" * 32, os.urandom, lambda _: "copying")
 
 
 @pytest.fixture
@@ -34,9 +39,7 @@ async def operations(tmp_path: Path) -> AsyncIterator[BackupOperations]:
             volume = Volume(name=name, path="/data", size_bytes=1, backup=VolumeBackupSpec())
             await w.has_ended(await w.deploy(service(name, volumes=(volume,))))
         await w.unlead()
-        operations = BackupOperations(
-            w.ledger, None, "node-2", b"k" * 32, os.urandom, lambda _: "copying"
-        )
+        operations = make_operations(w.ledger)
         await submit(operations, c.SetBackupStore(operations.describe_store("/a", "key", PASSWORD)))
         yield operations
 
@@ -61,6 +64,8 @@ async def test_store_keeps_the_credentials_that_a_change_omits(
         operations.describe_store("relative", None, PASSWORD)
     with pytest.raises(Unprocessable, match="invalid backup location"):
         await operations.set_backup_location("relative", None, "")
+    with pytest.raises(Unprocessable, match="the password is too short"):
+        await operations.set_backup_location("/b", "other", "short")
     for key, password, expected in (
         (None, "", ("key", PASSWORD)),
         ("new", "", ("new", PASSWORD)),
@@ -225,3 +230,31 @@ async def test_restore_reports_each_step_once_and_ends_only_with_its_job(
         assert await follower == [("begun", "restore"), ("doing", "copying"), ("done", "")]
     retried = await collect(RecoveryOperations(operations).restore_lost("db", True, "r", ""))
     assert (retried[-1][0], operations.ledger.state.volumes["db"].folder) == ("done", job.folder)
+
+
+async def test_volume_of_a_preview_is_not_backed_up(operations: BackupOperations) -> None:
+    state = operations.ledger.state
+    ledger, replica = memory_ledger()
+    replica.machine.state = replace(
+        state,
+        index=0,
+        volumes=state.volumes | {"db": replace(state.volumes["db"], preview="shop-v2")},
+        preview_sources={"shop-v2": Preview(parent_source="shop", ref="v2", slug="v2")},
+    )
+    operations = make_operations(ledger)
+    with pytest.raises(Conflict, match="is deleted with preview shop-v2"):
+        await operations.start_job("backup", "db")
+    assert not replica.entries
+    assert await operations.start_job("backup", "files")
+
+
+async def test_restore_of_all_volumes_is_left_to_the_next_leader(
+    operations: BackupOperations,
+) -> None:
+    for name in ("db", "files"):
+        await record_backup(operations, name)
+    ledger, replica = memory_ledger()
+    replica.machine.state, replica.leading = replace(operations.ledger.state, index=0), False
+    with pytest.raises(Unavailable):  # the client retries this, but not a failed volume
+        await RecoveryOperations(make_operations(ledger)).restore_all("r", "ada")
+    assert not replica.entries

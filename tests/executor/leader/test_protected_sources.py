@@ -417,3 +417,21 @@ async def test_user_returns_to_no_rolled_back_version_or_hotfix_of_a_user(
     for revision, problem in ((2, "is not from a good release"), (5, "was rolled back")):
         with pytest.raises(SourceProtectedError, match=f"a version that {problem}"):
             await harness.rollback("web", revision, ROLLBACK)
+
+
+async def test_removed_service_does_not_return_with_a_secret_value_that_it_never_had(
+    harness: AdmissionHarness,
+) -> None:
+    prod, other = SourceUnderTest(harness, "prod"), service_manifest("other")
+    harness.set_secret("api.key", "first")
+    await prod.push(service_manifest())
+    target = (await prod.push(service_manifest(extra=USES_KEY) + other)).start.origin.commit
+    harness.execute(await harness.rollback("web", None, ROLLBACK))
+    await prod.push(other, discard_hotfix=True)
+    protect(harness)
+    harness.set_secret("api.key", "second")
+    request = SourceRollbackRequest("prod", target, ROLLBACK)
+    with pytest.raises(SourceProtectedError, match="with a newer value of secret"):
+        await harness.admission.admit(harness.cluster.state, request)
+    request = SourceRollbackRequest("prod", target, replace(ROLLBACK, token=ROOT_TOKEN_ID))
+    assert (await harness.admission.admit(harness.cluster.state, request)).start.changes

@@ -35,7 +35,11 @@ from reconciler.git.forges.commit_status_reporter import find_commit_status
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.plan.releases.changes import is_commit_on_source_branch
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.next_commit import find_pending_resume, list_source_corrections
+from reconciler.plan.releases.next_commit import (
+    find_pending_resume,
+    list_next_commits,
+    list_source_corrections,
+)
 from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     would_resume_deploy_rolled_back_head,
@@ -651,3 +655,35 @@ async def test_rollback_options_that_do_not_fit_the_services_are_refused(
         await harness.admission.admit(
             harness.cluster.state, RollbackRequest("web", to, ADA, **options)
         )
+
+
+async def test_rollback_to_a_version_whose_dependency_is_gone_is_refused(shop: Shop):
+    await shop.push(service_manifest(extra='depends_on = ["db"]') + service_manifest("db"))
+    await shop.push(service_manifest(extra='user = "2"'))
+    with pytest.raises(Unprocessable, match=r"web .*db"):
+        await shop.harness.rollback("web", None, ADA)
+
+
+async def test_held_source_returns_to_its_head_only_by_a_resume(shop: Shop):
+    first, head = await shop.release(1), await shop.release(2)
+    shop.harness.cluster.submit(
+        c.RecordSourcePoll(name="shop", status="synced", head=head, applied=head)
+    )
+    await shop.roll_back(first)
+    with pytest.raises(Conflict, match="is the head of") as caught:
+        await shop.roll_back(head)
+    assert "mill git resume shop" in caught.value.hint
+
+
+async def test_revert_of_a_manual_deploy_is_attributed_to_its_watch(shop: Shop):
+    for user in (1, 2):
+        text = service_manifest(extra=f'user = "{user}"{WATCHED}')
+        await shop.harness.deploy(text, origin=DeployTrigger(author="ada"))
+    shop.revert()
+    assert list(shop.state.deploys.values())[-1].origin == DeployTrigger(kind="watch")
+
+
+async def test_good_earlier_release_stays_deployable_after_a_force_push(shop: Shop):
+    earlier, _ = await shop.release(1), await shop.release(2)
+    branch = ["f" * 40, earlier]
+    assert list_next_commits(shop.state, shop.state.sources["shop"], branch[0], branch) == branch

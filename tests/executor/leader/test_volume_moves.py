@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.agent import volumes as agent_volumes
 from reconciler.executor.agent.container_runtime_interface import ContainerNotRemovedError
 from reconciler.executor.agent.volumes import (
     CHUNK_BYTES,
@@ -33,6 +35,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
 from tests.executor.drain_helpers import drain_node, fail_probes, service
+from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, virtual_time_world, world
 from tests.support.wait import wait_until
 
@@ -343,6 +346,61 @@ async def test_starting_container_cancels_a_copy_whose_receiver_is_silent(
         await mounts.reserve_for_container("db-2", (mount,))
     with pytest.raises(VolumeBusyError, match="its copy was cancelled"):
         await anext(chunks)
+
+
+async def test_container_does_not_get_a_volume_that_another_has_not_released(
+    tmp_path: Path,
+) -> None:
+    enable_virtual_time()
+    (tmp_path / "data.1").mkdir()
+    mounts, data = VolumeMounts(tmp_path), ContainerMount(name="data", path="/d", folder="data.1")
+    await mounts.reserve_for_container("db-1", (data,))
+    with pytest.raises(MillError, match="still in use by db-1"):
+        await mounts.reserve_for_container("db-2", (data,))
+    mounts.release_for_container("db-1")
+    assert await mounts.reserve_for_container("db-3", (data,)) == "data.1"
+
+
+async def test_move_to_a_node_without_enough_space_stops_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=1)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    async with world(tmp_path, 2) as w, asyncio.TaskGroup() as group:
+        alloc = await deploy_db(w)
+        measuring = group.create_task(w.nodes["node-1"].volumes.measure_and_clean_up_periodically())
+        await wait_until(lambda: w.volumes.volume_used_bytes(volume_record(w)))
+        measuring.cancel()
+        with pytest.raises(Conflict, match="not enough disk space on node-2"):
+            await move_volume(w, "node-2")
+        assert (w.ledger.state.allocations[alloc].status, volume_record(w).move) == (
+            "healthy",
+            None,
+        )
+
+
+@pytest.mark.parametrize("reason", ["made no progress", "did not confirm"])
+async def test_volume_stays_on_its_node_unless_the_destination_confirms_the_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    async def copy_a_part(_request) -> AsyncIterator[agent_volumes.FetchVolumeProgress]:
+        yield agent_volumes.FetchVolumeProgress(bytes=1)
+        if reason == "made no progress":
+            await asyncio.Event().wait()
+
+    limit = "STALL_TIMEOUT_S" if reason == "made no progress" else "UNREACHABLE_TIMEOUT_S"
+    monkeypatch.setattr(volumes_service, limit, 0.0)
+    async with world(tmp_path, 2) as w:
+        first = await deploy_db(w)
+        await w.nodes["node-2"].restart_as_faulty_peer(
+            {agent_volumes.FETCH_VOLUME_RPC: copy_a_part}
+        )
+        *_, last = await move_volume(w, "node-2")
+        assert reason in last.reason
+        await w.until(
+            lambda s: any(a.status == "healthy" for a in s.active_allocs_of_service("db"))
+        )
+        assert (volume_record(w).node, read_rows(w)[0]) == ("node-1", first)
 
 
 async def test_move_names_the_other_volumes_and_limits_only_the_start_of_its_service(
