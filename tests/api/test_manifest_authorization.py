@@ -372,3 +372,17 @@ async def test_scoped_token_cannot_build_from_an_image_of_another_service(
         await bases.resolve("images.mill/yours:v1")
     with pytest.raises(BuildError, match="image mine:v1 not found"):
         await bases.resolve("images.mill/mine:v1")
+
+
+async def test_web_ui_does_not_take_the_host_of_a_service(
+    admission_cluster: AdmissionCluster,
+) -> None:
+    await deploy_both_services(admission_cluster)
+    cluster = admission_cluster.cluster
+    ledger = cluster.nodes[0].ledger
+    host = ledger.state.live_spec("yours").routes[0].host
+    response = await cluster.client().put("/v1/pages", json={"host": host.upper()})
+    assert (response.status_code, ledger.state.ui_settings.host) == (409, "")
+    assert "is already routed to" in response.text
+    response = await cluster.client().put("/v1/pages", json={"host": "ui.test"})
+    assert (response.status_code, ledger.state.ui_settings.host) == (200, "ui.test")

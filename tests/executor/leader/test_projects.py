@@ -13,6 +13,7 @@ from reconciler.executor.leader.admission.change_requests import RemovalRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_volumes import VOLUME_ENVIRONMENT_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
@@ -27,6 +28,7 @@ from tests.executor.leader.test_declared_secrets import (
     WEB,
     SourceUnderTest,
 )
+from tests.executor.leader.test_same_image import set_format
 from tests.language.manifests import read_texts
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -348,9 +350,13 @@ async def test_source_moves_its_own_suffixed_names_into_a_project(
 ) -> None:
     harness.cluster.submit(c.PutSource(Source(name="a", url="/srv/a")))
     harness.set_secret("key-photos", "value")
-    text = service_manifest("web-photos", extra='env { A = "${secret(key-photos)}" }')
+    text = service_manifest(
+        "web-photos", extra='env { A = "${secret(key-photos)}" }\nroute "a.test" { }'
+    )
     await deploy(harness, text, source="a")
-    await deploy(harness, PHOTOS + text.replace("-photos", ""), source="a")
+    in_project = PHOTOS + text.replace("-photos", "")
+    await harness.admit(in_project, owner="a")  # the service is updated, so it needs no pruning
+    await deploy(harness, in_project, source="a")
     assert harness.cluster.state.live_spec("web-photos").project_name == "photos"
 
 
@@ -426,3 +432,17 @@ async def test_volume_starts_empty_if_the_stack_still_mounts_its_earlier_data(
     await delete(harness, "db-photos")
     await deploy(harness, service_manifest("db", extra=f"{new}\n{old}"))
     assert sorted(harness.cluster.state.volumes) == ["data", "data-photos"]
+
+
+@pytest.mark.parametrize(
+    ("format_", "environment"),
+    [(VOLUME_ENVIRONMENT_FORMAT - 1, ""), (VOLUME_ENVIRONMENT_FORMAT, "staging")],
+)
+async def test_volume_records_its_environment_only_if_all_nodes_do(
+    harness: AdmissionHarness, format_: int, environment: str
+) -> None:
+    set_format(harness, format_)
+    harness.cluster.submit(c.PutSource(STAGING))
+    text = service_manifest("db", extra='volume "data" { path = "/data"; size = "1G" }')
+    await deploy(harness, text, source="staging")
+    assert harness.cluster.state.volumes["data-staging"].environment == environment

@@ -683,7 +683,9 @@ async def test_revert_of_a_manual_deploy_is_attributed_to_its_watch(shop: Shop):
     assert list(shop.state.deploys.values())[-1].origin == DeployTrigger(kind="watch")
 
 
-async def test_good_earlier_release_stays_deployable_after_a_force_push(shop: Shop):
-    earlier, _ = await shop.release(1), await shop.release(2)
-    branch = ["f" * 40, earlier]
-    assert list_next_commits(shop.state, shop.state.sources["shop"], branch[0], branch) == branch
+async def test_commit_that_only_a_branch_reset_replaced_may_be_deployed_again(shop: Shop):
+    first, second, head = await shop.release(1), await shop.release(2), "f" * 40
+    reset = shop.same_commit(first, app(1), FIRST)
+    shop.harness.execute(await shop.harness.admission.admit(shop.state, reset))
+    source = replace(shop.state.sources["shop"], applied=first)
+    assert list_next_commits(shop.state, source, head, [head, second, first]) == [head, second]
