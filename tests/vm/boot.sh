@@ -45,11 +45,18 @@ else
     touch etc/machine-id
     mkdir -p "$home/var/lib/dpkg" "$home/var/log/journal" "$home/var/tmp" "$home/var/cache"
   fi
-  mkdir -p ".$checkout"
-  mount --bind "$checkout" ".$checkout"
 fi
 hostname >etc/hostname
 mount --bind "$home/var" var
+if [ -z "$tree" ]; then
+  # The checkout may be below /var, and its Python outside /usr.
+  python_prefix=$("$checkout/.venv/bin/python" -IS -c 'import sys; print(sys.base_prefix)')
+  for directory in "$checkout" "$python_prefix"; do
+    [[ $directory/ != /usr/* ]] || continue
+    mkdir -p ".$directory"
+    mount --bind "$directory" ".$directory"
+  done
+fi
 mount -t proc proc proc
 # Kernel settings are shared with the host, so only the network namespace's are writable.
 mount --bind proc/sys proc/sys
