@@ -1,4 +1,8 @@
-"""Find the possible mistakes in a module: a dropped clause, a dropped guard or a negation."""
+"""Find the possible mistakes in a module: a dropped clause, a dropped guard or a negation.
+
+mutmut 3.10 and cosmic-ray 8.9 have no operator that drops a clause of `and` or `or`, which is the
+mistake that the tests miss most often.
+"""
 
 import ast
 import hashlib
