@@ -149,6 +149,7 @@ def run_bench(checkout, *arguments, **scripts):
     return subprocess.run(argv, cwd=ROOT, env=os.environ | scripts, check=False).returncode
 
 
+@pytest.mark.soak
 def test_repeat_adds_rounds_and_cannot_hide_a_miss_or_a_crash(checkout):
     assert run_bench(checkout, one="3 3 3 3 3 3 1", two="1 1 1 1 1 1 0") == 1
     page = (checkout / PAGE).read_text()
@@ -212,6 +213,7 @@ def test_pages_give_each_figure_once_and_keep_their_other_text(checkout, monkeyp
     ("victim", "stop_signal"),
     [("runner", signal.SIGINT), ("runner", signal.SIGTERM), ("benchmark", signal.SIGKILL)],
 )
+@pytest.mark.soak
 def test_stopped_benchmark_leaves_no_daemon_and_no_directory(victim, stop_signal):
     with subprocess.Popen(
         [sys.executable, "-c", RUNNER, CARELESS_BENCHMARK],

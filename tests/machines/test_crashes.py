@@ -136,6 +136,7 @@ def _kill_agent_during_startup(machines: LabCluster, number: int) -> None:
     machines.start_agent(number)
 
 
+@pytest.mark.soak
 def test_cluster_grows_to_three_nodes_despite_killed_agents(
     make_machines: LabClusterFactory,
 ) -> None:

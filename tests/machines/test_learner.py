@@ -165,6 +165,7 @@ def test_learner_behind_compacted_log_catches_up_by_snapshot(cluster: LearnerClu
     _check_learner_serves(cluster)
 
 
+@pytest.mark.soak
 def test_six_nodes_have_five_voters_and_a_serving_learner(cluster: LearnerCluster) -> None:
     cluster.grow(6)
     machines, learner = cluster.machines, cluster.learner

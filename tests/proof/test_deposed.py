@@ -100,6 +100,7 @@ async def test_node_returning_from_partition_does_not_depose_leader(
     assert False in await _partition_and_heal(cluster, MAX_PARTITION_ATTEMPTS)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("cluster", [{MUTANT_ENV: NO_PRE_VOTE}], indirect=True)
 async def test_without_pre_vote_returning_node_deposes_leader(cluster: MemberProcesses) -> None:
     assert await _partition_and_heal(cluster, 1) == [True]
