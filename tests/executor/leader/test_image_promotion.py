@@ -130,6 +130,22 @@ async def test_no_cache_builds_again_and_says_so(harness: AdmissionHarness) -> N
     assert "because of --no-cache" in admitted.start.warnings[0]
 
 
+async def test_workloads_with_other_names_get_the_image_that_staging_built(
+    harness: AdmissionHarness,
+) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1), digest(1))
+    for mode, digests in (("fast", {digest(1)}), ("safe", {""})):
+        request = commit("prod", 1, mode=mode)
+        text = request.files["app.mill"].replace(b'"web"', b'"shop"')
+        admitted = await promote(
+            harness, replace(request, files=request.files | {"app.mill": text})
+        )
+        assert digests_of(admitted) == digests
+        assert bool(admitted.start.warnings) == (mode == "safe")
+    assert "staging ran no service or task with this name" in admitted.start.warnings[0]
+
+
 @pytest.mark.parametrize("gate_added_later", [False, True])
 async def test_external_tag_that_moved_after_staging_keeps_the_digest_of_staging(
     harness: AdmissionHarness, gate_added_later: bool
@@ -141,7 +157,10 @@ async def test_external_tag_that_moved_after_staging_keeps_the_digest_of_staging
     if gate_added_later:
         harness.cluster.submit(c.SetReleaseGates("prod", GATES, was=None, by="ada"))
     moved = harness.push("promoted", "second")
-    assert digests_of(await promote(harness, commit("prod", 1, image))) == {staged}
+    request = commit("prod", 1, image)
+    for no_cache in (False, True):
+        request = replace(request, origin=replace(request.origin, no_cache=no_cache))
+        assert digests_of(await promote(harness, request)) == {staged}
     bypassing = await promote(harness, commit("prod", 2, image))
     assert digests_of(bypassing) == {moved}
     assert "staging has no record of running" in bypassing.start.warnings[0]
