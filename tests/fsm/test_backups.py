@@ -8,8 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import restore_lineages, volume_data_lineage_id
+from reconciler.fsm.apply_backups import (
+    restore_lineages,
+    restored_lineage_id,
+    volume_data_lineage_id,
+)
 from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.deploy_receipts import RECEIPTS_FORMAT
 from reconciler.fsm.state_records import (
     IMAGES_BACKUP_KEY,
     BackupJobKind,
@@ -17,6 +22,7 @@ from reconciler.fsm.state_records import (
     BackupStore,
     EncryptedText,
     VolumeBackups,
+    VolumeRecord,
 )
 from reconciler.language.spec import Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
@@ -64,12 +70,21 @@ def test_backup_failure_stays_recorded_until_a_backup_succeeds() -> None:
         "the disk is full",
         ["aa"],
     )
+    assert backups.failed_ms == machine.now_ms
     begin_job(machine, "look", "verify")
     end_job(machine, "look", checked="aa")
     assert machine.state.backups["db"].failure == "the disk is full"
     begin_job(machine, "three")
     end_job(machine, "three", "aa", "bb")
-    assert machine.state.backups["db"].failure == ""
+    assert (machine.state.backups["db"].failure, machine.state.backups["db"].failed_ms) == ("", 0)
+
+
+def test_job_records_whether_the_store_is_remote_only_if_it_knows() -> None:
+    machine = make_cluster()
+    for reported, recorded in ((True, True), (None, True), (False, False)):
+        begin_job(machine, "j")
+        assert not machine.submit(c.EndBackupJob(volume="db", job="j", is_remote=reported))
+        assert machine.state.backups["db"].is_remote is recorded
 
 
 def test_verification_result_is_kept_while_snapshot_is_in_store() -> None:
@@ -121,6 +136,37 @@ def test_restore_keeps_old_data_as_copy_and_stops_volume_users() -> None:
     )
     assert not machine.submit(c.ActivateRestoredVolume("db", "undo"))
     assert machine.state.volumes["db"].folder == before.folder
+
+
+def test_volume_that_starts_empty_again_does_not_count_as_restored() -> None:
+    machine = make_cluster_with_volume()
+    begin_job(machine, "back", "restore")
+    assert not machine.submit(c.ActivateRestoredVolume("db", "back", "old-1"))
+    end_job(machine, "back")
+    assert restored_lineage_id(machine.state, "db") == "old-1"
+    (alloc,) = machine.state.allocations
+    machine.advance_alloc(alloc, "stopped")
+    assert not machine.submit(c.MarkVolumeLost("db", missing=True))
+    assert not machine.submit(c.ScheduleAlloc(alloc="db-2", service="db", node="node-2", slot=0))
+    assert restored_lineage_id(machine.state, "db") == ""
+
+
+@pytest.mark.parametrize(
+    ("by", "error", "actions"),
+    [("ann", "", [("db", "ann")]), ("ann", "no room", []), ("", "", [])],
+)
+def test_restore_is_a_manual_action_only_if_a_user_replaced_the_data(
+    by: str, error: str, actions: list[tuple[str, str]]
+) -> None:
+    machine = make_cluster_with_volume()
+    machine.state = replace(machine.state, format=RECEIPTS_FORMAT)
+    assert not machine.submit(
+        c.BeginBackupJob(job="back", kind="restore", volume="db", node="node-1", by=by)
+    )
+    if not error:
+        assert not machine.submit(c.ActivateRestoredVolume("db", "back"))
+    end_job(machine, "back", error=error)
+    assert [(action.name, action.by) for action in machine.state.manual_actions.values()] == actions
 
 
 def test_failed_restore_marks_its_directory_as_partial_copy() -> None:
@@ -198,7 +244,8 @@ def test_job_with_a_new_location_sets_aside_the_volumes_backups(
 def test_restore_tries_the_original_clusters_backups_only_if_its_name_is_known(
     origin: str, lineages: tuple[str, ...]
 ) -> None:
-    state = replace(make_cluster().state, restore=ClusterRestore(cluster=origin))
+    volumes = {"db": VolumeRecord(name="db")}  # it has had no data here, and so has no lineage
+    state = replace(make_cluster().state, restore=ClusterRestore(cluster=origin), volumes=volumes)
     assert restore_lineages(state, "db") == ("test", *lineages, "test-")
 
 
@@ -209,3 +256,25 @@ def test_image_job_emits_an_event_unless_it_repeats_the_last_error() -> None:
         before = sum(map(len, machine.state.events))
         assert not machine.submit(c.EndBackupJob(error=error, **job))
         assert sum(map(len, machine.state.events)) == before + count
+
+
+@pytest.mark.parametrize(
+    ("kind", "kept", "event"),
+    [
+        ("restore", {"on a node", "stored"}, "image_restored"),
+        ("backup", {"on a node", "stored", "nowhere"}, "backed_up"),
+    ],
+)
+def test_image_restore_removes_only_the_images_that_no_node_and_no_backup_has(
+    kind: BackupJobKind, kept: set[str], event: str
+) -> None:
+    machine, job = make_cluster(), {"job": "j", "volume": IMAGES_BACKUP_KEY}
+    for digest, nodes in (("on a node", ("node-1",)), ("stored", ()), ("nowhere", ())):
+        assert not machine.submit(
+            c.PushImage(repository="web", tag="", digest=digest, size_bytes=1, nodes=nodes)
+        )
+    assert not machine.submit(c.BeginBackupJob(kind=kind, node="node-1", **job))
+    snapshots = (BackupSnapshot(id="stored", at_ms=1),)
+    assert not machine.submit(c.EndBackupJob(snapshots=snapshots, **job))
+    assert machine.state.images.keys() == kept
+    assert machine.state.events[-1][-1].data.kind == event

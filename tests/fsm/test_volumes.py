@@ -7,16 +7,29 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, VolumeRecord, VolumeRecovery
-from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
+from reconciler.language.spec import (
+    PreviewOriginalName,
+    TaskSpec,
+    Volume,
+    encode_canonical_spec,
+    spec_hash,
+)
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 DATA_VOLUME = Volume(name="data", path="/data", size_bytes=10**9)
 
 
+def make_cluster_in_format(node_format: int, nodes: int = 1) -> FsmDriver:
+    machine = make_cluster(nodes)
+    upgraded = {name: replace(n, format=node_format) for name, n in machine.state.nodes.items()}
+    machine.state = replace(machine.state, nodes=upgraded)
+    return machine
+
+
 @pytest.fixture
 def machine() -> FsmDriver:
     """Return a two-node cluster that runs `db` with the volume `data` on node-1."""
-    machine = make_cluster(nodes=2)
+    machine = make_cluster_in_format(12, nodes=2)
     machine.deploy(make_service("db", volumes=(DATA_VOLUME,)))
     return machine
 
@@ -33,6 +46,14 @@ def schedule_replacement(machine: FsmDriver, node: str) -> str:
     return machine.submit(
         c.ScheduleAlloc(alloc=f"db-{machine.state.index}", service="db", node=node, slot=0)
     )
+
+
+def start_run(machine: FsmDriver, node: str = "node-1") -> str:
+    """Start the run `job-1`, which mounts the volume `data`. Return the reason for a rejection."""
+    task = TaskSpec(name="job", image="job:1", volumes=(DATA_VOLUME,))
+    key = spec_hash(task)
+    submit_all(machine, c.StoreSpec(key, 0, 1, encode_canonical_spec(task), kind="task"))
+    return machine.submit(c.StartRun(run="job-1", name="job", spec_hash=key, digest="d", node=node))
 
 
 def test_volume_is_bound_to_node_of_first_container(machine: FsmDriver) -> None:
@@ -56,6 +77,7 @@ def test_failed_first_start_does_not_bind_volume() -> None:
         alloc="db-2", service="db", node="node-2", slot=0, deploy=deploy, attempt=1, replaces=first
     )
     assert "is already used by" in machine.submit(retry)
+    assert "is on node-1" in start_run(machine, "node-2"), "its container may write at any time"
     machine.advance_alloc(first, "starting", "failed")
     assert not machine.submit(retry)
     assert data_volume_record(machine).node == "node-2"
@@ -87,6 +109,7 @@ def test_move_stops_volume_users_and_allows_restart_only_on_target(machine: FsmD
         == "cannot use the volume on node-1: volume data is on node-2, not on node-1"
     )
     assert not schedule_replacement(machine, "node-2")
+    assert not data_volume_record(machine).first_start
 
 
 def test_volume_without_data_stays_unfilled_after_move() -> None:
@@ -147,6 +170,7 @@ def test_volume_can_be_marked_lost_only_while_its_node_is_down(machine: FsmDrive
         "node-2",
         False,
     )
+    assert data_volume_record(machine).first_start == "pending"
     assert data_volume_record(machine).folder != lost, (
         "what comes back with the node is never taken for it"
     )
@@ -260,6 +284,17 @@ def test_deploy_blocks_changes_only_to_the_volumes_that_it_mounts(
     assert (data_volume_record(machine) == before) == (mounted == "data")
 
 
+@pytest.mark.parametrize(("node_format", "is_blocked"), [(10, True), (11, False)])
+def test_deploy_allows_the_restore_of_a_volume_that_it_has_not_created_only_if_all_nodes_can(
+    node_format: int, is_blocked: bool
+) -> None:
+    machine = make_cluster_in_format(node_format)
+    deploy = machine.start_deploy(make_service(volumes=(DATA_VOLUME,)))
+    submit_all(machine, RESTORE)
+    assert (deploy in machine.submit(ACTIVATE)) == is_blocked
+    assert ("data" not in machine.state.volumes) == is_blocked
+
+
 def test_deploy_that_leaves_a_service_unchanged_does_not_block_its_move(machine: FsmDriver) -> None:
     deploy_id = machine.start_deploy(machine.state.live_spec("db"))
     deploy = machine.state.deploys[deploy_id]
@@ -273,17 +308,44 @@ def test_volume_change_stops_only_the_containers_that_are_in_its_way(
     machine: FsmDriver, command
 ) -> None:
     machine.deploy(make_service("web", volumes=(replace(DATA_VOLUME, name="other"),)))
-    task = TaskSpec(name="job", image="job:1", volumes=(DATA_VOLUME,))
-    key = spec_hash(task)
-    submit_all(
-        machine,
-        c.StoreSpec(key, 0, 1, encode_canonical_spec(task), kind="task"),
-        c.StartRun(run="job-1", name="job", spec_hash=key, digest="d", node="node-1"),
-        command,
-    )
+    assert not start_run(machine)
+    submit_all(machine, command)
     statuses = {alloc.service: alloc.status for alloc in machine.state.allocations.values()}
     assert statuses == {"web": "healthy", "db": "healthy" if command is LOSE else "stopping"}
     assert (machine.state.runs["job-1"].status == "stopping") == (command is MOVE)
+
+
+def test_run_that_is_already_stopping_keeps_its_reason_during_a_move(machine: FsmDriver) -> None:
+    assert not start_run(machine)
+    stop = c.SetRunStatus(run="job-1", status="stopping", was="pending", reason="timed out")
+    submit_all(machine, stop, MOVE)
+    assert machine.state.runs["job-1"].reason == "timed out"
+
+
+def test_late_exit_of_a_container_does_not_mark_a_lost_volume_as_holding_data(
+    machine: FsmDriver,
+) -> None:
+    (alloc,) = machine.state.allocations
+    submit_all(machine, HOLD)
+    before = data_volume_record(machine)
+    submit_all(
+        machine, c.SetAllocStatus(alloc=alloc, status="stopped", was="stopping", exit_code=0)
+    )
+    assert data_volume_record(machine) == before
+
+
+def test_unknown_allocation_is_given_up_only_if_its_volume_loses_its_directory(
+    machine: FsmDriver,
+) -> None:
+    machine.deploy(make_service("web", volumes=(replace(DATA_VOLUME, name="other"),)))
+    submit_all(
+        machine,
+        c.SetNodeStatus("node-1", "down", leaves_unknown=True),
+        c.ReleasePreviewVolumes(names=("other",)),
+        LOSE,
+    )
+    is_unknown = {alloc.service: alloc.is_unknown for alloc in machine.state.allocations.values()}
+    assert is_unknown == {"web": True, "db": False}
 
 
 FAIL_JOB = replace(END_JOB, error="failed")
@@ -356,11 +418,35 @@ def test_restore_never_reuses_a_directory_that_is_being_deleted(machine: FsmDriv
 def test_service_takes_over_the_record_of_a_previews_volume_only_if_all_nodes_can(
     node_format: int, read_only: bool, preview: str, first_start: str
 ) -> None:
-    machine = make_cluster(nodes=1)
-    nodes = {"node-1": replace(machine.state.nodes["node-1"], format=node_format)}
+    machine = make_cluster_in_format(node_format)
     volumes = {"data": VolumeRecord(name="data", preview="pr")}
-    machine.state = replace(machine.state, nodes=nodes, volumes=volumes)
+    machine.state = replace(machine.state, volumes=volumes)
     spec = make_service(volumes=(replace(DATA_VOLUME, read_only=read_only),))
     machine.schedule_allocs(machine.start_deploy(spec))
     record = data_volume_record(machine)
     assert (record.preview, record.first_start) == (preview, first_start)
+
+
+def test_volume_that_is_created_for_a_preview_belongs_to_it() -> None:
+    machine, alias = make_cluster_in_format(12), PreviewOriginalName("pr", "web")
+    spec = make_service(volumes=(DATA_VOLUME,), preview_alias=alias)
+    machine.schedule_allocs(machine.start_deploy(spec))
+    assert data_volume_record(machine).preview == "pr"
+
+
+@pytest.mark.parametrize(
+    ("mount", "replicas", "first_start"),
+    [
+        (DATA_VOLUME, 1, "pending"),
+        (DATA_VOLUME, 0, ""),
+        (replace(DATA_VOLUME, read_only=True), 1, ""),
+        (replace(DATA_VOLUME, name="other"), 1, ""),
+    ],
+)
+def test_volume_that_a_task_creates_awaits_a_first_start_only_if_a_service_will_write_to_it(
+    mount: Volume, replicas: int, first_start: str
+) -> None:
+    machine = make_cluster_in_format(12)
+    machine.start_deploy(make_service(volumes=(mount,), replicas=replicas))
+    assert not start_run(machine)
+    assert data_volume_record(machine).first_start == first_start
