@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -27,7 +29,7 @@ from reconciler.fsm.images import (
     strip_cluster_registry_prefix,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ServiceChange, Task, TaskChange
+from reconciler.fsm.state_records import DeployFailure, ServiceChange, Task, TaskChange
 from reconciler.language.spec import ImageBuildSpec, TaskSpec
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
@@ -107,6 +109,16 @@ def test_push_by_digest_leaves_tags_unchanged() -> None:
     assert list_tags(state.images, "web") == ["v1"]
     assert find_image(state.images, "web", "two")
     assert [name.tag for name in state.images["one"].names] == ["v1"]
+    assert [event.data.subject for chunk in state.events for event in chunk] == ["web:v1"]
+
+
+def test_build_inputs_are_stored_only_with_their_tag() -> None:
+    inputs = BuildInputs(commit="abc")
+    state = apply_all(
+        *(make_push_command(name, "one") for name in ("web:v1", "web:v2", "api:v1")),
+        c.RecordBuildInputs(repository="web", tag="v1", digest="one", inputs=inputs),
+    )
+    assert [name.inputs for name in state.images["one"].names] == [inputs, None, None]
 
 
 def test_newest_tags_and_recent_images_are_retained() -> None:
@@ -250,6 +262,7 @@ def test_only_cluster_registry_host_yields_cluster_image_name() -> None:
         (c.UnnameImage("web", "one"), "api:v1"),
         (make_push_command("web:v1", "two"), "api:v1 web:v2"),
         (make_push_command("web:v1", "one"), "api:v1 web:v1 web:v2"),
+        (make_push_command("api:v1", "one"), "api:v1 web:v1 web:v2"),
         (make_push_command("new:v1", "two"), "api:v1 web:v1 web:v2"),
     ],
 )
@@ -279,12 +292,14 @@ def test_late_command_for_a_removed_image_or_deploy_changes_no_image(command, re
 def test_finished_build_sets_only_the_missing_digests_of_its_image() -> None:
     machine = make_cluster()
     deploy_id = machine.start_deploy(make_service())
-    specs = {key: make_service(image=key, build=ImageBuildSpec()) for key in ("a", "b")}
-    tasks = {key: TaskSpec(name=key, image=key, build=ImageBuildSpec()) for key in specs}
+    builds = {"a": ImageBuildSpec(), "b": ImageBuildSpec(), "pulled": None}
+    specs = {key: make_service(image=key, build=build) for key, build in builds.items()}
+    tasks = {key: TaskSpec(name=key, image=key, build=build) for key, build in builds.items()}
     changes = [
         {"action": "create", "spec_hash": "a"},
         {"action": "create", "spec_hash": "a", "digest": "pinned"},
         {"action": "create", "spec_hash": "b"},
+        {"action": "create", "spec_hash": "pulled"},
         {"action": "remove"},
     ]
     deploy = replace(
@@ -298,9 +313,12 @@ def test_finished_build_sets_only_the_missing_digests_of_its_image() -> None:
     finish = c.FinishBuild(deploy_id, "s0", "a", "built", 1)
     assert not machine.submit(finish)
     assert "is not waiting for a build" in machine.submit(finish)
+    assert "is not waiting for a build" in machine.submit(replace(finish, image="pulled"))
+    assert not machine.submit(c.RollBackDeploy(deploy_id, DeployFailure(reason="cancelled")))
+    assert "is not running" in machine.submit(replace(finish, image="b"))
     deploy = machine.state.deploys[deploy_id]
     for after in (deploy.changes, deploy.tasks):
-        assert [change.digest for change in after] == ["built", "pinned", "", ""]
+        assert [change.digest for change in after] == ["built", "pinned", "", "", ""]
 
 
 @pytest.mark.parametrize(
@@ -323,6 +341,17 @@ async def test_image_of_an_ended_container_is_pruned_only_if_no_node_is_too_old(
     images = await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
     assert [image.digest for image in images] == removed
     assert ledger.state.images.keys() == {"one"} - set(removed)
+
+
+async def test_image_that_is_pushed_again_during_a_prune_is_not_reported_as_removed() -> None:
+    ledger, replica = memory_ledger()
+    pushes = [make_push_command("web", digest) for digest in ("again", "old")]
+    replica.machine.state = replace(apply_all(*pushes), index=0)
+    _, removed = await asyncio.gather(
+        ledger.propose_command(pushes[0]),
+        remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms()),
+    )
+    assert ([image.digest for image in removed], list(ledger.state.images)) == (["old"], ["again"])
 
 
 def test_full_cluster_refuses_a_new_image_but_accepts_a_new_tag() -> None:

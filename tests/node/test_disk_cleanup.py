@@ -136,6 +136,14 @@ async def test_node_that_follows_a_leader_deletes_more_as_its_disk_fills(
     assert (node.containerd.deleted, node.cache.exists()) == (deleted, keeps_cache)
 
 
+async def test_large_build_cache_stays_unless_the_disk_is_nearly_full(
+    node: DiskCleanupHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_cleanup, "CACHE_FREE_SPACE_DIVISOR", AMPLE_BYTES)  # any cache is large
+    await node.run_cleanup()
+    assert node.cache.exists()
+
+
 @pytest.mark.parametrize("build_cache", [False, True])
 async def test_prune_removes_all_unused_images_unless_the_node_is_behind(
     node: DiskCleanupHarness, build_cache: bool

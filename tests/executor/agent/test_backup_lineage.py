@@ -43,6 +43,7 @@ def test_keep_counts_and_deletes_only_the_own_lineage() -> None:
     ]
     assert lineage.find_expired_snapshots(snapshots, "test-2", 1) == {"own pass", "first"}
     assert lineage.find_expired_snapshots(snapshots, "test-2", 2) == set()
+    assert lineage.find_expired_snapshots(snapshots, "test-2", 1, spared="first") == set()
 
 
 @pytest.mark.parametrize("tags", [(), lineage.owner_tags(ORIGINAL)], ids=["0.9.0", "now"])
@@ -55,12 +56,13 @@ def test_previous_lineage_expires_whole_and_only_if_its_cluster_is_gone(
     assert expired_for_copy([*old, snapshot("c", 89, "prod-1", *tags)], 91) == []
 
 
-def test_lineage_of_unrelated_cluster_never_expires_but_an_own_one_does() -> None:
+@pytest.mark.parametrize("seen_days", [0, 91])
+def test_lineage_of_unrelated_cluster_never_expires_but_an_own_one_does(seen_days: int) -> None:
     snapshots = [
         snapshot("stranger", 999, "prod-eu-1"),
         snapshot("own", 91, "test-1", *lineage.owner_tags(COPY)),
     ]
-    assert expired_for_copy(snapshots, original_seen_days=0) == ["own"]
+    assert expired_for_copy(snapshots, original_seen_days=seen_days) == ["own"]
 
 
 def test_original_never_selects_the_backups_of_its_copy() -> None:
@@ -70,6 +72,27 @@ def test_original_never_selects_the_backups_of_its_copy() -> None:
     assert lineage.find_newest_of_other_clusters([of_copy], ORIGINAL) is None
     assert lineage.find_newest_of_lineages([own], LINES_OF_COPY) == own
     assert lineage.find_newest_of_lineages([own, of_copy], LINES_OF_COPY) == of_copy
+
+
+@pytest.mark.parametrize(
+    ("line", "selected"), [("prod-1", "lineage"), (ORIGINAL, "owner"), ("prod-", "name")]
+)
+def test_restore_prefers_the_backup_of_its_first_line_to_a_newer_one(
+    line: str, selected: str
+) -> None:
+    snapshots = [
+        snapshot("lineage", 3, "prod-1"),
+        snapshot("owner", 2, "prod-2", *lineage.owner_tags(ORIGINAL)),
+        snapshot("name", 1, "prod-3"),
+    ]
+    assert lineage.find_newest_of_lineages(snapshots, (line, "prod-")).id == selected
+
+
+def test_snapshot_tags_name_a_known_writer_and_only_the_clusters_that_it_was_restored_from() -> (
+    None
+):
+    assert lineage.owner_tags(COPY, LINES_OF_COPY) == (f"owner={COPY}", "copy-of=prod")
+    assert lineage.owner_tags("", LINES_OF_COPY) == ()
 
 
 def test_cluster_deletes_only_its_own_unused_images() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -53,7 +54,9 @@ def test_oldest_orphans_are_deleted_first_when_over_limit(
     assert select_orphans_to_delete(orphans, NOW, disk * GIB, free * GIB) == deleted
 
 
-async def test_orphan_deletion_interrupted_by_a_crash_is_completed(tmp_path: Path) -> None:
+async def test_orphan_whose_deletion_was_interrupted_is_not_listed_and_is_deleted_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def measure(_directory: Path) -> int:
         return 1
 
@@ -61,6 +64,12 @@ async def test_orphan_deletion_interrupted_by_a_crash_is_completed(tmp_path: Pat
     leftover = orphans.directory / "db.1.gone" / DATA_DIR
     leftover.mkdir(parents=True)
     (leftover / "rows").write_text("1")
+    metadata = OrphanedVolumeMetadata("db", "/data", RealClock().wall_ms())
+    write_private_file(leftover.with_name(METADATA_FILE), msgspec.json.encode(metadata))
+    with monkeypatch.context() as read_only_disk:
+        read_only_disk.setattr(shutil, "rmtree", lambda *_, **__: None)
+        await orphans.rescan_and_prune()
+    assert orphans.reports == ()
     await orphans.rescan_and_prune()
     assert list(orphans.directory.iterdir()) == []
     assert orphans.reports == ()

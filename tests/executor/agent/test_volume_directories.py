@@ -14,6 +14,7 @@ from reconciler.errors import MillError
 from reconciler.executor.agent import volumes
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from tests.executor.world import ExecutorCluster, world
+from tests.support.wait import wait_until
 
 NO_CREDENTIALS = PeerCredentials(b"", b"", b"")
 
@@ -57,6 +58,24 @@ async def test_only_volumes_are_measured_and_only_deleted_directories_are_remove
     assert {path.name for path in tmp_path.iterdir()} == {*kept, "file"}
 
 
+async def test_deletion_and_new_volume_do_not_wait_for_the_next_periodic_measurement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes, "POLL_INTERVAL_S", 0.01)
+    manager = volumes.NodeVolumeManager(
+        volumes.VolumeMounts(tmp_path), NO_CREDENTIALS, lambda: None
+    )
+    timeout_s = volumes.MEASURE_INTERVAL_S / 2
+    async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as group:
+        loop = group.create_task(manager.measure_and_clean_up_periodically())
+        for name in ("first pass", "between measurements"):
+            (tmp_path / f"{name}{volumes.DELETED_SUFFIX}").mkdir()
+            await wait_until(lambda: not any(tmp_path.iterdir()))
+        (tmp_path / "data.1").mkdir()
+        await wait_until(lambda: dict(manager.report_disk_space().used)["data.1"] >= 0)
+        loop.cancel()
+
+
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[ExecutorCluster]:
     """Yield two nodes, of which the first has the directory `data.1`."""
@@ -71,6 +90,15 @@ async def copy_directory(cluster: ExecutorCluster) -> list[volumes.FetchVolumePr
         term=1, node=source.name, address=source.address, folder="data.1", into="data.2"
     )
     return [step async for step in target.volumes.copy_volume_from_peer(request)]
+
+
+async def test_check_of_a_missing_directory_reports_the_error_of_its_node(
+    cluster: ExecutorCluster,
+) -> None:
+    source, target = cluster.nodes.values()
+    request = volumes.CheckVolumeSourceRequest(node=source.name, address=source.address, folder="x")
+    with pytest.raises(volumes.VolumeArchiveError, match=r"^node-1: volume directory .* not found"):
+        await target.volumes.check_volume_source(request)
 
 
 async def test_copy_reports_progress_and_is_not_repeated(
