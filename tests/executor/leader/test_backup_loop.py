@@ -494,8 +494,9 @@ async def test_cluster_backup_that_was_chosen_by_its_id_resumes_no_source(
     async with asyncio.timeout(TIMEOUT_S):
         state = await ledger.wait_until(lambda s: bool(s.backups.get("", VolumeBackups()).last))
     for at, resumed in (("", ("prod",)), (state.backups[""].snapshots[0].id, ())):
-        backup, _ = await backup_harness.operations.fetch_cluster_backup(state.store, at)
+        backup, origin = await backup_harness.operations.fetch_cluster_backup(state.store, at)
         assert backup.contents.running_sources == resumed
+        assert not origin.tokens_omitted, "it is the newest backup"
 
 
 async def test_change_during_a_cluster_backup_is_backed_up_after_a_leader_change(

@@ -12,15 +12,19 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.executor.leader.volumes.recovery_operations import (
     RecoveryOperations,
     list_volumes_at_risk_of_replacement,
 )
+from reconciler.executor.rpc.messages import BackupJobReport
+from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_backups import STORE_HISTORY_FORMAT
 from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupSnapshot, Preview, VolumeRecovery
-from reconciler.language.spec import Volume, VolumeBackupSpec
+from reconciler.language.spec import EnvironmentAlias, EnvVar, SecretRef, Volume, VolumeBackupSpec
 from reconciler.plan.backups import NO_STORE_MESSAGE
-from tests.executor.world import service, virtual_time_world
+from tests.executor.world import service, task, virtual_time_world, world
 from tests.support.fake_replica import memory_ledger
 
 PASSWORD = "a long password"
@@ -42,6 +46,22 @@ async def operations(tmp_path: Path) -> AsyncIterator[BackupOperations]:
         operations = make_operations(w.ledger)
         await submit(operations, c.SetBackupStore(operations.describe_store("/a", "key", PASSWORD)))
         yield operations
+
+
+def change_state(operations: BackupOperations, **fields: object) -> BackupOperations:
+    """Return the operations of a copy of the cluster, in which these fields of the state differ."""
+    ledger, replica = memory_ledger()
+    replica.machine.state = replace(operations.ledger.state, index=0, **fields)
+    return make_operations(ledger)
+
+
+def change_services(operations: BackupOperations, **changes: dict) -> BackupOperations:
+    """Return the operations of a copy of the cluster, in which these services' specs differ."""
+    specs = operations.ledger.state.specs
+    return change_state(
+        operations,
+        specs={key: replace(spec, **changes.get(spec.name, {})) for key, spec in specs.items()},
+    )
 
 
 async def submit(operations: BackupOperations, *commands: c.AnyCommand) -> None:
@@ -182,6 +202,25 @@ ACTIVATE = c.ActivateRestoredVolume("db", "j")
 BACKUP, FAIL = replace(RESTORE, kind="backup"), replace(END, error="damaged")
 
 
+async def test_retried_restore_of_all_volumes_restores_only_the_held_one_and_only_once(
+    operations: BackupOperations,
+) -> None:
+    recovery = RecoveryOperations(operations)
+    await record_backup(operations, "files")
+    await submit(operations, HOLD, replace(RESTORE, kind="verify"))
+    progress = await recovery.restore_all("r", "")
+    assert (await anext(progress)).message == "not held, so it keeps its data"
+    next_step = asyncio.ensure_future(anext(progress))
+    done, _ = await asyncio.wait([next_step], timeout=2)  # of virtual time
+    assert not done, "the verification is not reported as the restore"
+    await submit(operations, END, RESTORE, ACTIVATE, END)
+    await next_step
+    before = operations.ledger.state.backups
+    retried = await recovery.restore_all("r", "")
+    assert operations.ledger.state.backups == before
+    assert [step.phase async for step in retried] == ["doing", "volume_done", "done"]
+
+
 @pytest.mark.parametrize(
     ("history", "phase", "reason"),
     [
@@ -215,6 +254,8 @@ async def test_restore_reports_each_step_once_and_ends_only_with_its_job(
     async def collect(progress) -> list[tuple[str, str]]:
         return [(step.phase, step.message) async for step in progress]
 
+    messages: dict[str, str] = {}
+    operations = replace(operations, job_progress=messages.get)
     progress = RecoveryOperations(operations).restore_lost("db", True, "r", "")
     await anext(progress)
     await submit(operations, RESTORE, ACTIVATE)
@@ -223,8 +264,10 @@ async def test_restore_reports_each_step_once_and_ends_only_with_its_job(
         asyncio.create_task(collect(steps))
         for steps in (progress, operations.follow_job("db", job))
     ]
-    done, _ = await asyncio.wait(followers, timeout=2)  # of virtual time
-    assert not done
+    for message in ("copying", ""):  # a new leader does not know the job's progress yet
+        messages[job.id] = message
+        done, _ = await asyncio.wait(followers, timeout=2)  # of virtual time
+        assert not done
     await submit(operations, END)
     for follower in followers:
         assert await follower == [("begun", "restore"), ("doing", "copying"), ("done", "")]
@@ -232,20 +275,21 @@ async def test_restore_reports_each_step_once_and_ends_only_with_its_job(
     assert (retried[-1][0], operations.ledger.state.volumes["db"].folder) == ("done", job.folder)
 
 
-async def test_volume_of_a_preview_is_not_backed_up(operations: BackupOperations) -> None:
+async def test_volume_of_a_preview_is_not_backed_up_or_restored_with_all_volumes(
+    operations: BackupOperations,
+) -> None:
     state = operations.ledger.state
-    ledger, replica = memory_ledger()
-    replica.machine.state = replace(
-        state,
-        index=0,
+    operations = change_state(
+        operations,
         volumes=state.volumes | {"db": replace(state.volumes["db"], preview="shop-v2")},
         preview_sources={"shop-v2": Preview(parent_source="shop", ref="v2", slug="v2")},
     )
-    operations = make_operations(ledger)
     with pytest.raises(Conflict, match="is deleted with preview shop-v2"):
         await operations.start_job("backup", "db")
-    assert not replica.entries
-    assert await operations.start_job("backup", "files")
+    assert not operations.ledger.state.backups
+    await RecoveryOperations(operations).restore_all("", "")
+    assert list(operations.ledger.state.backups) == ["files"]
+    assert await operations.start_job("restore", "db"), "a user may restore it by name"
 
 
 async def test_restore_of_all_volumes_is_left_to_the_next_leader(
@@ -258,3 +302,115 @@ async def test_restore_of_all_volumes_is_left_to_the_next_leader(
     with pytest.raises(Unavailable):  # the client retries this, but not a failed volume
         await RecoveryOperations(make_operations(ledger)).restore_all("r", "ada")
     assert not replica.entries
+
+
+async def test_store_is_spared_from_pruning_only_if_it_had_backups_before_the_change(
+    tmp_path: Path,
+) -> None:
+    report = BackupJobReport(done=True)
+
+    async def open_store(_request) -> AsyncIterator[BackupJobReport]:
+        yield report
+
+    async with world(tmp_path, 1) as w:
+        await w.nodes["node-1"].restart_as_faulty_peer({BACKUP_JOB_RPC: open_store})
+        jobs = BackupJobClient(PeerClient(w.ledger, w.nodes["node-1"].credentials))
+        operations = replace(make_operations(w.ledger), jobs=jobs, local_node="node-1")
+
+        async def set_store(location: str) -> tuple[str, ...]:
+            return (await operations.set_backup_location(location, None, PASSWORD))[1]
+
+        assert [await set_store("/a"), await set_store("/b")] == [(), ()]
+        report = replace(report, has_existed=True, write_error="read-only")
+        spared, read_only = await set_store("/a")
+        assert "nothing in it is pruned" in spared
+        assert read_only == "restores will work, but backups will fail: read-only"
+        node = replace(w.ledger.state.nodes["node-1"], format=STORE_HISTORY_FORMAT - 1)
+        w.replica.machine.state = replace(w.ledger.state, nodes={"node-1": node})
+        assert await set_store("/b") == (read_only,), "an old node could not read the record"
+
+
+async def test_volume_that_is_only_declared_or_that_no_service_uses_can_be_restored(
+    operations: BackupOperations,
+) -> None:
+    for fields, node in (({"volumes": {}}, "node-2"), ({"services": {}}, "node-1")):
+        assert (await change_state(operations, **fields).start_job("restore", "db")).node == node
+
+
+async def test_held_volume_is_restored_on_the_node_of_its_older_copy_or_else_where_it_fits(
+    operations: BackupOperations,
+) -> None:
+    copy = operations.ledger.state.volumes["db"].folder
+    await submit(operations, HOLD)
+    for drained, snapshot in (("node-2", ""), ("node-1", copy)):
+        cluster = change_state(operations)
+        await submit(cluster, c.DrainNode(drained))
+        assert (await cluster.start_job("restore", "db", snapshot)).node == "node-1"
+
+
+async def follow_to_end(operations: BackupOperations, job, error: str = "") -> list:
+    """End a job of the volume `db`, and return all of its steps."""
+    await submit(operations, c.EndBackupJob(volume="db", job=job.id, error=error))
+    return [step async for step in operations.follow_job("db", job)]
+
+
+def list_warnings(steps: list) -> list[str]:
+    return [step.message for step in steps if step.message.startswith("warning: ")]
+
+
+def dump_with(*command: str) -> tuple[Volume]:
+    backup = VolumeBackupSpec(command=command, restore_command=command and ("load",))
+    return (Volume(name="db", path="/data", size_bytes=1, backup=backup),)
+
+
+@pytest.mark.parametrize(("kind", "warnings", "size"), [("backup", 1, 0), ("verify", 0, -1)])
+async def test_only_a_backup_reports_its_size_and_warns_about_an_incomplete_dump(
+    operations: BackupOperations, kind: str, warnings: int, size: int
+) -> None:
+    operations = change_services(operations, db={"volumes": dump_with("pg_dump", "app")})
+    await record_backup(operations, "db")
+    steps = await follow_to_end(operations, await operations.start_job(kind, "db"))
+    assert ["leaves out" in text for text in list_warnings(steps)] == [True] * warnings
+    assert (steps[-1].snapshot, steps[-1].bytes) == ("aa", size)
+
+
+@pytest.mark.parametrize(
+    ("secret", "command", "subjects"),
+    [("shared", (), []), ("own", (), ["files keep"]), ("own", ("dump",), ["dump may keep"])],
+)
+async def test_seeding_from_another_environment_warns_only_if_the_secrets_differ(
+    operations: BackupOperations, secret: str, command: tuple[str, ...], subjects: list[str]
+) -> None:
+    def describe(environment: str, secret: str) -> dict:
+        env = (EnvVar("PASSWORD", (SecretRef(secret),)),)
+        return {"environment": EnvironmentAlias(environment, "db"), "env": env}
+
+    operations = change_services(
+        operations,
+        db=describe("dev", secret) | {"volumes": dump_with(*command)},
+        files=describe("staging", "shared"),
+    )
+    with pytest.raises(Unprocessable, match="files has no backup"):
+        await operations.start_job("restore", "db", from_volume="files")
+    await record_backup(operations, "files")
+    job = await operations.start_job("restore", "db", from_volume="files")
+    warnings = list_warnings(await follow_to_end(operations, job))
+    assert [text.partition(" the passwords of files")[0] for text in warnings] == [
+        f"warning: the {subject}" for subject in subjects
+    ]
+
+
+async def test_restore_advises_a_migration_only_if_it_has_replaced_the_data(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 1) as w:
+        migrate = task("migrate", run="before", depends_on=("db",))
+        await w.has_ended(await w.deploy(service("db", volumes=dump_with())))
+        await w.has_ended(await w.deploy(tasks=(migrate,)))
+        await w.unlead()
+        operations = make_operations(w.ledger)
+        await submit(operations, c.SetBackupStore(operations.describe_store("/a", None, PASSWORD)))
+        for error in ("damaged", ""):
+            progress = await RecoveryOperations(operations).restore_all("", "")
+            of_one = await follow_to_end(operations, w.ledger.state.backups["db"].job, error)
+            for steps in (of_one, [step async for step in progress]):
+                advice = [text.rpartition(": ")[2] for text in list_warnings(steps)]
+                assert advice == ([] if error else ["mill run migrate"])

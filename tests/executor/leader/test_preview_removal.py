@@ -9,6 +9,7 @@ from reconciler.errors import Conflict, Unavailable
 from reconciler.executor.leader.admission.preview_removal import evict_preview
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
+from reconciler.language.spec import Volume
 from reconciler.versioned_structs import FORMAT
 from tests.executor.virtual_time import enable_virtual_time
 from tests.fsm.machine import make_cluster, make_service
@@ -26,6 +27,8 @@ def make_ledger(source: str, commit: str, *, committed: bool = False):
         c.BeginPreview(Source(name="shop-v2", url="/srv/shop"), preview),
     ):
         assert not machine.submit(command)
+    # No removal waits for this container, whose volume is not the preview's.
+    machine.deploy(make_service("db", volumes=(Volume(name="db", path="/data", size_bytes=1),)))
     name = machine.start_deploy(make_service())
     origin = DeployTrigger(kind="git", source=source, commit=commit)
     deploy = replace(machine.state.deploys[name], origin=origin, committed=committed)

@@ -34,6 +34,7 @@ from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
+from tests.executor.agent.test_orphaned_volumes import create_orphan
 from tests.executor.drain_helpers import drain_node, fail_probes, service
 from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, virtual_time_world, world
@@ -564,3 +565,65 @@ async def test_drain_moves_only_the_volumes_of_its_node(tmp_path: Path) -> None:
         await w.ledger.propose_command(c.DrainNode("node-2"))
         state = await w.until(lambda s: s.volumes["data"].node != "node-2")
         assert state.volumes["cache"] == volumes["cache"]
+
+
+async def test_slow_copy_does_not_shorten_the_time_that_its_service_has_to_start(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path, 2) as w:
+        alloc = await deploy_db(w)
+        await w.unlead()
+        await w.ledger.propose_command(c.MoveVolumes(("data",), "node-2"))
+        steps = VolumeOperations(w.ledger, w.volumes).move("data", "")
+        assert (await anext(steps)).phase == "moving"
+        step = await anext(steps)
+        assert (step.phase, step.service) == ("stopping", "db")
+        await w.ledger.propose_command(
+            c.SetAllocStatus(alloc=alloc, status="stopped", was="stopping")
+        )
+        assert (await anext(steps)).phase == "copying"
+        w.clock.ahead_s += volumes_service.HEALTHY_TIMEOUT_S + 1
+        await w.ledger.propose_command(c.EndVolumeMove(("data",)))
+        assert (await anext(steps)).phase == "starting"
+        w.clock.ahead_s += volumes_service.HEALTHY_TIMEOUT_S + 1
+        assert [step.phase async for step in steps] == ["failed"]
+
+
+async def test_move_leaves_out_a_volume_of_its_service_that_is_on_the_destination(
+    tmp_path: Path,
+) -> None:
+    logs = Volume(name="logs", path="/logs", size_bytes=10**9)
+    async with virtual_time_world(tmp_path, 2) as w:
+        await w.has_ended(await w.deploy(service("db", volumes=(DATA, logs))))
+        await w.unlead()
+        volumes = {
+            name: VolumeRecord(name=name, node=node, folder=f"{name}.1")
+            for name, node in (("data", "node-1"), ("logs", "node-2"))
+        }
+        w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+        await anext(VolumeOperations(w.ledger, w.volumes).move("data", "node-2"))
+        assert volume_record(w).move.names == ("data",)
+        assert w.ledger.state.volumes["logs"] == volumes["logs"]
+
+
+async def test_move_of_a_volume_without_a_node_is_refused(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 1) as w:
+        volumes = {"data": VolumeRecord(name="data")}
+        w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+        with pytest.raises(MillError):
+            await move_volume(w)
+        assert w.ledger.state.volumes == volumes
+
+
+async def test_adoption_that_a_leader_did_not_record_can_be_repeated(tmp_path: Path) -> None:
+    async with world(tmp_path, 1) as w:
+        operations = VolumeOperations(w.ledger, w.volumes)
+        await create_orphan(w, "node-1", "db.1")
+        await w.nodes["node-1"].volumes.orphans.convert_to_named_volume(
+            agent_volumes.AdoptOrphanedVolumeRequest(term=1, id="db.1", into="data.1")
+        )
+        await w.nodes["node-1"].volumes.orphans.rescan_and_prune()
+        w.nodes["node-1"].server.send_heartbeat()
+        await wait_until(lambda: any(item.kept for _, item in operations.list_orphaned_data()))
+        await operations.adopt_orphaned_data("db", "data")
+        assert (volume_record(w).folder, read_rows(w)) == ("data.1", ["1"])
