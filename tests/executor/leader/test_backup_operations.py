@@ -232,7 +232,7 @@ async def test_retried_restore_of_all_volumes_restores_only_the_held_one_and_onl
         ([RESTORE, FAIL], "failed", "retry with: mill volume restore db"),
         ([c.MarkVolumeLost("db")], "failed", "it is no longer held"),
         ([RESTORE, ACTIVATE, FAIL], "failed", "damaged"),
-        ([RESTORE, ACTIVATE, END, BACKUP, FAIL, BACKUP], "done", ""),
+        ([RESTORE, ACTIVATE, END, BACKUP, FAIL, replace(BACKUP, job="k")], "done", ""),
     ],
 )
 async def test_restore_of_a_lost_volume_reports_its_own_result(
