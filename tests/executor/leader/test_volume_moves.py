@@ -315,6 +315,22 @@ async def test_move_is_rejected_if_no_node_can_accept_volume(tmp_path: Path) -> 
         assert volume_record(w).move is None
 
 
+@pytest.mark.parametrize("to", ["node-2", ""])
+@pytest.mark.parametrize("others", [(), ("logs",)])
+async def test_move_of_a_lost_volume_is_refused_and_moves_no_other_volume(
+    tmp_path: Path, to: str, others: tuple[str, ...]
+) -> None:
+    async with virtual_time_world(tmp_path, 2) as w:
+        volumes = (DATA, *(replace(DATA, name=name, path=f"/{name}") for name in others))
+        await w.has_ended(await w.deploy(service("db", volumes=volumes, strategy="recreate")))
+        await w.unlead()
+        await w.ledger.propose_command(c.MarkVolumeLost("data", True))
+        before = w.ledger.state
+        with pytest.raises(Conflict, match="cannot move volume data: it has no data on any node"):
+            await anext(VolumeOperations(w.ledger, w.volumes).move("data", to))
+        assert w.ledger.state.volumes == before.volumes
+
+
 @pytest.mark.parametrize("fault", ["no new connections", "directory is missing"])
 async def test_move_that_cannot_work_is_refused_before_anything_stops(
     tmp_path: Path, fault: str
