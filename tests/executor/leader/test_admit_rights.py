@@ -8,6 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
+from reconciler.executor.leader.admission.authorize_stage import (
+    ALARMS_FORMAT,
+    LOG_EXPORTS_FORMAT,
+    TASKS_FORMAT,
+)
 from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     SourceRollbackRequest,
@@ -107,6 +112,24 @@ async def test_feature_unsupported_by_older_node_is_reported_by_manifest_name(
     request = DeployRequest(files={"a.mill": text.encode()})
     with pytest.raises(OutdatedNodeError, match=f"{expected} requires a newer version"):
         await harness.admission.admit(replace(state, nodes=old), request)
+
+
+async def test_task_alarm_or_log_export_waits_for_older_nodes(harness: AdmissionHarness) -> None:
+    harness.set_secret("hook", "https://hook.test")
+    state = harness.cluster.state
+    for text, data_format, feature in (
+        (f'task "job" {{ image = "{PINNED}" }}', TASKS_FORMAT, "the task job"),
+        ('alarm "ops" { slack = "hook" }', ALARMS_FORMAT, "the alarm ops"),
+        (
+            'log_export "out" { url = "https://logs.test" }',
+            LOG_EXPORTS_FORMAT,
+            "the log export out",
+        ),
+    ):
+        old = replace(state.nodes["node-2"], format=data_format - 1)
+        harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old})
+        with pytest.raises(OutdatedNodeError, match=f"{feature} requires a newer version"):
+            await harness.admit(text, privileged=True)
 
 
 async def test_watch_errors_is_rejected_while_a_node_is_older(harness: AdmissionHarness) -> None:
@@ -231,9 +254,8 @@ async def test_limited_token_adds_only_routes_that_its_services_serve(
         return "\n".join(f'route "{host}" {{ path = "/{path}" }}' for host, _, path in parts)
 
     own = routes("a.test", "*.b.test/app", "*.test/long")
-    await harness.deploy(
-        service_manifest(extra=own) + service_manifest("bank", extra=routes("*.test/api", "c.test"))
-    )
+    others = routes("*.test/api", "c.test", "unrelated.test")
+    await harness.deploy(service_manifest(extra=own) + service_manifest("bank", extra=others))
     for address, is_allowed in (
         ("a.test/api/v1", True),
         ("x.b.test/app", True),
@@ -340,7 +362,10 @@ async def test_refusal_names_its_object_and_the_fix(harness: AdmissionHarness) -
     text = service_manifest(extra=f'{USES_KEY}\nfile "/a" {{ content = "${{secret(other)}}" }}')
     with pytest.raises(ManifestForbiddenError) as caught:
         await harness.admit(text, allowed_services=("web",))
-    assert [problem.line for problem in caught.value.problems] == [5, 6]
+    lines = {
+        re.search(r"secret (\S+):", item.message)[1]: item.line for item in caught.value.problems
+    }
+    assert lines == {"api.key": 5, "other": 6}
     for names, ending in (("abc", "a, b, c"), ("abcd", "a, b, c and 1 more")):
         with pytest.raises(OutsideTokenScopeError) as refused:
             await harness.admit("".join(map(service_manifest, names)), allowed_services=("web",))

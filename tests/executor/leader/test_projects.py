@@ -20,7 +20,7 @@ from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_
 from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.edge.dns.lookups import resolve_in_state
-from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.test_declared_secrets import (
     FILES,
     FIRST,
@@ -266,9 +266,11 @@ async def test_suffixed_names_of_other_stacks_are_not_taken_over(harness: Admiss
     assert "db-photos already exists outside projects (managed by source env)" in problems
     assert "may not take over the existing volume data-photos" in problems
     assert "may not use secret password-photos" in problems
-    await deploy(harness, WIKI + DB, "wiki/app.mill")
+    assert "remove that db-photos, or use another name" in problems
+    await deploy(harness, WIKI + service_manifest("db"), "wiki/app.mill")
     problems = await refusal(harness, service_manifest("db-wiki"), path="other.mill")
     assert "db-wiki already exists in project wiki" in problems
+    assert 'with project = "wiki" that names it db' in problems
 
 
 async def test_project_keeps_ports_and_may_use_an_outside_auth_service(
@@ -326,11 +328,14 @@ async def test_one_file_runs_as_several_projects_if_a_variable_names_them(
     assert sorted(harness.cluster.state.volumes) == ["data-photos", "data-wiki"]
 
 
-async def test_other_images_on_the_host_of_a_deleted_stack_start_empty(
+async def test_only_other_images_on_the_host_of_a_deleted_stack_start_empty(
     harness: AdmissionHarness,
 ) -> None:
     await deploy(harness, PHOTOS + make_stack())
     await delete(harness, "db-photos", "web-photos")
+    steps = await refusal(harness, WIKI + make_stack(), path="wiki/stack.mill")
+    assert "without the data in volume data-photos" in steps
+    assert "mill delete" not in steps
     await deploy(harness, WIKI + make_stack().replace("/x@", "/y@"), "wiki/app.mill")
     assert sorted(harness.cluster.state.volumes) == ["data-photos", "data-wiki"]
 
@@ -446,3 +451,66 @@ async def test_volume_records_its_environment_only_if_all_nodes_do(
     text = service_manifest("db", extra='volume "data" { path = "/data"; size = "1G" }')
     await deploy(harness, text, source="staging")
     assert harness.cluster.state.volumes["data-staging"].environment == environment
+
+
+async def test_deleted_project_keeps_its_data_after_its_specs_are_gone(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, PHOTOS + DB)
+    await delete(harness, "db-photos")
+    harness.cluster.state = replace(harness.cluster.state, specs={}, deploys={})
+    assert "without the data in volume data-photos" in await refusal(harness, DB)
+    await deploy(harness, PHOTOS + DB, "moved/stack.mill")
+    assert list(harness.cluster.state.volumes) == ["data-photos"]
+
+
+async def test_data_without_a_record_blocks_no_preview_and_no_project_with_its_own_data(
+    harness: AdmissionHarness,
+) -> None:
+    text = service_manifest("db", extra='volume "data" { path = "/data"; size = "1G" }')
+    await deploy(harness, PHOTOS + text)
+    await deploy(harness, text.replace('"db"', '"old"'), "old/old.mill")
+    await delete(harness, "old")
+    harness.cluster.state = replace(harness.cluster.state, stacks=harness.cluster.state.stacks[:1])
+    assert not (await deploy(harness, PHOTOS + text)).start.changes
+    harness.cluster.submit(c.PutSource(Source(name="a-fix", url="/srv/a")))
+    preview = PreviewNamespace(name="a-fix", parent_source="a", slug="fix", ref="fix", domain="p")
+    assert (await harness.admit(WIKI + text, owner="a-fix", preview=preview)).start.changes
+
+
+async def test_project_adds_services_volumes_and_secrets_beside_unrelated_namesakes(
+    harness: AdmissionHarness,
+) -> None:
+    for name in ("password", "data-photos"):
+        harness.set_secret(name, "value")
+    extra = 'env { A = "${secret(data-photos)}" }\n'
+    extra += 'volume "password-photos" { path = "/d"; size = "1G" }'
+    await deploy(harness, service_manifest("blog", extra=extra), "blog/blog.mill")
+    await deploy(harness, PHOTOS + service_manifest())
+    admitted = await deploy(harness, PHOTOS + DB)
+    assert [change.name for change in admitted.start.secrets] == ["password-photos"]
+    assert "seems to run already" not in str(admitted.start.warnings)
+
+
+async def test_idle_task_does_not_keep_its_volume_from_a_project(harness: AdmissionHarness) -> None:
+    text = f'task "job" {{ image = "{PINNED}"; volume "data" {{ path = "/d"; size = "1G" }} }}'
+    await deploy(harness, text)
+    admitted = await deploy(harness, f'{PHOTOS}global_volumes = ["data"]\n{text}')
+    assert "mill delete job" in str(admitted.start.warnings)
+
+
+async def test_staging_tries_a_project_while_production_has_none(harness: AdmissionHarness) -> None:
+    harness.cluster.submit(c.PutSource(STAGING))
+    await deploy(harness, DB)
+    admitted = await deploy(harness, PHOTOS + DB, source="staging")
+    assert "seems to run already" not in str(admitted.start.warnings)
+
+
+async def test_renamed_stack_that_keeps_its_volume_must_keep_its_password(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, DB)
+    await delete(harness, "db")
+    text = make_named_stack(WIKI + 'global_volumes = ["data"]\n', "store", "")
+    steps = await refusal(harness, text, path="wiki/stack.mill")
+    assert "without the value of secret password" in steps

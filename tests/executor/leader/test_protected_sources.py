@@ -43,6 +43,7 @@ from tests.executor.leader.test_declared_secrets import (
     USES_KEY,
     WEB,
     SourceUnderTest,
+    live_value,
 )
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -145,14 +146,29 @@ async def test_existing_use_keeps_deploying_with_a_warning_but_cannot_return_by_
 
 
 async def test_hint_allows_a_host_for_another_source(harness: AdmissionHarness) -> None:
+    own = 'route "blog.test" { }\n' + VOLUME.replace("uploads", "posts")
     await commit(harness, "prod", PROD)
-    await commit(harness, "blog", service_manifest("blog", extra='route "blog.test" { }'))
+    await commit(harness, "blog", service_manifest("blog", extra=own))
     protect(harness)
-    text = service_manifest("blog", extra=f'route "blog.test" {{ }}\n{LOGIN}')
+    text = service_manifest("blog", extra=f"{own}\n{LOGIN}")
     with pytest.raises(SourceProtectedError) as caught:
         await commit(harness, "blog", text)
-    set_source(harness, "blog", hosts=tuple(caught.value.hint.split("'")[1].split(",")))
+    hosts = tuple(caught.value.hint.split("'")[1].split(","))
+    assert hosts == ("blog.test", "shop.example.com")
+    set_source(harness, "blog", hosts=hosts)
     assert not (await commit(harness, "blog", text)).start.warnings
+
+
+async def test_protected_source_shares_its_host_among_its_own_services(
+    harness: AdmissionHarness,
+) -> None:
+    await commit(harness, "prod", PROD)
+    protect(harness)
+    text, origin = (
+        PROD + service_manifest("login", extra=LOGIN),
+        DeployTrigger(kind="git", source="prod"),
+    )
+    assert not (await harness.admit(text, owner="prod", origin=origin)).start.warnings
 
 
 @pytest.mark.parametrize(
@@ -185,8 +201,9 @@ async def test_released_service_does_not_move_to_another_source(harness: Admissi
     await commit(harness, "prod", PROD)
     protect(harness)
     set_source(harness, "prod", moves=(WorkloadMoveBetweenSources("web", "blog"),))
-    with pytest.raises(SourceProtectedError, match="move web to source blog"):
-        await commit(harness, "blog", PROD)
+    for text in (PROD, service_manifest(extra=LOGIN)):
+        with pytest.raises(SourceProtectedError, match="move web to source blog"):
+            await commit(harness, "blog", text)
     set_source(harness, "prod", gates=None)
     await commit(harness, "blog", PROD)
     assert harness.cluster.state.services["web"].owner == "blog"
@@ -435,3 +452,67 @@ async def test_removed_service_does_not_return_with_a_secret_value_that_it_never
         await harness.admission.admit(harness.cluster.state, request)
     request = SourceRollbackRequest("prod", target, replace(ROLLBACK, token=ROOT_TOKEN_ID))
     assert (await harness.admission.admit(harness.cluster.state, request)).start.changes
+
+
+async def test_only_a_manual_deploy_warns_about_the_gates_of_its_source(
+    harness: AdmissionHarness,
+) -> None:
+    await commit(harness, "prod", service_manifest())
+    request = DeployRequest(files={"app.mill": service_manifest(extra='user = "2"').encode()})
+    bypass = "this manual deploy bypasses the release gates of source prod"
+    for is_protected, origin, warning in (
+        (False, request.origin, bypass),
+        (True, ADMIN, bypass),
+        (True, request.origin, "source prod is protected: only an admin may deploy this manually"),
+    ):
+        set_source(harness, "prod", gates=ReleaseGates(approval=True, protected=is_protected))
+        plan = await harness.admission.plan(replace(request, origin=origin))
+        assert [text for text in plan.warnings if "manual" in text] == [warning]
+    start = (await harness.restart("web", origin=DeployTrigger(kind="restart", token="t-1"))).start
+    assert (start.warnings, start.origin.gates_bypassed_by) == ((), "")
+
+
+async def test_only_a_rollback_warns_that_its_source_was_already_rolled_back(
+    harness: AdmissionHarness,
+) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    for user in range(3):
+        await prod.push(service_manifest(extra=f'user = "{user}"'))
+    assert (await prod.roll_back()).start.warnings[0].startswith("rolling prod back")
+    assert "prod was already rolled back" in (await prod.roll_back()).start.warnings[0]
+    restart = await harness.restart("web", origin=DeployTrigger(kind="restart"))
+    assert "already rolled back" not in str(restart.start.warnings)
+
+
+async def test_user_returns_to_a_hotfix_in_a_protected_source_only_if_it_still_runs(
+    harness: AdmissionHarness,
+) -> None:
+    async def list_changes(origin: DeployTrigger, target: str = "") -> list[str]:
+        request = SourceRollbackRequest("prod", target, origin)
+        admitted = await harness.admission.admit(harness.cluster.state, request)
+        return sorted(change.service for change in admitted.start.changes)
+
+    prod, other = SourceUnderTest(harness, "prod"), OTHER.replace("0.1", "0.2")
+    await prod.push(service_manifest() + OTHER)
+    hotfix = harness.execute(await harness.admit(service_manifest(extra='user = "1"')))
+    await prod.push(service_manifest() + other)
+    protect(harness)
+    assert await list_changes(ROLLBACK) == ["other"]
+    set_source(harness, "prod", gates=None)
+    await prod.push(service_manifest(extra='user = "2"') + other)
+    assert await list_changes(ROLLBACK) == ["web"]
+    protect(harness)
+    assert await list_changes(replace(ADMIN, kind="rollback")) == ["web"]
+    with pytest.raises(SourceProtectedError, match="a hotfix that no current admin has deployed"):
+        await list_changes(ROLLBACK, hotfix)
+
+
+async def test_rollback_by_a_user_restores_the_secret_that_was_committed_with_the_release(
+    harness: AdmissionHarness,
+) -> None:
+    prod = SourceUnderTest(harness, "prod")
+    for value in (FIRST, SECOND):
+        await prod.push(FROM_FILE + WEB, FILES[value])
+    protect(harness)
+    await prod.roll_back()
+    assert live_value(harness) == FIRST
