@@ -462,3 +462,25 @@ async def test_only_a_run_that_changes_its_program_needs_exec_and_host_access(
         for command in ((), ("sh",)):
             call = StartTaskRun(StartTaskRunRequest(task=name, command=command))
             assert LocalCaller(backend, user).may_make(call) == (not command)
+
+
+async def test_refusal_names_the_limit_that_stops_the_token(cluster: ApiTestCluster) -> None:
+    for body, method, path, hint in (
+        (TOKEN_BODIES["bound"], "GET", "tokens", "use another token; this one is limited to mine"),
+        (TOKEN_BODIES["read"], "GET", "tokens", "use a token of role admin"),
+        (
+            {"role": "deploy", "without": ["secrets"]},
+            "GET",
+            "secrets/db",
+            "use a token of role admin",
+        ),
+        (
+            TOKEN_BODIES["deploy"],
+            "PUT",
+            "secrets/db",
+            "use a token of role admin, or one created with --set-secrets",
+        ),
+    ):
+        token = (await cluster.client().post("/v1/tokens", json=body)).json()["token"]
+        response = await cluster.client(token=token).request(method, f"/v1/{path}")
+        assert (response.status_code, response.json()["hint"]) == (403, hint)

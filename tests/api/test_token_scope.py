@@ -79,6 +79,9 @@ async def test_limited_token_removes_no_alarm(shop: Shop) -> None:
     for path in ("/v1/plan?prune=true", "/v1/deploy?prune=true"):
         assert "cannot remove alarm ops-photos" in await read_refusal(shop, api, path, stack)
     await deploy(shop, stack, api)
+    reader = await shop.cluster.client_with_token(role="deploy", services=["app-photos"])
+    plan = await reader.post("/v1/plan?prune=true", content=stack, headers=TEXT_HEADERS)
+    assert (plan.status_code, "ops-photos" in plan.text) == (200, True)
     namesake = await shop.cluster.client_with_token(role="deploy", services=["ops-photos"])
     await read_refusal(shop, namesake, "/v1/services/ops-photos", method="DELETE")
     assert list(shop.ledger.state.alarms) == ["ops-photos"]
@@ -127,6 +130,16 @@ async def test_project_token_takes_no_host_that_another_stack_is_deploying(
     api = await admission_cluster.client_with_token(role="deploy", project="photos")
     text = PHOTOS + service("app", route("bank.test", "/login"))
     assert (await admission_cluster.deploy(text, api)).status_code == 403
+
+
+async def test_project_token_cancels_a_deploy_of_its_project(
+    admission_cluster: AdmissionCluster,
+) -> None:
+    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
+    api = await admission_cluster.client_with_token(role="deploy", project="photos")
+    text = PHOTOS + service("app")
+    started = await api.post("/v1/deploy?detach=true", content=text, headers=TEXT_HEADERS)
+    assert (await api.post(f"/v1/deploys/{started.json()['id']}/cancel")).status_code == 202
 
 
 @pytest.mark.parametrize(

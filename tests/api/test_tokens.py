@@ -87,6 +87,7 @@ async def test_revoked_token_is_401_on_every_node(two_nodes: ApiTestCluster) -> 
 
 
 async def test_last_admin_token_cannot_be_revoked(api: httpx.AsyncClient) -> None:
+    await create_token(api, role="deploy")
     response = await api.delete("/v1/tokens/t-admin")
     assert response.status_code == 409
     assert "last admin token" in response.json()["detail"]

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.server.audit_log import AuditLog
-from reconciler.api.server.browser_session import SESSION_TTL_MS
+from reconciler.api.server.browser_session import MAX_COOKIE_CHARS, SESSION_TTL_MS
 from reconciler.api.types.tokens import AuditRow
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.node_lag import NodeLag
@@ -229,10 +229,13 @@ async def test_missing_session_redirects_to_login_and_invalid_token_is_rejected(
     assert (await anonymous.get("/v1/status")).status_code == 401
 
 
-async def test_session_ends_on_expiry_or_token_revocation(cluster: ApiTestCluster) -> None:
+async def test_oversized_expired_or_revoked_session_is_rejected(cluster: ApiTestCluster) -> None:
     cluster.add_token("read")
     client, other = await sign_in(cluster), await sign_in(cluster, "read")
     assert (await other.get("/")).status_code == 200
+    # Base64 decoding skips the dots, so only the size limit rejects this cookie.
+    oversized = {"cookie": other.headers["cookie"] + "." * MAX_COOKIE_CHARS}
+    assert (await other.get("/", headers=oversized)).headers["location"] == "/login"
     assert (await cluster.client().delete("/v1/tokens/t-read")).status_code == 200
     assert "Log in" in (await other.get("/")).text
     cluster.clock.advance(SESSION_TTL_MS / 1000 + 1)

@@ -126,7 +126,7 @@ ProviderFault = Callable[[FakeOidcProvider], Any]
     [
         (lambda oidc: oidc.claims.update(groups=["guests"]), 403, "contains guests"),
         (lambda oidc: None, 403, "is missing"),
-        (lambda oidc: oidc.claims.update(aud="other"), 502, "audience does not match"),
+        (lambda oidc: oidc.claims.update(aud="windmill"), 502, "audience does not match"),
         (
             lambda oidc: oidc.claims.update(aud=["mill", "b"], azp="b"),
             502,
@@ -299,7 +299,7 @@ async def test_unverified_email_gets_only_the_wildcard_role_and_is_not_the_audit
     [
         ({"email": ADMIN_EMAIL, "email_verified": True}, True),
         ({"email": ADMIN_EMAIL}, False),
-        ({"preferred_username": ADMIN_EMAIL, "email_verified": True}, False),
+        ({"email": None, "preferred_username": ADMIN_EMAIL, "email_verified": True}, False),
         ({"preferred_username": "ada"}, False),
     ],
 )
@@ -368,11 +368,14 @@ async def test_multi_tenant_issuer_is_rejected_with_a_usable_hint(
     assert "https://login.example.com/TENANT_ID/v2.0" in response.json()["hint"]
 
 
-async def test_extra_key_set_members_and_roles_as_an_object_are_accepted(
+async def test_extra_keys_several_audiences_and_nested_roles_as_an_object_are_accepted(
     cluster: ApiTestCluster, oidc: FakeOidcProvider
 ) -> None:
-    oidc.key_set_members = {"request_id": "r-1", "ttl": 300}
-    oidc.claims["groups"] = {"staff": {"1234": "example.com"}, "ops": False}
+    await configure_roles(cluster, oidc, "realm_access.roles", **ROLES)
+    keys = [JWKOct(key=b"shared").to_json(), SIGNING_KEY.public_key().to_json()]
+    oidc.key_set_members = {"request_id": "r-1", "ttl": 300, "keys": keys}
+    roles = {"staff": {"1234": "example.com"}, "ops": False}
+    oidc.claims = {"aud": ["account", "mill"], "realm_access": {"roles": roles}}
     await complete_oidc_flow(cluster, oidc)
     assert signed_in_users(cluster) == [("ann@example.com", "read")]
 
