@@ -7,7 +7,12 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
-from reconciler.fsm.apply_release_gates import list_unused_approvals
+from reconciler.fsm.apply_release_gates import (
+    find_gate_verdict_of_waiting_commit,
+    find_stage_traffic,
+    has_enough_requests,
+    list_unused_approvals,
+)
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -150,6 +155,7 @@ def test_traffic_replaces_only_the_count_of_its_commit() -> None:
     state = with_source(make_state(AFTER), stage_traffic=(TRAFFIC, other))
     source = submit(state, c.RecordStageTraffic("app", "staging", replace(TRAFFIC, requests=9)))
     assert [(t.commit, t.requests) for t in source.stage_traffic] == [("other", 5), ("new", 9)]
+    assert find_stage_traffic(source, "new").requests == 9
 
 
 @pytest.mark.parametrize(("commit", "approved"), [("old", ["old", "new"]), ("new", ["new"])])
@@ -169,3 +175,44 @@ def test_approval_is_used_only_by_a_deploy_of_its_source(source: str, unused: li
     state = make_state(APPROVAL, approvals=(BY_ADA,), verdict=OPEN)
     state = PlanningCluster(state).submit(start(replace(NEW, source=source)))
     assert list_unused_approvals(state, state.sources["app"]) == unused
+
+
+def test_withdrawal_removes_only_the_approval_of_its_commit() -> None:
+    other = replace(BY_ADA, commit="other")
+    state = make_state(APPROVAL, approvals=(other, BY_ADA))
+    assert submit(state, c.WithdrawApproval("app", "new")).gate_progress.approvals == (other,)
+
+
+@pytest.mark.parametrize(
+    ("gates", "message"),
+    [
+        (CHECKS, "checks test"),
+        (
+            ReleaseGates(after="staging", after_requests=5, approval=True, protected=True),
+            "after staging; approval; after 5 requests; protected",
+        ),
+    ],
+)
+def test_change_of_gates_is_recorded_with_the_gates_that_are_set(gates, message: str) -> None:
+    state = PlanningCluster(make_state(None)).submit(c.SetReleaseGates("app", gates))
+    assert state.events[-1][-1].data.message == message
+
+
+@pytest.mark.parametrize(
+    ("verdict", "status", "head", "is_waiting"),
+    [
+        (CLOSED, "gated", "new", True),
+        (CLOSED, "gated", "newer", False),
+        (CLOSED, "deploying", "new", False),  # as after a bypass
+        (OPEN, "waiting", "new", False),  # as for capacity
+    ],
+)
+def test_commit_waits_at_the_gates_only_if_they_stop_it(verdict, status, head, is_waiting) -> None:
+    source = replace(make_state(CHECKS, verdict=verdict).sources["app"], status=status, head=head)
+    assert find_gate_verdict_of_waiting_commit(source) == (verdict if is_waiting else None)
+
+
+def test_failed_requests_count_only_if_the_gate_requires_requests() -> None:
+    failing = replace(TRAFFIC, errors=4, error_limit_percent=10)
+    assert has_enough_requests(failing, 0)
+    assert not has_enough_requests(failing, 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
@@ -9,6 +10,7 @@ from reconciler.fsm.state_records import (
     Deploy,
     DeployTrigger,
     OriginKind,
+    Revision,
     Service,
     ServiceChange,
     Source,
@@ -19,6 +21,7 @@ from reconciler.fsm.state_records import (
 from reconciler.fsm.successfully_deployed_commits import (
     SuccessfullyDeployedCommits,
     find_successfully_deployed_commits,
+    find_unmasked_commits,
 )
 from reconciler.plan.releases.promotion import find_promotable_commits
 
@@ -40,13 +43,16 @@ def deploy(at_ms: int, commit: str, kind: OriginKind = "git", **fields: object) 
     return replace(record, **fields)
 
 
-def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = "") -> str:
-    state = State(
+def make_state(applied: str, *deploys: Deploy, **web_fields: object) -> State:
+    return State(
         sources={"staging": Source(name="staging", url="", applied=applied)},
         deploys={record.id: record for record in deploys},
-        services={"web": Service(name="web", vip="", owner="staging")},
-        oldest_watched_deploy_id=watched,
+        services={"web": Service(name="web", vip="", owner="staging", **web_fields)},
     )
+
+
+def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = "") -> str:
+    state = replace(make_state(applied, *deploys), oldest_watched_deploy_id=watched)
     return "".join(find_successfully_deployed_commits(state, "staging", now_ms).commits)
 
 
@@ -58,7 +64,8 @@ def test_commit_counts_once_its_watch_has_ended() -> None:
 
 
 def test_commit_replaced_during_its_watch_is_skipped() -> None:
-    assert list_verified("b", 999, deploy(0, "a"), deploy(50, "b")) == "b"
+    for applied in "ab":  # the source records a deploy's result only after the deploy has ended
+        assert list_verified(applied, 999, deploy(0, "a"), deploy(50, "b")) == "b"
 
 
 def test_failed_deploy_leaves_the_running_commit_verified() -> None:
@@ -102,11 +109,7 @@ def test_held_source_verifies_nothing() -> None:
 
 
 def list_promotable(applied: str, now_ms: int, *deploys: Deploy, has_hotfix: bool = True) -> str:
-    state = State(
-        sources={"staging": Source(name="staging", url="", applied=applied)},
-        deploys={record.id: record for record in deploys},
-        services={"web": Service(name="web", vip="", owner="staging", diverged=has_hotfix)},
-    )
+    state = make_state(applied, *deploys, diverged=has_hotfix)
     return "".join(find_promotable_commits(state, "staging", now_ms).commits)
 
 
@@ -164,3 +167,87 @@ def test_source_with_only_a_task_verifies_its_commits_unless_they_are_quarantine
         tasks={"report": Task(name="report", revision=1, spec_hash="", digest="", owner="staging")},
     )
     assert find_successfully_deployed_commits(state, "staging", 999).commits == ("b",)
+
+
+def test_source_that_is_new_or_removed_verifies_nothing() -> None:
+    assert find_promotable_commits(make_state(""), "staging", 999) == ((), "")
+    assert find_promotable_commits(State(), "staging", 0) == ((), "source staging no longer exists")
+
+
+def revision_of(record: Deploy, at_ms: int = 0) -> Revision:
+    return Revision(
+        number=record.started_ms + 1, spec_hash="", digest="", deploy=record.id, at_ms=at_ms
+    )
+
+
+@pytest.mark.parametrize(("now_ms", "commits"), [(319, ("a",)), (320, ("b", "a"))])
+def test_watch_period_starts_when_the_traffic_switches(now_ms: int, commits: tuple) -> None:
+    first, second = deploy(0, "a"), deploy(200, "b", ended_ms=260)
+    state = make_state("b", first, second, revisions=(revision_of(first), revision_of(second, 220)))
+    assert find_successfully_deployed_commits(state, "staging", now_ms).commits == commits
+
+
+def test_commit_without_a_watch_counts_even_if_the_clock_is_behind_its_deploy() -> None:
+    assert list_verified("a", 199, deploy(200, "a", changes=(replace(WEB, watch_ms=0),))) == "a"
+
+
+@pytest.mark.parametrize(
+    ("owner", "kind", "diverged", "problem"),
+    [
+        ("staging", "rollback", True, "api of staging was rolled back"),
+        ("staging", "rollback", False, ""),  # a later commit has adopted the earlier version
+        ("staging", "scale", True, ""),
+        ("other", "rollback", True, ""),
+    ],
+)
+def test_source_verifies_nothing_while_its_own_service_is_rolled_back(
+    owner: str, kind: OriginKind, diverged: bool, problem: str
+) -> None:
+    change = ServiceChange(service="api", action="update", owner=owner, diverged=True)
+    last = deploy(200, "", kind, changes=(change,))
+    commit = deploy(400, "b", changes=(replace(change, action="unchanged", diverged=False),))
+    state = make_state("b", last, replace(commit, changes=()) if diverged else commit)
+    api = Service(
+        name="api", vip="", owner=owner, diverged=diverged, revisions=(revision_of(last),)
+    )
+    state = replace(state, services={**state.services, "api": api})
+    assert find_promotable_commits(state, "staging", 999) == (() if problem else ("b",), problem)
+
+
+WEB_HOTFIX = replace(WEB, diverged=True)
+TASK_HOTFIX = TaskChange(task="report", action="update", owner="staging", diverged=True)
+
+
+def hotfix(at_ms: int, **fields: object) -> Deploy:
+    return deploy(at_ms, "", "manual", **{"changes": (WEB_HOTFIX,), **fields})
+
+
+@pytest.mark.parametrize(
+    ("between", "has_hotfix", "commits"),
+    [
+        pytest.param([hotfix(50)], True, "", id="during the watch"),
+        pytest.param([hotfix(200, outcome="running")], True, "a", id="not finished"),
+        pytest.param(
+            [hotfix(200, reverted_by="d-250"), deploy(250, "", "watch")], False, "ca", id="reverted"
+        ),
+        pytest.param([hotfix(200, changes=(), tasks=(TASK_HOTFIX,))], False, "a", id="task"),
+        pytest.param(
+            [hotfix(200, changes=(), tasks=(replace(TASK_HOTFIX, owner="other"),))],
+            False,
+            "ca",
+            id="task of another source",
+        ),
+        pytest.param(
+            [hotfix(200, changes=(replace(WEB_HOTFIX, owner="other"),))],
+            True,
+            "",
+            id="trimmed, but not the hotfix under the previous owner",
+        ),
+    ],
+)
+def test_hotfix_masks_only_the_commits_that_it_ran_beside(
+    between: list[Deploy], has_hotfix: bool, commits: str
+) -> None:
+    unchanged = deploy(600, "c", changes=())
+    state = make_state("c", deploy(0, "a"), *between, unchanged, diverged=has_hotfix)
+    assert "".join(find_unmasked_commits(state, "staging", 999).commits) == commits

@@ -18,16 +18,19 @@ from reconciler.fsm.state_records import (
     SourceStatus,
     StageTraffic,
 )
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.sources.release_gate_decisions import (
     VERDICT_LIFETIME_MS,
     CommitPromotionCandidate,
+    describe_closed_gates,
+    describe_stage_traffic,
     describe_wait_of_pushed_commit,
     evaluate_gates,
     is_verdict_recorded,
     list_promotion_candidates,
 )
-from tests.fsm.test_verified_commits import deploy
+from tests.fsm.test_verified_commits import WEB, deploy, hotfix, make_state
 
 GATES = ReleaseGates(after="staging")
 
@@ -88,6 +91,8 @@ def make_source(gates: ReleaseGates | None, verdict: GateVerdict | None = None, 
         (make_source(GATES, replace(PASSED_OVER, commit="b")), ""),
         (make_source(ReleaseGates(approval=True), PASSED_OVER), ""),
         (make_source(None, status="failing"), ""),
+        (make_source(GATES, head="b", status="gated", reason="closed"), "closed"),
+        (make_source(GATES, head="b", status="failing", reason="invalid"), ""),
     ],
 )
 def test_pushed_commit_is_reported_as_waiting_only_if_it_is_passed_over(
@@ -142,3 +147,83 @@ def test_verdict_is_recorded_again_if_it_ends_sooner_or_is_half_expired(later_ms
     source = make_source(GATES, replace(PASSED_OVER, valid_until_ms=9))
     verdict = replace(PASSED_OVER, valid_until_ms=9 + later_ms)
     assert is_verdict_recorded(source, verdict) == (later_ms == 1)
+    assert not is_verdict_recorded(source, replace(verdict, commit="b"))
+
+
+def evaluate(source: Source, state: State = STAGED, sha: str = "b", checks=None) -> GateVerdict:
+    promotion = CommitPromotionCandidate("b", sha)
+    return evaluate_gates(state, source, CommitManifests(sha, {}), 999, promotion, checks)
+
+
+@pytest.mark.parametrize(("minimum", "candidates"), [(0, ["b", "a"]), (5, ["a"]), (50, ["b", "a"])])
+def test_commit_that_served_its_requests_is_preferred_to_a_newer_one(minimum, candidates) -> None:
+    traffic = StageTraffic(commit="a", requests=5), StageTraffic(commit="b", requests=4)
+    source = make_source(replace(GATES, after_requests=minimum), stage_traffic=traffic)
+    assert list_promotion_candidates(STAGED, source, "c", 999, retry=False) == candidates
+
+
+@pytest.mark.parametrize(
+    ("requests", "text"),
+    [(0, "no requests"), (1, "1 request, of which 0 failed"), (2, "2 requests, of which 0 failed")],
+)
+def test_traffic_is_described_with_its_counts(requests: int, text: str) -> None:
+    traffic = StageTraffic(commit="b", requests=requests)
+    assert describe_stage_traffic("staging", traffic) == f"staging served {text}"
+
+
+@pytest.mark.parametrize(("commit", "since_ms"), [("waiting", 5), ("running", 999)])
+def test_forge_outage_is_not_dated_from_a_commit_that_was_deployed(commit, since_ms) -> None:
+    previous = GateVerdict(commit=commit, forge_error_since_ms=5)
+    source = make_source(CHECKS, previous, applied="running")
+    assert evaluate(source, checks=ChecksUnavailable("502")).forge_error_since_ms == since_ms
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reported", "detail"),
+    [
+        ("failed", "x", "failed"),
+        ("missing", "", "has not been reported yet"),
+        ("missing", "x", "has not been reported yet (the forge reports x)"),
+        ("missing", "x" * 11, f"has not been reported yet (the forge reports {'x, ' * 10}…)"),
+    ],
+)
+def test_reason_lists_closed_gates_and_the_alternatives_to_a_missing_check(
+    outcome, reported: str, detail: str
+) -> None:
+    source = make_source(replace(CHECKS, after="staging"))
+    verdict = evaluate(source, checks=CheckResults({"test": outcome}, reported=tuple(reported)))
+    assert describe_closed_gates(verdict) == f"b is waiting: check test {detail}"
+
+
+API = replace(WEB, service="api", watch_ms=0)
+HOTFIX_RUNS = make_state("b", deploy(0, "b"), hotfix(50), diverged=True)
+HOTFIX_DISCARDED = make_state(
+    "b",
+    deploy(0, "b"),
+    hotfix(50, changes=(replace(API, spec_hash="hotfix", diverged=True),)),
+    deploy(200, "b", changes=(API,)),
+)
+
+
+@pytest.mark.parametrize(
+    ("state", "sha", "detail"),
+    [
+        (replace(STAGED, services={}), "b", "staging runs no service or task"),
+        (STAGED, "c", "staging has not deployed it yet"),
+        (HOTFIX_RUNS, "b", "a hotfix of web masks it on staging (see: mill hotfix list)"),
+        (HOTFIX_RUNS, "c", "staging has not deployed it yet"),
+        (
+            HOTFIX_DISCARDED,
+            "b",
+            "a hotfix ran during its watch on staging; repeat the watch (mill restart web)",
+        ),
+        (HOTFIX_DISCARDED, "c", "staging has not deployed it yet"),
+    ],
+)
+def test_closed_after_gate_names_the_obstacle_of_its_own_commit(state, sha, detail) -> None:
+    assert [gate.detail for gate in evaluate(make_source(GATES), state, sha).states] == [detail]
+
+
+def test_reason_names_the_users_who_may_approve() -> None:
+    source = make_source(ReleaseGates(approval=True, approvers=("ada", "bob")))
+    assert "it needs approval by ada or bob (" in describe_closed_gates(evaluate(source))

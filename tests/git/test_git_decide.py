@@ -7,8 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.commands import RecordSourcePoll
 from reconciler.fsm.state import State
@@ -30,7 +32,11 @@ from reconciler.git.reader.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.sources.commit_deployer import sync_result_from_deploy
+from reconciler.git.sources.commit_deployer import (
+    CommitNeedsConfirmationError,
+    sync_result_from_deploy,
+    sync_result_from_error,
+)
 from reconciler.git.sources.sync_decisions import (
     CommitCannotDeployYet,
     CommitDeployed,
@@ -45,12 +51,15 @@ from reconciler.git.sources.sync_decisions import (
     WouldDiscardHotfix,
     WouldRemoveAllServices,
     decide_sync_action,
+    find_running_deploy,
     find_unrecorded_deploy_of_previous_leader,
     last_deployed_or_failed_commit,
     make_source_status_command,
     make_sync_result_command,
     next_poll_delay_s,
 )
+from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from tests.plan.cluster import fake_digest, make_service, make_three_node_cluster
 
 SHA_A, SHA_B = "a" * 40, "b" * 40
@@ -405,7 +414,10 @@ HOLD = SourceDeployHold(source="app")
     ("source", "options"),
     [
         (SYNCED_SOURCE, SyncOptions(discard_hotfix=True)),
+        (SYNCED_SOURCE, SyncOptions(discards=("web",))),
         (SYNCED_SOURCE, SyncOptions(no_cache=True)),
+        (replace(SYNCED_SOURCE, redeploy_index=7), SyncOptions()),
+        (replace(SYNCED_SOURCE, quarantined=(SHA_A,)), SyncOptions(forced=True)),
         (replace(SYNCED_SOURCE, hold=HOLD), SyncOptions()),
         (replace(SYNCED_SOURCE, resumed=("web",)), SyncOptions()),
     ],
@@ -456,8 +468,76 @@ def test_reverted_cancelled_or_trimmed_deploy_does_not_count_as_deployed() -> No
     assert isinstance(sync_result_from_deploy(None, "d-9"), RetryableFailure)
 
 
+@pytest.mark.parametrize(
+    ("is_external", "result"),
+    [(True, RetryableFailure("x")), (False, CommitRolledBack("d-9", "x"))],
+)
+def test_failed_deploy_is_retried_only_if_its_cause_is_external(is_external, result) -> None:
+    failure = DeployFailure(reason="x", has_external_cause=is_external)
+    deploy = replace(state_with_deploy("rolled_back").deploys["d-9"], failure=failure)
+    assert sync_result_from_deploy(deploy, "d-9") == result
+
+
+PROBLEM = Problem("web.mill", 1, 2, "typo")
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [
+        (CommitNeedsConfirmationError(WouldDiscardHotfix("web")), WouldDiscardHotfix("web")),
+        (InvalidManifestError([PROBLEM]), CommitInvalid("web.mill:1:2: typo")),
+        (
+            InvalidManifestError([replace(PROBLEM, hint="fix it")], omitted=3),
+            CommitInvalid("web.mill:1:2: typo; fix it\nand 3 more"),
+        ),
+        (NotFound("no image", hint="push it"), CommitInvalid("no image; push it")),
+        (Conflict("no memory"), CommitCannotDeployYet("no memory")),
+        (ProposalRejectedError(CommandRejectedError("gated")), CommitCannotDeployYet("gated")),
+        (Unavailable("no registry"), RetryableFailure("no registry")),
+    ],
+)
+def test_admission_error_determines_whether_a_commit_fails_or_waits(
+    error: MillError, result: SyncResult
+) -> None:
+    assert sync_result_from_error(error) == result
+
+
 def test_quarantine_is_recorded_even_if_the_status_is_unchanged() -> None:
     result = CommitRolledBack("d-9", "x")
     assert make_sync_result_command(QUARANTINED_SOURCE, SHA_B, result) is None
     source = replace(QUARANTINED_SOURCE, quarantined=())
     assert make_sync_result_command(source, SHA_B, result).quarantine == SHA_B
+
+
+@pytest.mark.parametrize(
+    ("source", "commit"),
+    [(SYNCED_SOURCE, SHA_A), (QUARANTINED_SOURCE, SHA_B), (DEPLOYING_SOURCE, "")],
+)
+def test_head_is_not_read_again_once_it_is_deployed_or_quarantined(source, commit: str) -> None:
+    assert last_deployed_or_failed_commit(source) == commit
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "is_found"),
+    [("git", "app", True), ("git", "other", False), ("rollback", "app", False)],
+)
+def test_running_deploy_of_a_source_is_that_of_its_own_commit(kind, source, is_found) -> None:
+    state = state_with_deploy("running")
+    deploy = replace(state.deploys["d-9"], origin=DeployTrigger(kind=kind, source=source))
+    state = replace(state, deploys={"d-9": deploy})
+    assert find_running_deploy(state, "app") == (deploy if is_found else None)
+
+
+@pytest.mark.parametrize(
+    ("status", "applied", "pending"),
+    [("synced", SHA_A, 0), ("synced", "", 7), ("waiting", SHA_A, 7)],
+)
+def test_new_settings_stay_pending_until_a_commit_is_deployed_with_them(
+    status: SourceStatus, applied: str, pending: int
+) -> None:
+    source = replace(SYNCED_SOURCE, redeploy_index=7)
+    state = State(sources={"app": source})
+    if command := make_source_status_command(source, status, applied=applied):
+        state, _ = apply(state, 8, LogEntry(1, command))
+    assert state.sources["app"].redeploy_index == pending
+    assert make_source_status_command(state.sources["app"], status, applied=applied) is None

@@ -209,6 +209,7 @@ async def test_manifests_without_services_are_held_until_allow_empty(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:
     await leader.add_source(repository.url)
+    await leader.wait_for_status("synced", repository.commit({"web.mill": "#"}))  # removes nothing
     await leader.wait_for_status("synced", repository.commit({"web.mill": "ok"}))
     source = await leader.wait_for_status("held", repository.commit({"web.mill": "#"}))
     assert "its manifests define no service" in source.reason
