@@ -44,7 +44,7 @@ from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     would_resume_deploy_rolled_back_head,
 )
-from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.releases.rollback_targets import (
     find_origin_of_automatic_rollback,
     find_previous_revision,
@@ -339,6 +339,8 @@ async def test_commands_stay_readable_for_older_nodes(shop: Shop):
     await shop.forget_old_history()
     assert min_data_format_version_for(rollback.start).format <= 7
     assert shop.state.format <= 7
+    trim = trim_history_command(shop.state, shop.state.time_ms + YEAR_MS)
+    assert min_data_format_version_for(trim).format <= 7
 
 
 async def test_version_that_failed_its_deploy_stays_out_after_a_trim(shop: Shop):
@@ -393,21 +395,29 @@ def report(user: int) -> str:
     return f'task "report" {{\n image = "{PINNED}"\n cpu = 0.1\n user = "{user}"\n}}\n'
 
 
-async def test_trim_keeps_of_the_old_deploys_only_a_failure_and_its_predecessor(shop: Shop):
-    await shop.release(1)
-    shop.fail(await shop.start(app(1), FILES[SECOND]))
-    needed = set(shop.state.deploys)
-    for cause in ("cancelled", "has_external_cause"):
-        deploy = await shop.start(app(2), FILES[FIRST])
-        shop.harness.cluster.submit(
-            c.RollBackDeploy(deploy, DeployFailure(reason="x", **{cause: True}))
-        )
+async def test_trim_keeps_of_the_old_deploys_only_a_failure_and_its_predecessors(shop: Shop):
+    async def abandon(text: str, **cause: bool) -> None:
+        deploy = await shop.start(text, FILES[FIRST])
+        shop.harness.cluster.submit(c.RollBackDeploy(deploy, DeployFailure(reason="x", **cause)))
         shop.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
+
+    await shop.push(service_manifest("blog"))
+    await shop.push(service_manifest("worker", extra='user = "1"'))  # an earlier removal
+    await shop.push(app(1) + report(1), FILES[FIRST])
+    needed = {find_release_history(shop.state, "shop").live.id}
+    await shop.harness.deploy(app(7).removeprefix(FROM_FILE) + report(7))
+    shop.revert()
+    needed.add(list(shop.state.deploys)[-1])  # the revert precedes the failure for `web`
+    await abandon(app(2) + report(1), has_external_cause=True)
+    needed.add(failure := await shop.start(app(1) + report(2), FILES[SECOND]))
+    shop.fail(failure)
+    await abandon(app(2), cancelled=True)  # would remove the task
     shop.harness.execute(await shop.harness.scale("web", 2, DeployTrigger(kind="scale")))
-    await shop.release(2, discards=("web",))  # discards no hotfix, so no release depends on it
+    # This discards no hotfix, so no release depends on it.
+    await shop.push(app(2) + report(1), FILES[FIRST], discards=("web",))
     old = set(shop.state.deploys)
     for user in range(3, 9):
-        await shop.release(user, worker=user)
+        await shop.push(app(user, worker=user) + report(user), FILES[FIRST])
     assert trim_history_command(shop.state, shop.state.time_ms).keep == ()
     assert old & {*trim_history_command(shop.state, shop.state.time_ms + YEAR_MS).keep} == needed
 
@@ -625,12 +635,13 @@ async def test_rollback_does_not_warn_about_an_unchanged_secret(shop: Shop):
     assert not [warning for warning in rollback.start.warnings if "secret" in warning]
 
 
-async def test_revert_keeps_the_earlier_versions_of_a_service_without_a_source(shop: Shop):
-    for user in range(1, 7):
+@pytest.mark.parametrize("kept", ["21", "54321"])
+async def test_revert_keeps_the_earlier_versions_of_a_service_without_a_source(shop: Shop, kept):
+    for user in range(1, len(kept) + 2):
         await shop.harness.deploy(service_manifest(extra=f'user = "{user}"{WATCHED}'))
     shop.revert()
     revisions = list_good_revisions(shop.state, shop.state.services["web"])
-    assert [shop.state.spec_of_revision(item).user for item in revisions] == list("54321")
+    assert [shop.state.spec_of_revision(item).user for item in revisions] == list(kept)
 
 
 @pytest.mark.parametrize("hold", [False, True])
@@ -689,3 +700,118 @@ async def test_commit_that_only_a_branch_reset_replaced_may_be_deployed_again(sh
     shop.harness.execute(await shop.harness.admission.admit(shop.state, reset))
     source = replace(shop.state.sources["shop"], applied=first)
     assert list_next_commits(shop.state, source, head, [head, second, first]) == [head, second]
+
+
+async def test_rollback_to_a_hotfix_restores_the_secret_of_its_commit(shop: Shop):
+    commit = await shop.release(1)
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
+    hotfix = find_release_history(shop.state, "shop").live.id
+    await shop.release(1, SECOND)
+    rollback = await shop.roll_back()
+    assert rollback.start.origin.subject.startswith(f"shop back to hotfix {hotfix} on {commit[:7]}")
+    assert live_value(shop.harness) == FIRST
+
+
+async def test_hotfix_of_a_source_without_recorded_commits_is_no_release(shop: Shop):
+    await shop.release(1)
+    shop.harness.cluster.state = replace(shop.state, deploys={})
+    await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
+    assert find_release_history(shop.state, "shop").releases == {}
+
+
+async def test_commit_with_nothing_to_switch_is_a_release_but_a_prune_is_not(shop: Shop):
+    await shop.push(service_manifest())
+    deploy = await shop.start(service_manifest())
+    shop.harness.cluster.submit(c.FinishDeploy(deploy))
+    prune = DeployRequest(
+        files={}, prune=True, owner="shop", origin=DeployTrigger(kind="git", source="shop")
+    )
+    shop.harness.execute(await shop.harness.admission.admit(shop.state, prune))
+    assert find_release_history(shop.state, "shop").live.id == deploy
+
+
+async def test_hotfix_of_two_sources_is_a_release_of_each_with_its_own_services(shop: Shop):
+    await shop.push(service_manifest())
+    await SourceUnderTest(shop.harness, "blog").push(service_manifest("blog"))
+    names = {"shop": "web", "blog": "blog"}
+    await shop.harness.deploy(
+        "".join(service_manifest(name, extra='user = "7"') for name in names.values())
+    )
+    for source, name in names.items():
+        assert find_release_history(shop.state, source).live.hotfixed == [name]
+
+
+async def test_failed_version_stays_out_after_a_hotfix_with_it_is_reverted(shop: Shop):
+    await shop.release(1)
+    shop.fail(await shop.start(app(2), FILES[FIRST]))
+    await shop.harness.deploy(app(2).removeprefix(FROM_FILE))
+    shop.revert()
+    with pytest.raises(VersionAlreadyRolledBackError):
+        await shop.release(2)
+
+
+async def test_rollback_that_names_no_release_returns_to_its_commit_and_no_hotfix(shop: Shop):
+    set_format(shop.harness, 7)
+    await shop.push(service_manifest())
+    first = find_release_history(shop.state, "shop").live
+    await shop.harness.deploy(service_manifest(extra='user = "7"'))
+    await shop.push(service_manifest(extra='user = "2"'))
+    await shop.roll_back(first.commit)
+    assert find_release_history(shop.state, "shop").live.id == first.id
+
+
+@pytest.mark.parametrize(
+    ("setting", "kept"), [(WATCHED, "765432"), ("", "76543")], ids=["watched", "unwatched"]
+)
+async def test_service_keeps_five_good_versions_beside_a_watched_one(
+    shop: Shop, setting: str, kept: str
+):
+    for user in range(1, 8):
+        await shop.harness.deploy(service_manifest(extra=f'user = "{user}"{setting}'))
+    revisions = list_good_revisions(shop.state, shop.state.services["web"])
+    assert [shop.state.spec_of_revision(item).user for item in revisions] == list(kept)
+
+
+async def test_preview_keeps_no_earlier_versions_of_its_tasks(shop: Shop):
+    await shop.push(report(1))
+    previews = {"shop": Preview(parent_source="app", ref="refs/heads/a", slug="a")}
+    assert list_task_versions_to_keep(shop.state, "shop")
+    assert not list_task_versions_to_keep(replace(shop.state, preview_sources=previews), "shop")
+
+
+async def test_rollback_skips_a_release_that_differs_only_in_a_migration(shop: Shop):
+    for web, migration in ((1, 1), (2, 1), (2, 2)):
+        task = report(migration).replace("cpu", 'run = "before"\n cpu')
+        admitted = await shop.admit(service_manifest(extra=f'user = "{web}"') + task)
+        tasks = tuple(replace(change, run="") for change in admitted.start.tasks)  # starts no run
+        shop.harness.execute(replace(admitted, start=replace(admitted.start, tasks=tasks)))
+    earlier = list_earlier_good_releases(find_release_history(shop.state, "shop"))
+    assert [release.services["web"].spec.user for release in earlier] == ["1"]
+
+
+async def test_revision_of_a_release_outlives_later_scalings(shop: Shop):
+    await shop.push(service_manifest(extra='user = "1"'))
+    for replicas in (2, 3) * 3:
+        shop.harness.execute(await shop.harness.scale("web", replicas, DeployTrigger(kind="scale")))
+    await shop.push(service_manifest(extra='user = "2"'))
+    await shop.roll_back()
+    spec = shop.state.live_spec("web")
+    assert (spec.user, spec.replicas) == ("1", 1)
+
+
+async def test_trim_keeps_a_skipped_release_only_if_it_has_a_new_version(shop: Shop):
+    for user in range(1, 5):
+        await shop.push(service_manifest(extra=f'user = "{user}"'))
+    for _ in range(2):
+        await shop.push(service_manifest(extra='user = "4"'))
+    await shop.harness.deploy(service_manifest(extra='user = "7"'))
+    await shop.push(service_manifest(extra='user = "5"'), discards=("web",))
+    *_, unchanged, _last_unchanged, _hotfix, _discard = shop.state.deploys
+    kept = trim_history_command(shop.state, shop.state.time_ms + YEAR_MS).keep
+    assert set(shop.state.deploys) - set(kept) == {unchanged}
+
+
+async def test_rollback_to_a_release_whose_revision_is_gone_is_refused(shop: Shop):
+    first, *_ = [await shop.release(user) for user in range(1, 9)]
+    with pytest.raises(Conflict, match="the revision of web from that commit is no longer kept"):
+        await shop.roll_back(first)
