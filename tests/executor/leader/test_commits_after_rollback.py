@@ -6,6 +6,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     VersionAlreadyRolledBackError,
 )
@@ -20,10 +21,12 @@ from reconciler.plan.releases.next_commit import (
     is_retried_by_resume,
     list_next_commits,
     list_source_corrections,
+    make_command_to_keep_suspension,
 )
-from tests.executor.admission_harness import service_manifest
-from tests.executor.leader.test_declared_secrets import FILES, FIRST, SECOND
-from tests.executor.leader.test_releases import Shop, app, shop  # noqa: F401
+from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.leader.test_declared_secrets import FILES, FIRST, FROM_FILE, SECOND, USES_KEY
+from tests.executor.leader.test_image_promotion import add_sources, commit, digest, stage
+from tests.executor.leader.test_releases import ADA, Shop, app, shop  # noqa: F401
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -56,8 +59,8 @@ async def test_rollback_withdraws_only_the_earlier_approval_of_the_commit_that_i
     submit, waiting = shop.harness.cluster.submit, "f" * 40
     _, bad = await shop.release(1), await shop.release(2)
     submit(c.SetReleaseGates("shop", ReleaseGates(approval=True)))
-    for commit in (bad, waiting):
-        submit(c.ApproveCommit("shop", commit, "ada"))
+    for approved in (bad, waiting):
+        submit(c.ApproveCommit("shop", approved, "ada"))
     await shop.roll_back()
     assert list_corrections(shop) == [c.WithdrawApproval("shop", bad)]
     submit(c.WithdrawApproval("shop", bad))
@@ -66,17 +69,20 @@ async def test_rollback_withdraws_only_the_earlier_approval_of_the_commit_that_i
 
 
 async def test_rollback_of_new_settings_keeps_the_approval_of_the_live_commit(shop: Shop):
-    commit = await shop.release(1)
-    request = shop.same_commit(commit, app(2), FIRST)
+    live = await shop.release(1)
+    request = shop.same_commit(live, app(2), FIRST)
     shop.harness.execute(await shop.harness.admission.admit(shop.state, request))
     shop.harness.cluster.submit(c.SetReleaseGates("shop", ReleaseGates(approval=True)))
-    shop.harness.cluster.submit(c.ApproveCommit("shop", commit, "ada"))
+    shop.harness.cluster.submit(c.ApproveCommit("shop", live, "ada"))
     await shop.roll_back()
     assert list_corrections(shop) == []
+    shop.revert()
+    assert list_corrections(shop, hold=None) == []
 
 
 async def test_suspension_in_the_status_is_made_permanent_unless_a_restore_set_it(shop: Shop):
     assert list_corrections(shop) == []
+    assert make_command_to_keep_suspension(shop.state.sources["shop"]) is None
     assert list_corrections(shop, status="suspended") == [c.SuspendSource("shop")]
     shop.harness.cluster.state = replace(shop.state, drill=True)
     assert list_corrections(shop, status="suspended") == []
@@ -148,3 +154,37 @@ async def test_rollback_and_end_of_its_hold_keep_a_suspension_in_the_status(shop
     shop.harness.cluster.submit(c.RecordSourcePoll(name="shop", status="suspended"))
     await shop.roll_back()
     assert shop.harness.cluster.submit(c.ReleaseSourceHold("shop")).sources["shop"].is_suspended
+
+
+async def test_plan_before_a_build_reports_only_the_rolled_back_inputs(harness: AdmissionHarness):
+    add_sources(harness)
+    for number in (1, 2):
+        await stage(harness, commit("staging", number), digest(number))
+    request = SourceRollbackRequest("staging", "", ADA)
+    harness.execute(await harness.admission.admit(harness.cluster.state, request))
+    harness.cluster.state = replace(harness.cluster.state, images={})
+    harness.cluster.submit(c.ReleaseSourceHold("staging"))
+    for number, names in ((2, ["web-staging"]), (3, [])):
+        plan = await harness.admission.plan(replace(commit("staging", number), discard_hotfix=True))
+        assert [part.name for part in plan.rolled_back or ()] == names
+
+
+async def test_moved_tag_is_not_the_version_that_was_rolled_back(shop: Shop):
+    text = service_manifest(image=f"{shop.harness.host}/fixed:v1", extra='pull = "always"')
+    await shop.push(service_manifest())
+    shop.harness.push("fixed", "broken")
+    await shop.push(text)
+    await shop.roll_back()
+    shop.harness.cluster.submit(c.ReleaseSourceHold("shop"))
+    shop.harness.push("fixed", "repaired")
+    plan = await shop.harness.admission.plan(shop.request(text, discards=("web",)))
+    assert (plan.services[0].action, bool(plan.rolled_back)) == ("update", False)
+
+
+async def test_secret_is_no_fix_for_a_service_whose_host_has_the_same_name(shop: Shop):
+    text = FROM_FILE + service_manifest("worker", extra=USES_KEY)
+    await shop.push(text, FILES[FIRST])
+    text += service_manifest(extra='route "api.key" { }')
+    shop.fail(await shop.start(text, FILES[FIRST]))
+    with pytest.raises(VersionAlreadyRolledBackError, match="version of web"):
+        await shop.push(text, FILES[SECOND])

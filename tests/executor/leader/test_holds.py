@@ -69,7 +69,7 @@ async def test_source_rollback_is_held_until_the_branch_is_reverted(harness: Adm
     assert admitted.start.origin.subject == 'shop back to aaaaaaa "Commit a"'
     source = harness.cluster.state.sources["shop"]
     assert (source.status, source.applied) == ("held", "a" * 40)
-    assert "by ada (500s)" in source.reason
+    assert "to aaaaaaa by ada (500s)" in source.reason
     for text in (manifest(2), manifest(3), manifest(1) + service_manifest("extra")):
         with pytest.raises(Unprocessable, match="held"):
             await push(harness, "d", text)
@@ -179,3 +179,33 @@ async def test_plan_and_hotfix_name_the_commit_before_the_image(harness: Admissi
     commit, image, *_ = view.services[0].changes
     assert commit == FieldChange("commit", 'aaaaaaa "Commit a"', 'ccccccc "Fix"')
     assert image.field == "image"
+
+
+async def test_rollback_past_an_adoption_returns_to_the_adopted_version(harness: AdmissionHarness):
+    await harness.deploy(service_manifest("blog", extra='user = "5"'))
+    await push(harness, "a", manifest(1))
+    for digit, user in (("b", 5), ("c", 6)):
+        await push(harness, digit, manifest(2) + service_manifest("blog", extra=f'user = "{user}"'))
+    await roll_back(harness, "aaaa")
+    assert users(harness) == {"web": "1", "worker": "1", "blog": "5"}
+
+
+async def test_hold_covers_no_hotfix_that_the_rollback_leaves(harness: AdmissionHarness):
+    worker = service_manifest("worker")
+    await push(harness, "a", service_manifest() + worker)
+    await harness.deploy(service_manifest("worker", extra='user = "7"'))
+    await push(harness, "b", service_manifest(extra='user = "2"') + worker)
+    await roll_back(harness)
+    assert harness.cluster.state.sources["shop"].hold.services == ("web",)
+    [*_, notice] = (await harness.rollback("worker", None, ADA)).start.warnings
+    assert "source shop is held" in notice
+
+
+async def test_hold_covers_a_service_that_was_already_rolled_back(harness: AdmissionHarness):
+    for digit, user in (("a", 1), ("b", 2)):
+        await push(harness, digit, manifest(user) + service_manifest("unchanged"))
+    harness.execute(await harness.rollback("web", None, ADA))
+    await roll_back(harness)
+    assert harness.cluster.state.sources["shop"].hold.services == ("web", "worker")
+    source = harness.cluster.submit(c.ReleaseSourceHold("shop")).sources["shop"]
+    assert (source.status, source.reason) == ("waiting", "")

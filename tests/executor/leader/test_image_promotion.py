@@ -230,3 +230,24 @@ async def test_lost_image_of_staging_is_built_again(harness: AdmissionHarness) -
         admitted = await harness.admission.admit(replace(state, images=images), commit("prod", 1))
         assert digests_of(admitted) == {""}
         assert "no available node stores that image" in admitted.start.warnings[0]
+
+
+async def test_service_gets_the_image_that_staging_built_for_another_workload(
+    harness: AdmissionHarness,
+) -> None:
+    add_sources(harness)
+    request = commit("staging", 1)
+    text = request.files["app.mill"].replace(BUILT.encode(), f'image = "{PINNED}"'.encode(), 1)
+    await stage(harness, replace(request, files=request.files | {"app.mill": text}), digest(1))
+    admitted = await promote(harness, commit("prod", 1))
+    assert (digests_of(admitted), admitted.start.warnings) == ({digest(1)}, ())
+
+
+@pytest.mark.parametrize("fields", [{"kind": "manual"}, {"commit": ""}])
+async def test_deploy_that_is_no_commit_of_the_source_is_not_compared_with_staging(
+    harness: AdmissionHarness, fields: dict[str, str]
+) -> None:
+    add_sources(harness)
+    request = commit("prod", 1, f'image = "{PINNED}"')
+    admitted = await promote(harness, replace(request, origin=replace(request.origin, **fields)))
+    assert admitted.start.warnings == ()

@@ -4,15 +4,18 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound
 from reconciler.executor.leader.admission.change_requests import RollbackRequest
 from reconciler.executor.leader.admission.rollbacks import check_request_not_overtaken
 from reconciler.fsm import commands as c
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from tests.executor.admission_harness import service_manifest
-from tests.executor.leader.test_declared_secrets import FIRST, SECOND, live_value
+from tests.executor.leader.test_declared_secrets import FIRST, SECOND, USES_KEY, live_value
 from tests.executor.leader.test_releases import ADA, Shop, app, shop  # noqa: F401
+from tests.executor.leader.test_same_image import set_format
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -34,8 +37,9 @@ async def roll_back_service(shop: Shop, name: str = "web", to: int | None = None
 async def assert_rollbacks_go_through(shop: Shop, *versions: str) -> Conflict:
     """Roll the source back until that is refused, and return the refusal."""
     for users in versions:
-        await shop.roll_back()
+        warnings = (await shop.roll_back()).start.warnings
         assert list_users(shop) == users
+        assert not any("only an admin" in warning for warning in warnings)
     with pytest.raises(Conflict, match="no earlier commit") as caught:
         await shop.roll_back()
     return caught.value
@@ -74,10 +78,19 @@ async def test_rollback_skips_a_version_that_has_failed_in_a_later_commit(shop: 
 
 
 async def test_commit_that_was_undone_by_the_watch_of_another_has_not_failed(shop: Shop):
-    for user, worker in ((2, 1), (1, 2), (2, 2), (2, 1)):
+    for user, worker in ((1, 1), (1, 2), (2, 2), (2, 1)):
         await shop.release(user, worker=worker)
     shop.revert()
-    await assert_rollbacks_go_through(shop, "2 1")
+    await shop.release(3, worker=3)
+    await assert_rollbacks_go_through(shop, "1 2", "1 1")
+
+
+async def test_automatic_rollback_records_no_commit_while_an_older_node_remains(shop: Shop):
+    set_format(shop.harness, 7)
+    for user in (1, 2):
+        await shop.release(user)
+    [watched] = shop.state.deploys_in_post_deploy_watch()
+    assert find_origin_of_automatic_rollback(shop.state, watched) is None
 
 
 async def test_discarded_hotfix_is_skipped_but_a_commit_with_its_version_is_not(shop: Shop):
@@ -181,6 +194,22 @@ async def test_service_rollback_skips_the_target_of_one_that_was_undone(shop: Sh
     assert list_users(shop) == "1 1"
 
 
+async def test_service_rollback_skips_a_version_that_has_failed_in_a_later_commit(shop: Shop):
+    for user in (1, 2, 3, 2):
+        await shop.release(user)
+    shop.revert()
+    await roll_back_service(shop)
+    assert list_users(shop) == "1 1"
+
+
+async def test_service_returns_to_a_version_that_one_good_release_had(shop: Shop):
+    versions = ((1, 1), (1, 2), (2, 1), (2, 3))
+    commits = [await shop.release(user, worker=worker) for user, worker in versions]
+    await shop.roll_back(commits[1])
+    await roll_back_service(shop, "worker")
+    assert list_users(shop) == "1 1"
+
+
 async def test_service_rollback_skips_a_discarded_hotfix(shop: Shop):
     for worker in (1, 2):
         await shop.release(1, worker=worker)
@@ -210,3 +239,21 @@ async def test_service_rollback_without_another_revision_is_refused(shop: Shop):
     ):
         with pytest.raises(error, match=message):
             await roll_back_service(shop, name, to)
+
+
+async def test_source_rollback_uses_the_latest_secret_if_the_old_version_is_gone(shop: Shop):
+    for user, value in ((1, "old"), (2, "new")):
+        shop.harness.set_secret("api.key", value)
+        await shop.push(service_manifest(extra=f'user = "{user}"\n {USES_KEY}'))
+    secret = shop.state.secrets["api.key"]
+    secrets = shop.state.secrets | {"api.key": replace(secret, versions=secret.versions[1:])}
+    shop.harness.cluster.state = replace(shop.state, secrets=secrets)
+    await shop.roll_back()
+    assert (shop.state.live_spec("web").user, live_value(shop.harness)) == ("1", "new")
+
+
+async def test_rollback_between_two_images_with_one_tag_names_their_digests(shop: Shop):
+    for digit in "12":
+        await shop.push(service_manifest(image=f"registry.example.com/x:v1@sha256:{digit * 64}"))
+    subject = (await shop.harness.rollback("web", None, ADA)).start.origin.subject
+    assert subject.endswith(f"{'2' * 12} → {'1' * 12} (revision 2 → 1)")
