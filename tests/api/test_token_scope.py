@@ -169,10 +169,11 @@ async def test_alarm_cannot_use_an_internal_key(shop: Shop) -> None:
 
 async def test_only_an_admin_scales_a_protected_service(shop: Shop) -> None:
     gates = ReleaseGates(protected=True)
+    await deploy(shop, service("app"))
     await shop.ledger.propose_command(c.SetReleaseGates("shop", gates, was=None))
     team = await shop.cluster.client_with_token(role="deploy")
-    for api, status in ((team, 403), (shop.api, 202)):
-        response = await api.post("/v1/services/web/scale?detach=true", json={"replicas": 0})
+    for api, name, status in ((team, "web", 403), (team, "app", 202), (shop.api, "web", 202)):
+        response = await api.post(f"/v1/services/{name}/scale?detach=true", json={"replicas": 0})
         assert response.status_code == status, response.text
 
 

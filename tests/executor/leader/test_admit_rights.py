@@ -25,6 +25,7 @@ from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, Preview, Source
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.capacity import PreviewQuotaExceededError
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.test_admit_builds import record_push
 from tests.executor.leader.test_declared_secrets import (
@@ -402,3 +403,16 @@ async def test_limited_caller_may_build_a_new_image(
     assert not await read_problems(harness, text, owner="staging")
     assert not await read_problems(harness, text, allowed_services=("web",))
     assert not await read_problems(harness, f'project = "a"\n{text}', allowed_project="a")
+
+
+async def test_preview_beyond_its_share_of_the_cluster_is_refused(
+    harness: AdmissionHarness,
+) -> None:
+    branch = SourceUnderTest(harness, "shop-fix")
+    preview = PreviewNamespace(
+        name="shop-fix", parent_source="shop", slug="fix", ref="fix", domain="p.test"
+    )
+    text = service_manifest().replace("0.1", "1")
+    await branch.admit(text, preview=preview)
+    with pytest.raises(PreviewQuotaExceededError, match="previews are limited to 1 %"):
+        await branch.admit(text, preview=replace(preview, capacity_percent=1))
