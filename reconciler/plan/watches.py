@@ -131,7 +131,7 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
     "".
     """
     specs: dict[str, Workload] = {**state.specs, **state.task_specs}
-    harmless = [change for change in deploy.changes if _spares_watch(deploy, change, watched)]
+    harmless = [c for c in deploy.changes if _spares_watch(state, deploy, c, watched)]
     claims = compute_deploy_resource_claims(
         [change for change in deploy.changes if change not in harmless],
         [change for change in deploy.tasks if change.action in ("create", "remove")],
@@ -149,9 +149,14 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
     return claims.first_conflict(resource_claims_for_reverting_deploy(watched, state))
 
 
-def _spares_watch(deploy: Deploy, change: ServiceChange, watched: Deploy) -> bool:
+def _spares_watch(state: State, deploy: Deploy, change: ServiceChange, watched: Deploy) -> bool:
     if change.action != "update":
         return change.action == "unchanged"
+    if watched.origin.kind == "restart" and deploy.origin.kind in ("git", "manual"):
+        # The revert of a restart marks no release as rolled back, so it must not undo one.
+        live = state.live_revision(change.service)
+        if live is None or not get_version(state, change).is_same_as(get_version(state, live)):
+            return False
     if deploy.origin.kind == "restart" or any(slot.keep for slot in change.slots):
         return True
     # A later commit contains the watched one, so it is right to roll its services back too.

@@ -88,6 +88,20 @@ def test_failure_after_a_restart_restores_the_old_code_with_the_new_secret(
     assert (version.tag, version.key) == ("v1", "new")
 
 
+def test_failure_after_a_restart_does_not_undo_a_later_change_that_kept_the_containers(
+    world: StoryWorld,
+) -> None:
+    deploy_api(world, "v1")
+    world.admin.read("mill restart api")
+    assert "ends the watch" not in world.admin.run("mill scale api=3").text
+    output = deploy_api(world, "v1", "replicas = 2")
+    for node, alloc in list_containers(world, "api"):
+        world.cluster.runtimes[node].by_alloc[alloc].mark_exited(ContainerExit(1, oom=False))
+    world.cluster.wait(WATCH_S)
+    assert world.reader.get_json("/v1/services/api")["replicas"]["desired"] == 2
+    assert "ends the watch" in output
+
+
 def test_interrupted_watch_is_announced_and_passes_nothing_until_it_is_repeated(
     world: StoryWorld,
 ) -> None:
