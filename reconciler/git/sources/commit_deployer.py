@@ -108,7 +108,7 @@ def sync_result_from_error(error: MillError) -> SyncResult:
         ]
         more = [f"and {error.omitted} more"] if error.omitted else []
         return CommitInvalid("\n".join(lines + more))
-    if isinstance(error, Conflict) or error.status == Conflict.status:
+    if error.status == Conflict.status:
         return CommitCannotDeployYet(format_error_with_hint(error))
     if isinstance(error, Unprocessable | Malformed | NotFound) or error.status == 403:
         return CommitInvalid(format_error_with_hint(error))

@@ -365,9 +365,7 @@ class _Replay:
         services = {c.service: c for c in deploy.changes if c.service in names}
         tasks = {c.task: c for c in deploy.tasks if c.task in names}
         running = self._with_restored(
-            self._services,
-            {n: c for n, c in self._rolled_back_services.items() if n not in names},
-            [release.services for release in self._releases.values()],
+            {n: c for n, c in self._rolled_back_services.items() if n not in names}
         )
         release = Release(
             deploy=deploy,
@@ -486,24 +484,14 @@ class _Replay:
         They need not be those of the live release, if a user's rollback came during the watch. The
         next commit's deploy omits them if it has the same ones.
         """
-        releases = list(self._releases.values())
         self._services = self._with_restored(
-            self._services,
-            {c.service: c for c in deploy.changes if not c.diverged},
-            [r.services for r in releases],
-        )
-        self._tasks = self._with_restored(
-            self._tasks,
-            {c.task: c for c in deploy.tasks if not c.diverged},
-            [r.tasks for r in releases],
+            {c.service: c for c in deploy.changes if not c.diverged}
         )
 
-    def _with_restored(
-        self,
-        versions: Mapping[str, WorkloadVersion],
-        changes: Mapping[str, ServiceChange | TaskChange],
-        released: Sequence[Mapping[str, WorkloadVersion]],
-    ) -> Mapping[str, WorkloadVersion]:
+    def _with_restored(self, changes: Mapping[str, ServiceChange]) -> Mapping[str, WorkloadVersion]:
+        """Return the services, with the released version that each of these changes restores."""
+        versions = self._services
+        released = [release.services for release in self._releases.values()]
         for name, change in changes.items():
             running = get_version(self._state, change)
             if name not in versions or versions[name].is_same_as(running):
