@@ -189,7 +189,7 @@ def trace_tests(run_all, reuse: bool) -> list[dict]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     parser.add_argument("ids", nargs="*", help="mutants to run instead of random ones")
-    parser.add_argument("--seed", type=int, default=2)
+    parser.add_argument("--seed", type=int, default=3)
     parser.add_argument("--count", type=int, default=50)
     parser.add_argument("--jobs", type=int, default=CORES + 1)
     parser.add_argument("--reuse", action="store_true", help="trace only changed test files")
