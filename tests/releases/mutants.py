@@ -129,7 +129,9 @@ def end_watch_by_restart(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         watches,
         "_spares_watch",
-        lambda deploy, *others: deploy.origin.kind != "restart" and spares_watch(deploy, *others),
+        lambda state, deploy, *others: (
+            deploy.origin.kind != "restart" and spares_watch(state, deploy, *others)
+        ),
     )
 
 
