@@ -229,13 +229,14 @@ async def test_missing_session_redirects_to_login_and_invalid_token_is_rejected(
     assert (await anonymous.get("/v1/status")).status_code == 401
 
 
-async def test_oversized_expired_or_revoked_session_is_rejected(cluster: ApiTestCluster) -> None:
+async def test_damaged_expired_or_revoked_session_is_rejected(cluster: ApiTestCluster) -> None:
     cluster.add_token("read")
     client, other = await sign_in(cluster), await sign_in(cluster, "read")
     assert (await other.get("/")).status_code == 200
     # Base64 decoding skips the dots, so only the size limit rejects this cookie.
-    oversized = {"cookie": other.headers["cookie"] + "." * MAX_COOKIE_CHARS}
-    assert (await other.get("/", headers=oversized)).headers["location"] == "/login"
+    valid = other.headers["cookie"]
+    for cookie in (valid + "." * MAX_COOKIE_CHARS, valid[:-8], valid[:-8] + "A" * 8):
+        assert (await other.get("/", headers={"cookie": cookie})).headers["location"] == "/login"
     assert (await cluster.client().delete("/v1/tokens/t-read")).status_code == 200
     assert "Log in" in (await other.get("/")).text
     cluster.clock.advance(SESSION_TTL_MS / 1000 + 1)

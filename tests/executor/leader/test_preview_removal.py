@@ -59,3 +59,11 @@ async def test_only_the_leader_evicts_a_preview_and_productions_deploy_goes_on()
     replica.leading = True
     await evict_preview(ledger, None, "shop-v2")
     assert (ledger.state.preview_sources, ledger.state.deploys) == ({}, deploys)
+
+
+async def test_eviction_deletes_the_previews_webhook_secret_but_not_its_parents() -> None:
+    ledger, _ = make_ledger("shop", "a")
+    for name in ("shop", "shop-v2"):
+        await ledger.propose_command(c.SetSecret(f"git.{name}.webhook", b"n" * 12, b"hook"))
+    await evict_preview(ledger, None, "shop-v2")
+    assert list(ledger.state.secrets) == ["git.shop.webhook"]
