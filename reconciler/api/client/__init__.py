@@ -181,11 +181,7 @@ class Client(NamedCalls):
 
         `key` is the idempotency key; by default a random one is used.
         """
-        request = call.to_http()
-        body: msgspec.Struct | None = getattr(call, "body", None)
-        return self._api.start_deploy_and_stream_events(
-            request.path, body, request.query, key, request.method
-        )
+        return self._api.stream_deploy(call.to_http(), key)
 
     def follow_job(
         self, call: Stream[ProgressEventData]

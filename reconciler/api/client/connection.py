@@ -28,13 +28,14 @@ from contextlib import aclosing, suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from urllib.parse import quote, unquote
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.api.address import API_PORT, WARNING_HEADER, QueryParams, address_to_base_url
-from reconciler.api.calls import BaseCall
+from reconciler.api.calls import BaseCall, HttpRequest, Method
 from reconciler.api.calls.deploys import FollowDeploy
 from reconciler.api.calls.events import ListEvents
 from reconciler.api.decoding import decode_response
@@ -607,86 +608,32 @@ class JsonApiConnection:
         failover. Any other call is retried only for `retry_timeout_s`.
         """
         request = call.to_http(stale=stale)
-        headers = request.headers
         if call.route.idempotent:
-            headers = {**headers, "idempotency-key": key or secrets.token_hex(16)}
-            retry_timeout_s = ELECTION_RETRY_TIMEOUT_S
-        send = (
-            partial(
+            return await self._open_idempotent_request(request, key)
+        return await self._open_request(request, retry_timeout_s)
+
+    async def _open_idempotent_request(self, request: HttpRequest, key: str) -> httpx.Response:
+        # The key makes it safe to retry after a lost response: the write still happens only once.
+        headers = {**request.headers, "idempotency-key": key or secrets.token_hex(16)}
+        return await self._open_request(replace(request, headers=headers), ELECTION_RETRY_TIMEOUT_S)
+
+    async def _open_request(self, request: HttpRequest, retry_timeout_s: float) -> httpx.Response:
+        """Send a request, and return its response with the body unread. Every call ends here."""
+        send = self._connection.send_streaming_request
+        if retry_timeout_s:
+            send = partial(
                 self._connection.send_streaming_request_with_retry, retry_timeout_s=retry_timeout_s
             )
-            if retry_timeout_s
-            else self._connection.send_streaming_request
-        )
         return await send(
-            request.method, request.path, params=request.query, body=request.body, headers=headers
+            request.method,
+            request.path,
+            params=request.query,
+            body=request.body,
+            headers=request.headers,
         )
 
-    async def send(
-        self,
-        method: str,
-        path: str,
-        response_type: type[A],
-        body: msgspec.Struct | None = None,
-        params: QueryParams = (),
-    ) -> A:
-        """Send an API request without an idempotency key or retries, and decode its JSON response.
-
-        Use it for reads, and for writes that must not be retried.
-        """
-        content, headers = _encode_json_body(body)
-        response = await self._connection.request(
-            method, path, params=params, body=content, headers=headers
-        )
-        return decode_response(response, response_type)
-
-    async def send_idempotent(
-        self,
-        method: str,
-        path: str,
-        response_type: type[A],
-        body: msgspec.Struct | None = None,
-        params: QueryParams = (),
-    ) -> A:
-        """Send a write with an idempotency key, retrying across a failover, and decode the
-        response.
-        """
-        response = await self.send_idempotent_streaming_request(path, body, params, method=method)
-        try:
-            return decode_response(await response.aread(), response_type)
-        finally:
-            await response.aclose()
-
-    async def send_idempotent_streaming_request(
-        self,
-        path: str,
-        body: msgspec.Struct | None,
-        params: QueryParams,
-        key: str = "",
-        method: str = "POST",
-    ) -> httpx.Response:
-        """Send a request with an idempotency key and retries, and return the response with its body
-        unread.
-        """
-        content, headers = _encode_json_body(body)
-        # The key makes it safe to retry after a lost response: there is still only one deploy.
-        headers["idempotency-key"] = key or secrets.token_hex(16)
-        return await self._connection.send_streaming_request_with_retry(
-            method,
-            path,
-            params=params,
-            body=content,
-            headers=headers,
-            retry_timeout_s=ELECTION_RETRY_TIMEOUT_S,
-        )
-
-    async def start_deploy_and_stream_events(
-        self,
-        path: str,
-        body: msgspec.Struct | None,
-        params: QueryParams,
-        key: str,
-        method: str = "POST",
+    async def stream_deploy(
+        self, request: HttpRequest, key: str
     ) -> AsyncGenerator[DeployEvent, None]:
         """Start a deploy and yield its events until the terminal one.
 
@@ -697,13 +644,12 @@ class JsonApiConnection:
 
         async def send_request() -> httpx.Response:
             try:
-                return await self.send_idempotent_streaming_request(path, body, params, key, method)
+                return await self._open_idempotent_request(request, key)
             except RequestRejectedError as error:
-                if WAIT_PARAM not in params or not _is_wait_unsupported(error):
+                if WAIT_PARAM not in request.query or not _is_wait_unsupported(error):
                     raise
-            return await self.send_idempotent_streaming_request(
-                path, body, [param for param in params if param != WAIT_PARAM], key, method
-            )
+            query = [param for param in request.query if param != WAIT_PARAM]
+            return await self._open_idempotent_request(replace(request, query=query), key)
 
         response = await send_request()
         async with aclosing(
@@ -755,13 +701,11 @@ class JsonApiConnection:
             )
 
     async def _open_deploy_stream(self, deploy_id: str, after: int) -> httpx.Response:
+        request = FollowDeploy(deploy_id).to_http()
+        if after:
+            request.headers["last-event-id"] = str(after)
         try:
-            return await self._connection.send_streaming_request_with_retry(
-                "GET",
-                FollowDeploy(deploy_id).to_http().path,
-                headers={"last-event-id": str(after)} if after else {},
-                retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
-            )
+            return await self._open_request(request, STREAM_RECONNECT_TIMEOUT_S)
         except (ClusterUnreachableError, NoResponseError) as error:
             raise ClusterUnreachableError(
                 f"lost the event stream of {deploy_id}: {error.what}",
@@ -803,6 +747,56 @@ class JsonApiConnection:
                         yield row
             await asyncio.sleep(RETRY_DELAYS_S[0])
 
+    # Released methods that take the parts of a request. mill itself sends calls, whose headers
+    # these methods cannot carry.
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        response_type: type[A],
+        body: msgspec.Struct | None = None,
+        params: QueryParams = (),
+    ) -> A:
+        """Send a request without an idempotency key or retries, and decode its response."""
+        response = await self._open_request(_build_json_request(method, path, body, params), 0.0)
+        return decode_response(await read_response_body(response), response_type)
+
+    async def send_idempotent(
+        self,
+        method: str,
+        path: str,
+        response_type: type[A],
+        body: msgspec.Struct | None = None,
+        params: QueryParams = (),
+    ) -> A:
+        """Send a write that is retried across a failover, and decode its response."""
+        response = await self.send_idempotent_streaming_request(path, body, params, method=method)
+        return decode_response(await read_response_body(response), response_type)
+
+    async def send_idempotent_streaming_request(
+        self,
+        path: str,
+        body: msgspec.Struct | None,
+        params: QueryParams,
+        key: str = "",
+        method: str = "POST",
+    ) -> httpx.Response:
+        """Send a write that is retried across a failover, and return its unread response."""
+        request = _build_json_request(method, path, body, params)
+        return await self._open_idempotent_request(request, key)
+
+    def start_deploy_and_stream_events(
+        self,
+        path: str,
+        body: msgspec.Struct | None,
+        params: QueryParams,
+        key: str,
+        method: str = "POST",
+    ) -> AsyncGenerator[DeployEvent, None]:
+        """Start a deploy and yield its events, like `stream_deploy`."""
+        return self.stream_deploy(_build_json_request(method, path, body, params), key)
+
     # Earlier names, which scripts may use.
     open_idempotent = send_idempotent_streaming_request
     deploy = start_deploy_and_stream_events
@@ -831,10 +825,12 @@ def decode_deploy_event(message: SseMessage) -> DeployEvent:
     )
 
 
-def _encode_json_body(body: msgspec.Struct | None) -> tuple[bytes, dict[str, str]]:
-    if body is None:
-        return b"", {}
-    return msgspec.json.encode(body), {"content-type": "application/json"}
+def _build_json_request(
+    method: str, path: str, body: msgspec.Struct | None, params: QueryParams
+) -> HttpRequest:
+    headers = {} if body is None else {"content-type": "application/json"}
+    content = b"" if body is None else msgspec.json.encode(body)
+    return HttpRequest(cast("Method", method), path, params, headers, content)
 
 
 # Earlier names, which scripts may import.
