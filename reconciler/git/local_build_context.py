@@ -141,6 +141,26 @@ class LocalBuildContext(BuildContextListing):
         self.entries = self._hash_files()
         self.content_hash = compute_context_hash(self.entries)
 
+    def find_untracked_paths(self) -> frozenset[str]:
+        """Return the paths of the entries that git does not track. Outside a repository, git tracks
+        none.
+        """
+        tracked_by_directory = {self._root: self._tracked}
+
+        def is_tracked(path: str) -> bool:
+            # A submodule has its own index, and a Dockerfile may be outside the context.
+            file = Path(os.path.normpath(os.path.join(self._root, path)))
+            for directory in file.parents:
+                if str(directory) == self._root or (directory / ".git").exists():
+                    if str(directory) not in tracked_by_directory:
+                        _, _, tracked = _load_git_ignore_state(str(directory))
+                        tracked_by_directory[str(directory)] = tracked
+                    return str(file.relative_to(directory)) in tracked_by_directory[str(directory)]
+            return False
+
+        paths = {entry.path for entry in self.entries} - self._tracked
+        return frozenset(path for path in paths if not is_tracked(path))
+
     def stream_chunks(self) -> Iterator[bytes]:
         """Return the whole build context as one stream of chunks."""
         return pack_build_context(self.entries, self._open_entry)

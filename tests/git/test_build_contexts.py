@@ -10,7 +10,12 @@ import pytest
 
 from reconciler.errors import Unavailable, Unprocessable
 from reconciler.git.local_build_context import LocalBuildContext
-from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, SendBuildContext
+from reconciler.git.reader.reader_messages import (
+    CommitManifests,
+    CommitRejected,
+    ListBuildContext,
+    SendBuildContext,
+)
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.oci.build_context import LfsPointer
@@ -53,6 +58,12 @@ async def test_context_has_same_hash_on_disk_and_in_commit_and_streams_completel
         folder=context_hash,
         commit="" if kind == "folder" else commit.sha,
     )
+    listing = await poller.list_build_context(
+        ListBuildContext(
+            location=target.location, branch="main", folder=context_hash, commit=target.commit
+        )
+    )
+    assert kind == "sha256" or sorted(listing) == on_disk.entries
     stream = b"".join([chunk async for chunk in poller.stream_build_context(target)])
     out_dir = tmp_path / "laid out"
     out_dir.mkdir()
@@ -61,6 +72,20 @@ async def test_context_has_same_hash_on_disk_and_in_commit_and_streams_completel
         str(path.relative_to(out_dir)) for path in out_dir.rglob("*") if path.name != "src"
     ) == [".dockerignore", "Dockerfile", "link", "run", "src/a.py"]
     assert (out_dir / "link").read_text() == "x"
+
+
+def test_local_context_names_untracked_files_also_in_submodules(repository: GitWorkTree) -> None:
+    repository.commit(FILES | {"web.Dockerfile": "FROM scratch\n"})
+    app = repository.directory / "app"
+    GitWorkTree(app / "library").commit({"tracked.py": "x"})
+    for name in ("src/draft.sql", "library/draft.py", "../draft.Dockerfile", "src/a.py"):
+        (app / name).write_text("x")
+    context = LocalBuildContext(app, ["../web.Dockerfile", "../draft.Dockerfile"])
+    assert context.find_untracked_paths() == {
+        "src/draft.sql",
+        "library/draft.py",
+        "../draft.Dockerfile",
+    }
 
 
 async def test_changes_outside_context_or_ignored_keep_its_hash(

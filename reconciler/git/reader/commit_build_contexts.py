@@ -13,7 +13,7 @@ import posixpath
 import re
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -195,6 +195,13 @@ class _TreeEntry(NamedTuple):
     sha: ObjectID
 
 
+class FoundBuildContext(NamedTuple):
+    """The files of a build context, and a function that fetches and packs them."""
+
+    entries: list[BuildContextEntry]
+    stream_chunks: Callable[[], Iterator[bytes]]
+
+
 class CommitBuildContexts:
     """The build contexts that a commit's manifests declare, identified by content hash.
 
@@ -223,31 +230,30 @@ class CommitBuildContexts:
             for path, builds in _group_builds_by_context(references).items()
         }
 
-    def stream_context(
+    def find_context(
         self, files: Mapping[str, bytes], variables: Mapping[str, str], context_hash: str
-    ) -> Iterator[bytes] | None:
-        """Stream the files of the build context with this hash. Return None if the commit has no
-        such context.
-        """
+    ) -> FoundBuildContext | None:
+        """Return the build context with this hash, or None if the commit has no such context."""
         for path, builds in _group_builds_by_context(
             find_referenced_files(files, variables)
         ).items():
             if self._source_dir is not None:
                 disk_context = self._load_disk_context(path, builds)
                 if disk_context.content_hash == context_hash:
-                    return disk_context.stream_chunks()
+                    return FoundBuildContext(disk_context.entries, disk_context.stream_chunks)
             elif (
                 compute_context_hash(entries := self._list_context_entries(path, builds))
                 == context_hash
             ):
-                self._sent_entries = {entry.path: entry for entry in entries}
-                for entry in sorted(entries):
-                    lookup = self._checkout_by_path[entry.path].lookup
-                    expect_file(
-                        lookup, ObjectID(entry.blob.encode()), _format_path(path, entry.path)
-                    )
-                return pack_build_context(entries, partial(self._open_within_limit, path))
+                return FoundBuildContext(entries, partial(self._stream_context, path, entries))
         return None
+
+    def _stream_context(self, path: str, entries: list[BuildContextEntry]) -> Iterator[bytes]:
+        self._sent_entries = {entry.path: entry for entry in entries}
+        for entry in sorted(entries):
+            lookup = self._checkout_by_path[entry.path].lookup
+            expect_file(lookup, ObjectID(entry.blob.encode()), _format_path(path, entry.path))
+        return pack_build_context(entries, partial(self._open_within_limit, path))
 
     def _hash_context(self, path: str, builds: Sequence[ReferencedFile]) -> str:
         if self._source_dir is not None:

@@ -165,6 +165,12 @@ class Ancestry(msgspec.Struct, frozen=True, tag="ancestry"):
     is_descendant: bool
 
 
+class BuildContextFiles(msgspec.Struct, frozen=True, tag="context"):
+    """The path, mode and git id of each file in a build context. A path need not be UTF-8."""
+
+    files: list[tuple[bytes, int, str]]
+
+
 class SharedPollResults(msgspec.Struct, frozen=True, tag="shared"):
     """The results of a `SharedPoll`, in the order of its queries."""
 
@@ -184,6 +190,7 @@ GitQueryResult = (
     | CommitTimestamps
     | CommitHistory
     | Ancestry
+    | BuildContextFiles
     | SharedPollResults
 )
 R = TypeVar("R", bound=GitQueryResult)
@@ -290,6 +297,16 @@ class WriteCommit(GitQuery[BranchHead | CommitRejected], frozen=True, kw_only=Tr
     message: str
 
 
+class ListBuildContext(
+    GitQuery[BuildContextFiles | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
+):
+    """List the files of the build context with the content hash `folder`, without fetching them."""
+
+    folder: str
+    path: str = "/"
+    variables: dict[str, str] = {}
+
+
 class SendBuildContext(
     GitQuery[BranchHead | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
 ):
@@ -311,6 +328,7 @@ AnyGitQuery = (
     | ReadLog
     | ReadCommitTimes
     | WriteCommit
+    | ListBuildContext
     | SendBuildContext
 )
 

@@ -23,6 +23,7 @@ from dulwich.repo import Repo
 
 from reconciler.git.reader.commit_build_contexts import (
     CommitBuildContexts,
+    FoundBuildContext,
     LocalDirectoryAsGitCommit,
 )
 from reconciler.git.reader.commit_log import (
@@ -45,12 +46,14 @@ from reconciler.git.reader.reader_messages import (
     AnyGitQuery,
     BranchHead,
     BranchOrPathMissing,
+    BuildContextFiles,
     CheckAncestry,
     CommitHistory,
     CommitRejected,
     FindHighestTag,
     GitQueryResult,
     GitReadLimits,
+    ListBuildContext,
     ListFirstParents,
     ListRefs,
     ReadCommit,
@@ -105,8 +108,8 @@ def run_query(
                     return _run_history_query(query, cache)
                 case WriteCommit():
                     return _write_commit(query, cache)
-                case SendBuildContext():
-                    return _send_build_context(query, cache, send)
+                case ListBuildContext() | SendBuildContext():
+                    return _read_build_context(query, cache, send)
     except MemoryError:
         raise
     # an untrusted server can make dulwich raise anything
@@ -197,10 +200,12 @@ def _is_printable_ref(name: bytes) -> bool:
 _MANIFEST_LIMITS = GitReadLimits()
 
 
-def _send_build_context(
-    target: SendBuildContext, cache: GitObjectCache, send: Callable[[bytes], object]
-) -> BranchHead | BranchOrPathMissing | CommitRejected:
-    """Stream the files of a build context to `send`, and return `BranchHead` once all are sent."""
+def _read_build_context(
+    target: ListBuildContext | SendBuildContext,
+    cache: GitObjectCache,
+    send: Callable[[bytes], object],
+) -> BuildContextFiles | BranchHead | BranchOrPathMissing | CommitRejected:
+    """List the files of a build context, or stream them to `send` and return `BranchHead`."""
     try:
         with _open_commit_objects(target, cache) as resolved:
             if resolved is None:
@@ -208,10 +213,14 @@ def _send_build_context(
                     f"the repository has no commit {target.commit or target.branch}"
                 )
             sha, lookup = resolved
-            chunks = _build_context_chunks(lookup, sha, target, cache)
-            if chunks is None:
+            context = _find_build_context(lookup, sha, target, cache)
+            if context is None:
                 return CommitRejected("the build context is no longer in the commit", sha.decode())
-            for chunk in chunks:
+            if isinstance(target, ListBuildContext):
+                return BuildContextFiles(
+                    [(os.fsencode(path), mode, blob) for path, mode, blob in context.entries]
+                )
+            for chunk in context.stream_chunks():
                 send(chunk)
             return BranchHead(sha.decode())
     except (TreeRejectedError, PathMissingError, BuildContextChangedError) as error:
@@ -223,21 +232,24 @@ def _send_build_context(
         )
 
 
-def _build_context_chunks(
-    lookup: ObjectLookup, sha: ObjectID, target: SendBuildContext, cache: GitObjectCache
-) -> Iterator[bytes] | None:
+def _find_build_context(
+    lookup: ObjectLookup,
+    sha: ObjectID,
+    target: ListBuildContext | SendBuildContext,
+    cache: GitObjectCache,
+) -> FoundBuildContext | None:
     commit = lookup(sha)
     while isinstance(commit, Tag):
         commit = lookup(commit.object[1])
     assert isinstance(commit, Commit), "it was read as one before"
     files = read_manifests(lookup, commit, split_manifest_path(target.path), _MANIFEST_LIMITS)
     checkout = CommitCheckout(lookup, commit, target, cache)
-    return CommitBuildContexts(checkout).stream_context(files, target.variables, target.folder)
+    return CommitBuildContexts(checkout).find_context(files, target.variables, target.folder)
 
 
 @contextmanager
 def _open_commit_objects(
-    target: SendBuildContext, cache: GitObjectCache
+    target: ListBuildContext | SendBuildContext, cache: GitObjectCache
 ) -> Iterator[tuple[ObjectID, ObjectLookup] | None]:
     if target.location.kind == "folder":
         directory = LocalDirectoryAsGitCommit(

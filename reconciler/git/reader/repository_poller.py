@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
@@ -32,6 +33,7 @@ from reconciler.git.reader.reader_messages import (
     AnyGitQuery,
     BranchHead,
     BranchUnchanged,
+    BuildContextFiles,
     CheckAncestry,
     CommitHistory,
     CommitManifests,
@@ -44,6 +46,7 @@ from reconciler.git.reader.reader_messages import (
     GitReaderResponse,
     GitReadLimits,
     GitTarget,
+    ListBuildContext,
     ListFirstParents,
     ListRefs,
     PollResult,
@@ -63,7 +66,7 @@ from reconciler.git.reader.reader_messages import (
     encode_frame,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation
-from reconciler.oci.build_context import MAX_CONTEXT_BYTES
+from reconciler.oci.build_context import MAX_CONTEXT_BYTES, BuildContextEntry
 from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
@@ -369,6 +372,23 @@ class RepositoryPoller:
         else:
             async with lock, self._fetch_slots:
                 yield
+
+    async def list_build_context(
+        self, target: ListBuildContext, deadline_s: float = DEFAULT_READ_TIMEOUT_S
+    ) -> list[BuildContextEntry]:
+        """Return the files of the build context `target.folder`, without fetching their contents.
+
+        Raises Unavailable if the repository cannot be read, and Unprocessable if it lacks the
+        commit or the context.
+        """
+        result = await self._run(target, deadline_s)
+        if isinstance(result, RepositoryUnreachable):
+            raise Unavailable(result.reason)
+        if not isinstance(result, BuildContextFiles):
+            raise Unprocessable(result.reason)
+        return [
+            BuildContextEntry(os.fsdecode(path), mode, blob) for path, mode, blob in result.files
+        ]
 
     async def stream_build_context(self, target: SendBuildContext) -> AsyncGenerator[bytes, None]:
         """Stream the files of the build context `target.folder`. Raises Unprocessable or
