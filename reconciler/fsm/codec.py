@@ -8,7 +8,13 @@ from __future__ import annotations
 
 import msgspec
 
-from reconciler.fsm.commands import AnyCommand
+from reconciler.fsm.commands import (
+    AnyCommand,
+    RecordTokenUse,
+    RecordWatchErrors,
+    RequeueBackupJob,
+    SetDeployWaiting,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ImmutableRecord
 from reconciler.versioned_structs import DECODE_ERRORS, FORMAT, UPGRADE_HINT, UndecodableDataError
@@ -27,7 +33,22 @@ class LogEntry(ImmutableRecord, frozen=True, array_like=True):
     command: AnyCommand
 
 
-_entry_decoder = msgspec.msgpack.Decoder(LogEntry)
+IgnorableCommand = RecordWatchErrors | RequeueBackupJob | SetDeployWaiting
+"""The commands that an older node need not apply. Only the leader's loops read the fields that they
+set, so no later entry has another effect on a node that lacks them.
+"""
+_NO_OPERATION = RecordTokenUse(())
+
+
+class _StoredEntry(msgspec.Struct, array_like=True):
+    """A log entry as it is stored. Up to 0.13.0, nodes do not read the third element."""
+
+    at_ms: int
+    command: AnyCommand
+    ignorable: IgnorableCommand | None = None
+
+
+_entry_decoder = msgspec.msgpack.Decoder(_StoredEntry)
 _state_decoder = msgspec.msgpack.Decoder(State)
 _encoder = msgspec.msgpack.Encoder()
 
@@ -35,6 +56,13 @@ _encoder = msgspec.msgpack.Encoder()
 def encode_log_entry(entry: LogEntry) -> bytes:
     """Encode a log entry."""
     return bytes([VERSION]) + _encoder.encode(entry)
+
+
+def encode_proposal(entry: LogEntry) -> bytes:
+    """Encode a new log entry. Older nodes read an IgnorableCommand as a command without effect."""
+    if isinstance(entry.command, IgnorableCommand):
+        return bytes([VERSION]) + _encoder.encode((entry.at_ms, _NO_OPERATION, entry.command))
+    return encode_log_entry(entry)
 
 
 def decode_log_entry(data: bytes) -> LogEntry:
@@ -58,7 +86,7 @@ def decode_log_entry(data: bytes) -> LogEntry:
             f"cannot read the Raft log: a log entry requires a data format newer than {FORMAT}",
             hint=UPGRADE_HINT,
         )
-    return entry
+    return LogEntry(entry.at_ms, entry.ignorable or entry.command)
 
 
 def encode_state_snapshot(state: State) -> bytes:

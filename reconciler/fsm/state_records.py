@@ -666,7 +666,7 @@ class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
     secret_entries: tuple[tuple[str, str], ...] = ()
     declared_variables: tuple[str, ...] | None = added_in_format(12, None)
     """The names that the commit's manifests declare, or None if they were not recorded."""
-    discarded: tuple[str, ...] = added_in_format(13, ())
+    discarded: tuple[str, ...] = added_in_format(1, ())
     """The services and tasks whose hotfix a user has asked this deploy to discard."""
 
 
@@ -722,11 +722,11 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     watch_ended_early: bool = added_in_format(10, False)
     watch_interruption: str = added_in_format(12, "")
     """Why the watch ended early; "" if it did not, or an older format could not record it."""
-    waiting_since_ms: int = added_in_format(13, 0)
+    waiting_since_ms: int = added_in_format(1, 0)
     """Since when its migration waits for a dump, or 0."""
-    excess_errors: str = added_in_format(13, "")
+    excess_errors: str = added_in_format(1, "")
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
-    watch_passed_ms: int = added_in_format(13, 0)
+    watch_passed_ms: int = added_in_format(1, 0)
     """When the watch passed; 0 if it did not, or an older format could not record it."""
 
     @property
@@ -1404,9 +1404,9 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     """The user who requested a restore."""
     is_first_in_store: bool = added_in_format(12, False)
     """The leader started this backup after a change of store. A user's job replaces it."""
-    has_given_way: bool = added_in_format(13, False)
+    has_given_way: bool = added_in_format(1, False)
     """This dump was stopped once for a migration, at `since_ms`."""
-    warnings: tuple[str, ...] = added_in_format(13, ())
+    warnings: tuple[str, ...] = added_in_format(1, ())
     """What a finished dump leaves out, or how restored data differs from its backup."""
 
 
@@ -1482,7 +1482,7 @@ class VolumeBackups(
     """
     not_verified_reason: str = added_in_format(12, "")
     """Why a later test could not run."""
-    migration_tested_ms: int = added_in_format(13, 0)
+    migration_tested_ms: int = added_in_format(1, 0)
     """When a backup that follows a migration was last tested."""
 
     @property

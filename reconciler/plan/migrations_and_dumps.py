@@ -16,7 +16,7 @@ from reconciler.plan.backups import find_backup_policy
 from reconciler.plan.needed_services import iter_needed_services
 
 DUMP_WAIT_FORMAT = 13
-"""The first format version that records a deploy's wait, and in which a dump can give way."""
+"""The first format version whose agents can stop a dump, so that it gives way."""
 GIVE_WAY_AFTER_MS = 120_000
 """How long a migration waits for a scheduled dump. Most dumps end sooner, and lose no work."""
 

@@ -247,9 +247,15 @@ def supports_concurrent_deploys(state: State) -> bool:
 
 
 def _store_new_spec_commands(specs: Mapping[str, Workload], state: State) -> Iterator[StoreSpec]:
-    """Yield the commands that store the specs which are not in the state yet."""
+    """Yield the commands that store the specs which some node may lack.
+
+    A node that has gone back to 0.12.0 has dropped the task versions that a hotfix kept.
+    """
+    kept = {task.spec_hash for source in state.sources.values() for task in source.kept_tasks}
+    kept -= {task.spec_hash for task in state.tasks.values()}
     for key, spec in sorted(specs.items()):
-        if key not in (state.task_specs if isinstance(spec, TaskSpec) else state.specs):
+        stored = state.task_specs if isinstance(spec, TaskSpec) else state.specs
+        if key not in stored or key in kept:
             yield from build_store_spec_commands(key, spec)
 
 

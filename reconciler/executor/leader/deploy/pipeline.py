@@ -28,7 +28,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.first_starts import list_warnings_about_rollback
-from reconciler.plan.migrations_and_dumps import DUMP_WAIT_FORMAT, describe_wait_for_dump
+from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
@@ -169,8 +169,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             remaining_s = (timeout.when() or 0.0) - now()
             timeout.reschedule(None)
             if not deploy.waiting_since_ms:  # otherwise a previous leader began the wait
-                if ledger.state.all_nodes_support_format(DUMP_WAIT_FORMAT):
-                    await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, True))
+                await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, True))
                 await self.ctx.try_propose_command(c.WarnDeploy(deploy.id, notice))
             await ledger.wait_until(lambda state: not describe_wait_for_dump(state, deploy.id))
             timeout.reschedule(now() + remaining_s)

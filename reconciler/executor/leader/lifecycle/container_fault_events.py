@@ -14,8 +14,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 
-FULL_NODE_FORMAT = 13
-
 RECORD_INTERVAL_S = 60.0
 """The minimum time between two events of one kind for one allocation, which protects the log."""
 
@@ -34,9 +32,7 @@ class ResourceLimitEventRecorder:
         """
         # If a kill ended the container, the event of its restart names that cause.
         if report.oom_kills > alloc.oom_kills and not report.oom:
-            is_supported = ledger.state.all_nodes_support_format(FULL_NODE_FORMAT)
-            was_node_full = report.was_node_full and is_supported
-            await self._record(ledger, alloc, "oom_killed", report.oom_kills, was_node_full)
+            await self._record(ledger, alloc, "oom_killed", report.oom_kills, report.was_node_full)
         if report.refused_forks > alloc.refused_forks:
             await self._record(ledger, alloc, "process_limit", report.refused_forks)
 

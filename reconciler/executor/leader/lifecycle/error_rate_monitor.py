@@ -29,7 +29,6 @@ from reconciler.plan.error_rate_rollback import (
 
 log = structlog.get_logger()
 
-EXCESS_ERRORS_FORMAT = 13
 POLL_INTERVAL_S = 1.0
 QUERY_TIMEOUT_S = 2.0
 """An unresponsive node delays each decision by this long."""
@@ -107,8 +106,7 @@ class DeployErrorRateMonitor:
         )
         state = self._ledger.state
         deploy = state.deploys.get(self._deploy_id)
-        is_unrecorded = deploy is not None and self.excess_errors and not deploy.excess_errors
-        if is_unrecorded and state.all_nodes_support_format(EXCESS_ERRORS_FORMAT):
+        if deploy is not None and self.excess_errors and not deploy.excess_errors:
             with contextlib.suppress(MillError):  # the next poll tries again
                 await self._ledger.propose_command(
                     RecordWatchErrors(self._deploy_id, self.excess_errors)

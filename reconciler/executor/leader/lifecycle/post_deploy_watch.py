@@ -29,7 +29,6 @@ from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, Deploy, DeployFailure
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.releases.history import HOTFIX_RELEASES_FORMAT
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.rollout_strategy import (
     WATCH_RESULT_FORMAT,
@@ -160,11 +159,7 @@ class PostDeployWatchController(msgspec.Struct):
         elif errors and errors.excess_errors:
             await self._interrupt(deploy, errors.excess_errors, errors)
         else:
-            command = c.EndDeployWatch(
-                deploy.id,
-                "the watch period has elapsed",
-                records_pass=self.ledger.state.all_nodes_support_format(HOTFIX_RELEASES_FORMAT),
-            )
+            command = c.EndDeployWatch(deploy.id, "the watch period has elapsed", records_pass=True)
             await self._end_watch(command, errors)
 
     def _confirm_health(self, watching_since_ms: int, alloc: Allocation) -> int | None:
