@@ -200,7 +200,8 @@ async def test_lfs_file_is_sent_as_content_and_never_as_pointer(
     out_dir = await fetch_build_context(poller, url, commit, tmp_path / "laid out")
     assert (out_dir / "logo.png").read_bytes() == data
 
-    server.lfs_objects.clear()
+    repository.commit({"app/logo.png": LfsPointer("1" * 64, 1).text})
+    commit = await poll_for_commit(poller, url)
     with pytest.raises(Unavailable, match=r"Git LFS file logo\.png.*Object does not exist"):
         await fetch_build_context(poller, url, commit, tmp_path / "none")
     with pytest.raises(Unprocessable, match=r"logo\.png is a Git LFS pointer"):

@@ -11,10 +11,21 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.git.reader.commit_tree_reader import TreeRejectedError, read_manifests
-from reconciler.git.reader.reader_messages import CommitRejected, GitReadLimits
+from reconciler.git.reader.commit_tree_reader import (
+    CommitCheckout,
+    TreeRejectedError,
+    read_manifests,
+)
+from reconciler.git.reader.object_cache import GitObjectCache
+from reconciler.git.reader.reader_messages import (
+    CommitRejected,
+    GitCacheSettings,
+    GitReadLimits,
+    GitTarget,
+)
 from reconciler.git.reader.remote_fetch import sanitize_first_line
 from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
 WEB_MANIFEST = b'service "web" { image = "registry.example.com/web:v1" }\n'
@@ -196,22 +207,30 @@ def make_raw_commit(*rows: tuple[bytes, int, ShaFile]) -> tuple[Commit, dict[Obj
     return commit, {tree.id: tree} | {git_object.id: git_object for _, _, git_object in rows}
 
 
+def read_raw_manifests(commit: Commit, objects: dict[ObjectID, ShaFile]) -> dict[str, bytes]:
+    cache = GitObjectCache(GitCacheSettings(), GitReadLimits(), lambda: None)
+    target = GitTarget(location=parse_location("/srv/app.git"))
+    return read_manifests(
+        CommitCheckout(objects.__getitem__, commit, target, cache), (), cache.limits
+    )
+
+
 @pytest.mark.parametrize("name", [b"..", b".", b".git", b".GIT", b"../../etc/x.mill", b"a/b.mill"])
 def test_tree_with_entry_name_that_git_forbids_is_rejected(name: bytes) -> None:
     blob = Blob.from_string(WEB_MANIFEST)
     commit, objects = make_raw_commit((name, stat.S_IFREG | 0o644, blob))
     with pytest.raises(TreeRejectedError, match="git forbids"):
-        read_manifests(objects.__getitem__, commit, (), GitReadLimits())
+        read_raw_manifests(commit, objects)
 
 
 def test_tree_entry_with_wrong_object_type_is_rejected() -> None:
     blob, tree = Blob.from_string(WEB_MANIFEST), Tree()
     commit, objects = make_raw_commit((b"web.mill", stat.S_IFREG | 0o644, tree))
     with pytest.raises(TreeRejectedError, match="does not point to a blob"):
-        read_manifests(objects.__getitem__, commit, (), GitReadLimits())
+        read_raw_manifests(commit, objects)
     commit, objects = make_raw_commit((b"deploy", stat.S_IFDIR, blob))
     with pytest.raises(TreeRejectedError, match="does not point to a tree"):
-        read_manifests(objects.__getitem__, commit, (), GitReadLimits())
+        read_raw_manifests(commit, objects)
 
 
 @given(
@@ -230,7 +249,7 @@ def test_arbitrary_tree_is_read_or_rejected_without_crash(rows: list[tuple[bytes
         *((name, mode, empty if mode == 0o040000 else blob) for name, mode in rows)
     )
     try:
-        files = read_manifests(objects.__getitem__, commit, (), GitReadLimits())
+        files = read_raw_manifests(commit, objects)
     except TreeRejectedError:
         return
     assert set(files) == {n.decode() for n, m in rows if n.endswith(b".mill") and m != 0o040000}

@@ -31,15 +31,12 @@ from reconciler.git.local_build_context import (
 from reconciler.git.reader.commit_tree_reader import (
     MANIFEST_SUFFIX,
     CommitCheckout,
-    LfsClient,
     TreeRejectedError,
     check_manifest_totals,
-    read_blob,
     read_tree,
 )
-from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
+from reconciler.git.reader.reader_messages import GitReadLimits
 from reconciler.git.reader.repositories import ObjectLookup, expect_file
-from reconciler.git.repository_url import GitLocation
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.language.top_level_blocks import ReferencedFile, find_referenced_files
@@ -47,17 +44,14 @@ from reconciler.oci.build_context import (
     DOCKERIGNORE,
     MAX_CONTEXT_BYTES,
     MAX_CONTEXT_FILES,
-    MAX_LFS_POINTER_BYTES,
     SYMLINK_MODE,
     BuildContextEntry,
     CombinedDockerignore,
     ContextFileContent,
-    LfsPointer,
     belongs_in_build_context,
     compute_context_hash,
     is_outside_context,
     pack_build_context,
-    parse_lfs_pointer,
 )
 
 MAX_SYMLINK_DEPTH = 8
@@ -96,7 +90,7 @@ def add_referenced_files(
             raise TreeRejectedError(
                 f"{position}: `{reference.path}` is a directory; expected a file"
             )
-        all_files[reference.path] = read_blob(lookup, path.encode(), *entry, limits)
+        all_files[reference.path] = checkout.read_file(path.encode(), *entry, limits)
         check_manifest_totals(path, len(all_files), sum(map(len, all_files.values())), limits)
     return dict(sorted(all_files.items()))
 
@@ -215,9 +209,7 @@ class CommitBuildContexts:
         self._source_dir = Path(location.path) if location.kind == "folder" else None
         self._checkout_by_path: dict[str, CommitCheckout] = {}
         """The repository or submodule that each file comes from."""
-        self._sent_entries: dict[str, BuildContextEntry] = {}
         self._sent_bytes = 0
-        self._lfs_clients: dict[GitLocation, LfsClient] = {}
 
     def compute_build_context_hashes(
         self, references: Sequence[ReferencedFile]
@@ -249,7 +241,6 @@ class CommitBuildContexts:
         return None
 
     def _stream_context(self, path: str, entries: list[BuildContextEntry]) -> Iterator[bytes]:
-        self._sent_entries = {entry.path: entry for entry in entries}
         for entry in sorted(entries):
             lookup = self._checkout_by_path[entry.path].lookup
             expect_file(lookup, ObjectID(entry.blob.encode()), _format_path(path, entry.path))
@@ -344,12 +335,8 @@ class CommitBuildContexts:
         if file is None:
             return ""
         try:
-            text = read_blob(
-                file.checkout.lookup,
-                posixpath.normpath(path).encode(),
-                file.mode,
-                file.sha,
-                self._limits,
+            text = file.checkout.read_file(
+                posixpath.normpath(path).encode(), file.mode, file.sha, self._limits
             )
         except KeyError:
             return ""
@@ -387,42 +374,14 @@ class CommitBuildContexts:
         return content
 
     def _open_entry(self, entry: BuildContextEntry) -> ContextFileContent:
+        checkout = self._checkout_by_path[entry.path]
         try:
-            blob = self._load_blob(entry)
+            return checkout.open_file(entry.path, ObjectID(entry.blob.encode()))
         except KeyError as error:
             raise TreeRejectedError(
                 f"{entry.path} exceeds the limit of "
                 f"{self._limits.file_bytes >> 20} MiB for a file in a build context"
             ) from error
-        lfs_pointer = _parse_lfs_pointer(blob)
-        if lfs_pointer is None:
-            return ContextFileContent(blob.raw_length(), iter(blob.chunked))
-        target = self._checkout_by_path[entry.path].target
-        if target.location not in self._lfs_clients:
-            self._lfs_clients[target.location] = LfsClient(target)
-        return ContextFileContent(
-            lfs_pointer.size,
-            self._lfs_clients[target.location].read(
-                entry.path, lfs_pointer, lambda: self._iter_lfs_pointers(target)
-            ),
-            True,
-        )
-
-    def _iter_lfs_pointers(self, target: GitTarget) -> Iterator[LfsPointer]:
-        """Yield the Git LFS pointers of the context's files that come from the
-        repository `target`.
-        """
-        for path, checkout in self._checkout_by_path.items():
-            if checkout.target is target:
-                with suppress(KeyError):
-                    if lfs_pointer := _parse_lfs_pointer(self._load_blob(self._sent_entries[path])):
-                        yield lfs_pointer
-
-    def _load_blob(self, entry: BuildContextEntry) -> Blob:
-        """Return an entry's blob. Raises KeyError if it was not fetched."""
-        blob = self._checkout_by_path[entry.path].lookup(ObjectID(entry.blob.encode()))
-        assert isinstance(blob, Blob), "the tree says so, and git's ids are of a kind"
-        return blob
 
 
 def _context_limit_error(context: str, limit: str, path: str) -> TreeRejectedError:
@@ -436,14 +395,6 @@ def _context_limit_error(context: str, limit: str, path: str) -> TreeRejectedErr
 def _format_path(context: str, path: str) -> str:
     """Return the path of a context's file in the repository, as printable text."""
     return posixpath.normpath(context + (path if path.isprintable() else ascii(path)[1:-1]))
-
-
-def _parse_lfs_pointer(blob: Blob) -> LfsPointer | None:
-    return (
-        parse_lfs_pointer(blob.as_raw_string())
-        if blob.raw_length() <= MAX_LFS_POINTER_BYTES
-        else None
-    )
 
 
 def _group_builds_by_context(

@@ -164,10 +164,9 @@ def _load_commit_manifests(
     rules = target.rules
     if rules.signers and (problem := find_signature_problem(git_object, rules.signers)):
         raise TreeRejectedError(f"commit {sha.decode()[:7]} was rejected: {problem}")
-    files = read_manifests(lookup, git_object, split_manifest_path(target.path), cache.limits)
-    files = add_referenced_files(
-        CommitCheckout(lookup, git_object, target, cache), files, rules.variables
-    )
+    checkout = CommitCheckout(lookup, git_object, target, cache)
+    files = read_manifests(checkout, split_manifest_path(target.path), cache.limits)
+    files = add_referenced_files(checkout, files, rules.variables)
     return CommitManifests(
         sha.decode(),
         files,

@@ -1,4 +1,4 @@
-"""Read manifests, submodules and Git LFS files from a commit's tree, inside a reader process. The
+"""Read files, manifests and submodules from a commit's tree, inside a reader process. The
 walk is bounded.
 
 All names and contents are untrusted. Names are used only as labels, never as paths on disk.
@@ -8,30 +8,20 @@ from __future__ import annotations
 
 import io
 import posixpath
-import shlex
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from http import HTTPStatus
-from pathlib import Path
-from typing import NamedTuple
-from urllib.parse import urlsplit
 
-import msgspec
 from dulwich.config import ConfigFile, parse_submodules
-from dulwich.errors import GitProtocolError
 from dulwich.objects import Blob, Commit, ObjectID, Tree
-from urllib3.exceptions import HTTPError
 
 from reconciler.errors import MillError
+from reconciler.git.reader.lfs_files import LfsFiles, parse_pointer_blob
 from reconciler.git.reader.object_cache import GitObjectCache
 from reconciler.git.reader.reader_messages import GitReadLimits, GitTarget
 from reconciler.git.reader.remote_fetch import ContentUnavailableError
 from reconciler.git.reader.repositories import ObjectLookup, RemoteRepository, expect_file
-from reconciler.git.reader.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
-from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.oci.build_context import LfsPointer, read_file_chunks
+from reconciler.git.repository_url import GitLocation, parse_location
+from reconciler.oci.build_context import ContextFileContent
 from reconciler.util.jvm_build_files import is_jvm_build_file
-from reconciler.versioned_structs import DECODE_ERRORS
 
 MANIFEST_SUFFIX = ".mill"
 MAX_SKIPPED_BYTES = 16 << 20
@@ -50,17 +40,15 @@ class PathMissingError(Exception):
 
 
 def read_manifests(
-    lookup: ObjectLookup, commit: Commit, parts: tuple[str, ...], limits: GitReadLimits
+    checkout: CommitCheckout, parts: tuple[str, ...], limits: GitReadLimits
 ) -> dict[str, bytes]:
     """Return every regular `*.mill` file below the directory `parts`, by its path in the
     repository, except for the build files of the JVM build tool Mill.
-
-    `lookup` raises KeyError for an object that was not fetched because it exceeds the size limit.
     """
     files: dict[str, bytes] = {}
     total = skipped_bytes = 0
-    for name, mode, sha in _list_manifest_entries(lookup, commit, parts, limits):
-        data = read_blob(lookup, name, mode, sha, limits)
+    for name, mode, sha in _list_manifest_entries(checkout.lookup, checkout.commit, parts, limits):
+        data = checkout.read_file(name, mode, sha, limits)
         path = _decode_manifest_path(name)
         if is_jvm_build_file(path, data):
             skipped_bytes += len(data)
@@ -131,34 +119,6 @@ def read_tree(lookup: ObjectLookup, tree_id: ObjectID) -> Tree:
     return tree
 
 
-def read_blob(
-    lookup: ObjectLookup, path: bytes, mode: int, sha: ObjectID, limits: GitReadLimits
-) -> bytes:
-    """Return the content of a regular file. Raises TreeRejectedError if it is too large or of
-    another type.
-    """
-    label = _decode_manifest_path(path)
-    if stat.S_ISLNK(mode):
-        raise TreeRejectedError(
-            f"{label} is a symlink, which is not supported; commit a regular file instead"
-        )
-    if not stat.S_ISREG(mode):
-        raise TreeRejectedError(f"{label} is a submodule, not a file")
-    too_large = TreeRejectedError(f"{label} is larger than {limits.file_bytes // 1024} KiB")
-    expect_file(lookup, sha, label)
-    try:
-        blob = lookup(sha)
-    except KeyError as error:
-        raise too_large from error
-    if not isinstance(blob, Blob):
-        raise TreeRejectedError(
-            f"the repository is corrupted: {label} does not point to a blob object"
-        )
-    if blob.raw_length() > limits.file_bytes:
-        raise too_large
-    return blob.data
-
-
 def _decode_manifest_path(path: bytes) -> str:
     try:
         label = path.decode()
@@ -182,45 +142,72 @@ def check_manifest_totals(path: str, files: int, total: int, limits: GitReadLimi
         )
 
 
-# Content that a commit references but does not contain: submodules and Git LFS files. The source's
-# credentials are sent only to the source's own server.
-
 MAX_SUBMODULE_DEPTH = 5
-LFS_BATCH_SIZE = 100
-"""The number of files per batch request, as in git-lfs."""
-LFS_CHUNK_BYTES = 1 << 20
-LFS_READ_TIMEOUT_S = 30.0
 _GITMODULES_FILE = b".gitmodules"
-_LFS_MEDIA_TYPE = "application/vnd.git-lfs+json"
 
 
-class _LfsAction(msgspec.Struct):
-    href: str
-    header: dict[str, str] = {}
+class CommitCheckout:
+    """One commit of a repository or submodule. Every file is read through `open_file`.
 
+    The source's credentials are sent only to the source's own server.
+    """
 
-class _LfsObjectFailure(msgspec.Struct):
-    message: str = ""
+    def __init__(
+        self,
+        lookup: ObjectLookup,
+        commit: Commit,
+        target: GitTarget,
+        cache: GitObjectCache,
+        depth: int = 0,
+    ) -> None:
+        self.lookup = lookup
+        self.commit = commit
+        self.target = target
+        self.cache = cache
+        self.depth = depth
+        expected_files = lookup.expected_files if isinstance(lookup, RemoteRepository) else {}
+        self._lfs_files = LfsFiles(target, cache, expected_files)
 
+    def open_file(self, path: str, sha: ObjectID) -> ContextFileContent:
+        """Return the verified content of a file or symlink, whether it is in git or in Git LFS.
 
-class _LfsObject(msgspec.Struct):
-    oid: str
-    actions: dict[str, _LfsAction] = {}
-    error: _LfsObjectFailure | None = None
+        A missing file is fetched together with the others that `expect_file` has declared. An LFS
+        file is fetched only once its content is read, so the caller can check its size first.
+        `path` is only for messages.
 
+        Raises KeyError if the server omitted the file because of its size. A failed request raises
+        another exception, such as ContentUnavailableError.
+        """
+        expect_file(self.lookup, sha, path)
+        blob = self.lookup(sha)
+        if not isinstance(blob, Blob):
+            raise TreeRejectedError(
+                f"the repository is corrupted: {path} does not point to a blob object"
+            )
+        if pointer := parse_pointer_blob(blob):
+            content = self._lfs_files.read(path, sha, pointer)
+            return ContextFileContent(pointer.size, content, is_lfs=True)
+        return ContextFileContent(blob.raw_length(), iter(blob.chunked))
 
-class _LfsBatchResponse(msgspec.Struct):
-    objects: list[_LfsObject]
-
-
-class CommitCheckout(NamedTuple):
-    """One commit of a repository or submodule, with access to its objects."""
-
-    lookup: ObjectLookup
-    commit: Commit
-    target: GitTarget
-    cache: GitObjectCache
-    depth: int = 0
+    def read_file(self, path: bytes, mode: int, sha: ObjectID, limits: GitReadLimits) -> bytes:
+        """Return the content of a regular file. Raises TreeRejectedError if it is too large or of
+        another type.
+        """
+        label = _decode_manifest_path(path)
+        if stat.S_ISLNK(mode):
+            raise TreeRejectedError(
+                f"{label} is a symlink, which is not supported; commit a regular file instead"
+            )
+        if not stat.S_ISREG(mode):
+            raise TreeRejectedError(f"{label} is a submodule, not a file")
+        too_large = TreeRejectedError(f"{label} is larger than {limits.file_bytes // 1024} KiB")
+        try:
+            file = self.open_file(label, sha)
+        except KeyError as error:
+            raise too_large from error
+        if file.size > limits.file_bytes:
+            raise too_large
+        return b"".join(file.content)
 
     def fetch_submodule(self, path: str, sha: ObjectID) -> CommitCheckout:
         """Fetch the submodule at `path`. Raises TreeRejectedError or ContentUnavailableError on
@@ -256,7 +243,7 @@ class CommitCheckout(NamedTuple):
         """
         try:
             mode, sha = read_tree(self.lookup, self.commit.tree)[_GITMODULES_FILE]
-            text = read_blob(self.lookup, _GITMODULES_FILE, mode, sha, self.cache.limits)
+            text = self.read_file(_GITMODULES_FILE, mode, sha, self.cache.limits)
             urls = {
                 module_path.decode(): url.decode()
                 for module_path, url, _ in parse_submodules(ConfigFile.from_file(io.BytesIO(text)))
@@ -280,113 +267,3 @@ class CommitCheckout(NamedTuple):
                 f"submodule {path} is at {location.display_name}, which is not an http or ssh URL"
             )
         return location
-
-
-class LfsClient:
-    """Downloads the Git LFS files of one repository."""
-
-    def __init__(self, target: GitTarget) -> None:
-        self._target = target
-        self._http = GitHttpPool(target.location.origin, target.credentials, LFS_READ_TIMEOUT_S)
-        self._server: _LfsAction | None = None
-        self._objects: dict[str, _LfsObject] = {}
-
-    def read(
-        self, path: str, pointer: LfsPointer, others: Callable[[], Iterable[LfsPointer]]
-    ) -> Iterator[bytes]:
-        """Stream the content of the LFS file at `path`, looking up `others` in the same batch
-        request. Raises ContentUnavailableError on failure.
-        """
-        if self._target.location.kind == "local":
-            return self._read_local_object(path, pointer)
-        try:
-            if pointer.oid not in self._objects:
-                self._request_batch(
-                    [
-                        pointer,
-                        *(
-                            other
-                            for other in others()
-                            if other.oid not in self._objects and other.oid != pointer.oid
-                        ),
-                    ]
-                )
-            lfs_object = self._objects[pointer.oid]
-            if "download" not in lfs_object.actions:
-                raise ContentUnavailableError(
-                    lfs_object.error.message if lfs_object.error else "object not found"
-                )
-            action = lfs_object.actions["download"]
-            response = self._http.request("GET", action.href, action.header, preload_content=False)
-            if response.status != HTTPStatus.OK:
-                raise ContentUnavailableError(
-                    f"the Git LFS server returned HTTP status {response.status}"
-                )
-        except (
-            ContentUnavailableError,
-            KeyError,
-            GitProtocolError,
-            HTTPError,
-            GitRateLimitedError,
-            *DECODE_ERRORS,
-        ) as error:
-            raise self._download_error(path, str(error)) from error
-        return response.stream(LFS_CHUNK_BYTES)
-
-    def _request_batch(self, pointers: Sequence[LfsPointer]) -> None:
-        server = self._server = self._server or self._discover_server()
-        request = {
-            "operation": "download",
-            "transfers": ["basic"],
-            "objects": [pointer._asdict() for pointer in pointers[:LFS_BATCH_SIZE]],
-        }
-        response = self._http.request(
-            "POST",
-            f"{server.href.rstrip('/')}/objects/batch",
-            {"Accept": _LFS_MEDIA_TYPE, "Content-Type": _LFS_MEDIA_TYPE, **server.header},
-            body=msgspec.json.encode(request),
-        )
-        if response.status != HTTPStatus.OK:
-            raise ContentUnavailableError(
-                f"the Git LFS server returned HTTP status {response.status}"
-            )
-        self._objects |= {
-            lfs_object.oid: lfs_object
-            for lfs_object in msgspec.json.decode(response.data, type=_LfsBatchResponse).objects
-        }
-
-    def _discover_server(self) -> _LfsAction:
-        """Return the LFS server's address, as described in "Server discovery" in the git-lfs
-        documentation.
-        """
-        location = self._target.location
-        if location.kind == "http":
-            path = location.path.rstrip("/").removesuffix(".git")
-            return _LfsAction(f"{location.origin}{path}.git/info/lfs")
-        url = urlsplit(location.origin)
-        assert url.hostname is not None, "it was parsed"
-        command = f"git-lfs-authenticate {shlex.quote(location.path.lstrip('/'))} download"
-        process = IsolatedSshVendor(self._target.credentials or GitCredentials()).run_command(
-            url.hostname, command.encode(), url.username, url.port
-        )
-        try:
-            return msgspec.json.decode(process.read(), type=_LfsAction)
-        finally:
-            process.close()
-
-    def _read_local_object(self, path: str, pointer: LfsPointer) -> Iterator[bytes]:
-        """Stream an LFS object from a local repository, where git-lfs stores it next to git's
-        objects.
-        """
-        name = f"lfs/objects/{pointer.oid[:2]}/{pointer.oid[2:4]}/{pointer.oid}"
-        root = Path(self._target.location.path)
-        for file in (root / ".git" / name, root / name):
-            if file.is_file():
-                return read_file_chunks(str(file))
-        raise self._download_error(path, "object not found")
-
-    def _download_error(self, path: str, reason: str) -> ContentUnavailableError:
-        return ContentUnavailableError(
-            f"cannot download the Git LFS file {path} from {self._target.location.display_name}: "
-            f"{reason}; upload it with git lfs push, or add it to .dockerignore"
-        )

@@ -1,6 +1,7 @@
 """The cache of one repository on disk, inside a reader process.
 
-    objects/  git's loose objects, as in a shallow, partial clone
+    objects/  git's loose objects, as in a shallow, partial clone. A Git LFS file has the name of
+              its pointer, followed by `.lfs`
     tips/     the last two commits that were read from each branch
     added     one byte for each disk block that was written since the last cleanup
     kept      the number of bytes that the last cleanup kept
@@ -45,6 +46,7 @@ MAX_FREE_SPACE_RESERVE_BYTES = 1024 * MIB
 """A fetch leaves a tenth of the disk free, up to this size. A preview's leaves twice as much."""
 FREE_SPACE_CHECK_BYTES = 4 * MIB
 """A smaller fetch may use the reserve, because it may bring the commit that repairs a full disk."""
+_LFS_SUFFIX = b".lfs"
 
 
 class GitObjectCache(ExitStack):
@@ -100,14 +102,35 @@ class GitObjectCache(ExitStack):
         self, type_name: bytes, size: int, chunks: Iterable[bytes], object_format: ObjectFormat
     ) -> ObjectID:
         """Store an object and return its id. Call it inside `writing`."""
-        temporary = f"{self.directory}/incoming-{threading.get_native_id()}"
-        # A small object takes one block in any case.
-        digest, compressor = object_format.hash_func(), zlib.compressobj(int(size > 4000))
-        with open(temporary, "wb", opener=_open_private) as file:
+        digest = object_format.hash_func()
+        compressor = zlib.compressobj(int(size > 4000))  # a small object takes a block in any case
+
+        def compress() -> Iterator[bytes]:
             for chunk in chain([b"%s %d\0" % (type_name, size)], chunks):
                 digest.update(chunk)
-                self.check_free_space(file.write(compressor.compress(chunk)))
-            self.check_free_space(file.write(compressor.flush()) + -file.tell() % BLOCK_BYTES)
+                yield compressor.compress(chunk)
+            yield compressor.flush()
+
+        temporary = self._write_temporary_file(compress())
+        sha = ObjectID(digest.hexdigest().encode())
+        _move_file(temporary, self._object_path(sha))
+        return sha
+
+    def add_lfs_file(self, pointer_id: ObjectID, chunks: Iterable[bytes]) -> None:
+        """Store the Git LFS file of a pointer. Call it inside `writing`."""
+        _move_file(self._write_temporary_file(chunks), str(self.get_lfs_path(pointer_id)))
+
+    def get_lfs_path(self, pointer_id: ObjectID) -> Path:
+        """Return the path of a stored pointer's Git LFS file, which may be missing or damaged."""
+        return Path(self._object_path(ObjectID(pointer_id + _LFS_SUFFIX)))
+
+    def _write_temporary_file(self, chunks: Iterable[bytes]) -> str:
+        """Write a file within the cache's limits, and return its path."""
+        temporary = f"{self.directory}/incoming-{threading.get_native_id()}"
+        with open(temporary, "wb", opener=_open_private) as file:
+            for chunk in chunks:
+                self.check_free_space(file.write(chunk))
+            self.check_free_space(-file.tell() % BLOCK_BYTES)
             blocks = _count_blocks(file.tell())
         if self._added_bytes + blocks * BLOCK_BYTES > self.limits.cache_bytes:
             raise FetchTooLargeError(self.limits.cache_bytes, " for the git cache")
@@ -115,12 +138,7 @@ class GitObjectCache(ExitStack):
         # Appending needs no lock, and also counts the objects of a reader that is killed.
         with open(f"{self.directory}/added", "ab", 0, opener=_open_private) as counter:
             counter.write(bytes(blocks))
-        sha = ObjectID(digest.hexdigest().encode())
-        path = self._object_path(sha)
-        if not os.path.isdir(os.path.dirname(path)):
-            _create_private_directory(Path(path).parent)
-        os.replace(temporary, path)
-        return sha
+        return temporary
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -200,6 +218,7 @@ class GitObjectCache(ExitStack):
                 unused_tip_files.discard(path)
                 for tip in self._read_tips(f"tips/{path.name}"):
                     used = self._find_reachable(tip, unused)
+                    used |= {ObjectID(sha + _LFS_SUFFIX) for sha in used} & unused.keys()
                     used_bytes = sum(_count_blocks(unused[sha]) for sha in used) * BLOCK_BYTES
                     if kept_bytes + used_bytes <= self.limits.cache_bytes:
                         kept_bytes += used_bytes
@@ -278,6 +297,12 @@ def _read_loose_object(path: str, sha: ObjectID) -> ShaFile:
     object_type = object_class(header.partition(b" ")[0])
     assert object_type is not None, "`add` wrote the header"
     return ShaFile.from_raw_chunks(object_type.type_num, chunks, object_format=object_format)
+
+
+def _move_file(source: str, destination: str) -> None:
+    if not os.path.isdir(os.path.dirname(destination)):
+        _create_private_directory(Path(destination).parent)
+    os.replace(source, destination)
 
 
 def _create_private_directory(path: Path) -> None:

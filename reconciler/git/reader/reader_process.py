@@ -242,8 +242,8 @@ def _find_build_context(
     while isinstance(commit, Tag):
         commit = lookup(commit.object[1])
     assert isinstance(commit, Commit), "it was read as one before"
-    files = read_manifests(lookup, commit, split_manifest_path(target.path), _MANIFEST_LIMITS)
     checkout = CommitCheckout(lookup, commit, target, cache)
+    files = read_manifests(checkout, split_manifest_path(target.path), _MANIFEST_LIMITS)
     return CommitBuildContexts(checkout).find_context(files, target.variables, target.folder)
 
 

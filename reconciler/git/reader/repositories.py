@@ -225,7 +225,7 @@ def open_repository(target: GitTarget, cache: GitObjectCache) -> Iterator[GitRep
 def expect_file(lookup: ObjectLookup, sha: ObjectID, path: str) -> None:
     """Declare a file before it is read. A remote repository fetches declared files together."""
     if isinstance(lookup, RemoteRepository):
-        lookup.expected_files[sha] = path
+        lookup.expected_files.setdefault(sha, path)
 
 
 def _filter_by_size(max_bytes: int) -> bytes:
