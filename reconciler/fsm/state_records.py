@@ -728,6 +728,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
     watch_passed_ms: int = added_in_format(1, 0)
     """When the watch passed; 0 if it did not, or an older format could not record it."""
+    migrations_run: tuple[str, ...] = added_in_format(1, ())
+    """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
 
     @property
     def watch_period_ms(self) -> int:

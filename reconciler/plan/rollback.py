@@ -327,7 +327,8 @@ def list_rollback_warnings(
                 "not rolled back"
             )
     return (
-        *list_migration_warnings(undone),
+        # A migration runs with every new image, and mill cannot see whether it had work to do.
+        *(f"{text}, if it changed anything" for text in list_migration_warnings(undone)),
         *(
             f"secret {name} returns from version {current} to version {restored}; check that "
             "this value is still valid, and has not leaked"

@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from reconciler.plan.releases.migrations import list_migrations_run_by
 from tests.releases.cluster import running_cluster
 from tests.releases.forge import WORKER_MANIFEST, Files
 from tests.releases.world import StoryWorld
@@ -56,3 +58,12 @@ def test_failed_manual_deploy_names_its_migration(world: StoryWorld) -> None:
     assert "impact: none" not in alarms
     page = world.ada.open_page(f"/deploys/{world.list_deploys()[-1]['id']}")
     assert "is not undone" in page.text
+
+    cluster = world.cluster
+    failed = cluster.processes[cluster.log.leader].node.ledger.state.deploys[
+        world.list_deploys()[-1]["id"]
+    ]
+    only_field = msgspec.structs.replace(failed, warnings=())
+    as_of_older_node = msgspec.structs.replace(failed, migrations_run=())
+    for record in (only_field, as_of_older_node):
+        assert list_migrations_run_by(record) == ["migrate"]

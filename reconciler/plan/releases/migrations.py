@@ -12,19 +12,24 @@ MAX_LISTED_DEPLOYS = 5
 
 
 def describe_migration(task: str, deploys: list[Deploy]) -> str:
-    """Return the warning about a task that deploys have run. It is stored: do not reword it."""
+    """Return the warning about a task that deploys have run.
+
+    Do not reword it: before 0.14.0, this sentence was the only record of a failed deploy's run.
+    """
     names = [deploy.origin.commit[:7] or deploy.id for deploy in deploys[-MAX_LISTED_DEPLOYS:]]
     return f"the migration {task} ran for {', '.join(names)} and is not undone"
 
 
 def list_migrations_run_by(deploy: Deploy) -> list[str]:
-    """Return the tasks that a deploy has run. A failed deploy records them in its warnings, which
-    outlive the records of the runs.
-    """
+    """Return the tasks that a deploy has run. This outlives the records of the runs."""
     planned = [change.task for change in deploy.tasks if change.run]
     if has_taken_effect(deploy):
         return planned
-    return [task for task in planned if describe_migration(task, [deploy]) in deploy.warnings]
+    return [
+        task
+        for task in planned
+        if task in deploy.migrations_run or describe_migration(task, [deploy]) in deploy.warnings
+    ]
 
 
 def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:

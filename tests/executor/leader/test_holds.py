@@ -107,7 +107,8 @@ async def test_source_rollback_names_migrations_and_lost_services(harness: Admis
     warnings = (
         await harness.admission.admit(state, SourceRollbackRequest("shop", "", ADA))
     ).start.warnings
-    assert "the migration migrate ran for bbbbbbb and is not undone" in warnings
+    migration = "the migration migrate ran for bbbbbbb and is not undone, if it changed anything"
+    assert migration in warnings
     assert any(warning.startswith("old was removed") for warning in warnings)
 
 

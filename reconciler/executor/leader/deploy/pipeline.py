@@ -186,14 +186,16 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             if run.deploy == deploy.id
             and (run.started_ms or run.exit_code is not None or run.status != "failed")
         }
-        migrations = [describe_migration(task, [deploy]) for task in sorted(ran)]
-        for text in (*migrations, *list_warnings_about_rollback(state, deploy)):
-            if text not in deploy.warnings:  # a previous leader may have recorded it
-                await self.ctx.try_propose_command(
-                    c.WarnDeploy(
-                        deploy.id, text, keep=state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
-                    )
-                )
+        keep = state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
+        commands = [
+            c.WarnDeploy(deploy.id, describe_migration(task, [deploy]), keep, migration_run=task)
+            for task in sorted(ran)
+        ]
+        for text in list_warnings_about_rollback(state, deploy):
+            commands.append(c.WarnDeploy(deploy.id, text, keep))
+        for command in commands:
+            if command.message not in deploy.warnings:  # a previous leader may have recorded it
+                await self.ctx.try_propose_command(command)
 
     async def _announce_and_schedule(self) -> None:
         """Record the start of the pulls and the admission warnings, and place the new replicas."""
