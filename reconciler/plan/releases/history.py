@@ -344,7 +344,7 @@ class _Replay:
         else:
             release = _mark_as_reverted(release, failed)
             # A hotfix that the commit took over has nothing to revert to, and keeps running.
-            undone = _list_changed_names(failed)
+            undone = self._list_names_undone_with(failed, deploy)
             services = {n: c for n, c in services.items() if n not in undone}
             tasks = {n: c for n, c in tasks.items() if n not in undone}
             self._services = self._with_changes(self._services, deploy, services)
@@ -357,10 +357,11 @@ class _Replay:
             # The failure of a watch that was running undoes later changes of its workloads too.
             is_watched = deploy_number(deploy.id) < deploy_number(other.reverted_by)
             if is_watched and other.origin.kind != "restart":
-                if names <= _list_changed_names(other):
+                undone = self._list_names_undone_with(other, deploy)
+                if names <= undone:
                     failed = other
                 else:
-                    names -= _list_changed_names(other)
+                    names -= undone
         live = self._releases[self._live]
         services = {c.service: c for c in deploy.changes if c.service in names}
         tasks = {c.task: c for c in deploy.tasks if c.task in names}
@@ -382,6 +383,18 @@ class _Replay:
         for name in services:
             self._rolled_back_services.pop(name, None)
         self._unmark_versions(deploy)
+
+    def _list_names_undone_with(self, failed: Deploy, deploy: Deploy) -> set[str]:
+        """Return the workloads whose changes by `deploy` were undone by the revert of `failed`.
+
+        A revert leaves out the services that a hotfix has taken out of its watch.
+        """
+        names = _list_changed_names(failed)
+        revert = self._state.deploys.get(failed.reverted_by)
+        if deploy is failed or revert is None:
+            return names
+        left = {c.service for c in failed.changes if not revert.find_service_change(c.service)}
+        return names - left
 
     def _list_discarded_workloads(self, release: Release) -> list[str]:
         """Return the workloads whose hotfix a commit's deploy discards.
