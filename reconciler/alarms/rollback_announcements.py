@@ -28,7 +28,11 @@ from reconciler.plan.releases.migrations import (
     list_migration_warnings,
     list_unreleased_migration_deploys,
 )
-from reconciler.plan.releases.next_step import describe_undone_rollback, find_next_step_for_source
+from reconciler.plan.releases.next_step import (
+    advise_after_rollback,
+    describe_undone_rollback,
+    find_next_step_for_source,
+)
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.rollback import list_lasting_effects
 from reconciler.util.containment import contain
@@ -90,7 +94,8 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
             who = f"the version that {user} rolled back is serving again"
     elif deploy.origin.kind == "rollback" and deploy.committed and not deploy.reverted_by:
         what, severity = _describe_manual_rollback(history, deploy), "soon"
-        hint, line = "revert the commit, or push a fix", f"mill git show {name}"
+        hint = advise_after_rollback(state, name, deploy)
+        line = f"mill git show {name}"
     elif is_commit_deploy(deploy, name) and _has_failed_before_switch(deploy):
         what = f"{describe_commit(deploy.origin)} was rolled back by {deploy.id}: {reason}"
         who = describe_impact_of_failure(state, source)

@@ -102,6 +102,14 @@ def _undoes_only_hotfixes(state: State, rollback: ManualRollback) -> bool:
     )
 
 
+def advise_after_rollback(state: State, source: str, rollback: Deploy | None) -> str:
+    """Return the advice after a user's rollback that does not hold its source."""
+    for item in find_release_history(state, source).rollbacks:
+        if rollback and item.deploy.id == rollback.id and _undoes_only_hotfixes(state, item):
+            return "no commit needs a revert, because only a hotfix was undone; push a fix"
+    return "revert the commit, or push a fix"
+
+
 def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
     """Return True if resuming a source now would bring back what was rolled back."""
     return (
@@ -264,7 +272,8 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
         f"mill git show {service.owner}",
     )
     if difference.kind == "rollback":
-        return NextStep(situation, "it was rolled back: revert the commit, or push a fix", show)
+        advice = advise_after_rollback(state, service.owner, difference.deploy)
+        return NextStep(situation, f"it was rolled back: {advice}", show)
     # Discarding deploys the head of the branch, which must be able and safe to run.
     if source and (
         source.hold

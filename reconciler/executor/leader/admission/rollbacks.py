@@ -93,8 +93,9 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             hint="omit --hold, or name the services of one source",
         )
     passed = list({deploy.id: deploy for deploys in undone for deploy in deploys}.values())
+    undoes_commit = any(deploy.origin.kind == "git" and deploy.committed for deploy in passed)
     notes = [
-        _format_hold_notice(source)
+        _format_hold_notice(source, advises_revert=undoes_commit)
         if hold or state.sources[source].hold
         else f"the next commit to {source} that changes a rolled-back service will replace "
         f"this rollback; use --hold to prevent that"
@@ -202,9 +203,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
             f"rolling {name} back to {target}",
             *skipped,
             *rollback_plan.warnings,
-            f"after this rollback, source {name} is held until you resume it"
-            if only_undoes_hotfix or release.base
-            else _format_hold_notice(name),
+            _format_hold_notice(name, advises_revert=not (only_undoes_hotfix or release.base)),
         ),
     )
     return keep_running_secrets(state, intent)
@@ -281,7 +280,9 @@ def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -
     )
 
 
-def _format_hold_notice(source: str) -> str:
+def _format_hold_notice(source: str, *, advises_revert: bool) -> str:
+    if not advises_revert:
+        return f"after this rollback, source {source} is held until you resume it"
     return (
         f"after this rollback, source {source} is held: revert the commit, or push a fix and "
         "resume the source"
