@@ -33,7 +33,14 @@ def evaluate_internal_alarms(failures: Iterable[tuple[str, FailureReport]]) -> I
             told=(summary,),
             since_ms=min(failure.since_ms for _, failure in group),
             headline=headline,
-            hint=f"{f'undo the last change to this {kind}, if there was one; ' if kind else ''}"
-            f"it is retried automatically. The log of {nodes or 'the leader'} has the "
+            hint=f"{_describe_remedy(kind)}. The log of {nodes or 'the leader'} has the "
             "details for a bug report: journalctl -u mill",
         )
+
+
+def _describe_remedy(kind: str) -> str:
+    if kind == "command":
+        return "the command was not written, and other changes still work"
+    if kind:
+        return f"undo the last change to this {kind}, if there was one; it is retried automatically"
+    return "it is retried automatically"

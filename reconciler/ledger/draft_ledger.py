@@ -13,7 +13,7 @@ class DraftLedger(Ledger):
     """Collects the commands of several operations, so that they can become one log entry."""
 
     def __init__(self, ledger: Ledger, state: State) -> None:
-        super().__init__(ledger._replica, ledger._machine, ledger.clock)
+        super().__init__(ledger._replica, ledger._machine, ledger.clock, ledger._failures)
         self._next_index = state.index + 1
         self._state = state
         self.commands: tuple[AnyCommand, ...] = ()
@@ -23,9 +23,12 @@ class DraftLedger(Ledger):
         return self._state
 
     async def propose_command(self, command: AnyCommand, timeout_s: float = 10.0) -> int:
-        """Apply a command to the copy. Raises ProposalRejectedError like the real ledger."""
+        """Apply a command to the copy. Raises like the real ledger."""
         entry = LogEntry(self.clock.wall_ms(), command)
-        state, result = apply(self._state, self._next_index, entry)
+        try:
+            state, result = apply(self._state, self._next_index, entry)
+        except Exception as error:
+            raise self._report_failed_command(command, error) from error
         if isinstance(result, CommandRejectedError):
             raise ProposalRejectedError(result)
         self._state, self.commands = state, (*self.commands, command)

@@ -29,8 +29,11 @@ from reconciler.fsm.codec import (
 from reconciler.fsm.commands import AnyCommand
 from reconciler.fsm.node_versions import check_all_nodes_support_format, required_format_of_command
 from reconciler.fsm.state import State
+from reconciler.ledger.trial_runs import Trial, TrialQueue
+from reconciler.raft.errors import LogFailedError, NotLeaderError, OutcomeUnknownError
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock
+from reconciler.util.containment import FailureTracker, describe_error
 from reconciler.versioned_structs import BASE_REQUIREMENT, UndecodableDataError
 
 if TYPE_CHECKING:
@@ -56,6 +59,19 @@ class ProposalRejectedError(MillError):
             self.status = 404
 
 
+class CommandFailedError(MillError):
+    """The leader's trial of a command raised an exception, which is a bug; nothing was written."""
+
+    problem_type = "command-failed"
+
+    def __init__(self, name: str, error: Exception) -> None:
+        super().__init__(
+            f"cannot change the cluster state: the command {name} failed because of a bug in mill "
+            f"({describe_error(error)}); that change was not written",
+            hint="report the bug, with the details from the leader's log: journalctl -u mill",
+        )
+
+
 _recorded_commands: ContextVar[list[AnyCommand] | None] = ContextVar("noted", default=None)
 
 
@@ -76,7 +92,7 @@ def record_proposed_commands() -> Iterator[list[AnyCommand]]:
 
 class StateMachine:
     """The Raft state machine, which holds the current cluster state. Only called in the Raft
-    thread.
+    thread, except for `trials`.
 
     `state` never moves backwards. While a reopened log replays its entries the previous state stays
     visible, so that traffic is not routed to allocations that stopped long ago.
@@ -85,21 +101,34 @@ class StateMachine:
     def __init__(self) -> None:
         self.state = State()
         self._replay_state: State | None = None  # set while a replay has not caught up with `state`
+        self.trials = TrialQueue(lambda: self._newest)
 
     def apply(self, index: int, command: bytes) -> object:
         """Apply one committed Raft log entry to the cluster state, and return the command's result.
 
-        Raises `UndecodableDataError`, which stops the node, if a newer version wrote the entry:
-        skipping it would make the state diverge from the other nodes.
+        Raises `UndecodableDataError` if a newer version wrote the entry. That stops the node, like
+        any other exception: skipping the entry would make the state diverge from the other nodes.
         """
-        try:
-            state, result = apply(self._newest, index, decode_log_entry(command))
-        except UndecodableDataError as error:
-            raise UndecodableDataError(
-                error.what, at=f"Raft log entry {index}", hint=error.hint
-            ) from error
-        self._set_state(state)
-        return result
+        with self.trials.lock:
+            if tried := self.trials.take_result(index, command):
+                self._set_state(tried.after)
+                return tried.outcome
+            try:
+                state, result = apply(self._newest, index, decode_log_entry(command))
+            except UndecodableDataError as error:
+                raise UndecodableDataError(
+                    error.what, at=f"Raft log entry {index}", hint=error.hint
+                ) from error
+            except Exception as error:
+                name = type(decode_log_entry(command).command).__name__
+                raise LogFailedError(
+                    f"cannot apply the committed command {name}: {describe_error(error)}",
+                    at=f"Raft log entry {index}",
+                    hint='report this bug, and see "Every agent stops at one log entry" in '
+                    "docs/troubleshooting/disaster-recovery.md",
+                ) from error
+            self._set_state(state)
+            return result
 
     def serialize_snapshot(self) -> bytes:
         """Serialize the newest state for a snapshot."""
@@ -107,14 +136,19 @@ class StateMachine:
 
     def load_snapshot(self, snapshot: bytes) -> None:
         """Load the state from a snapshot."""
-        self._set_state(decode_state_snapshot(snapshot))
+        state = decode_state_snapshot(snapshot)
+        with self.trials.lock:
+            self.trials.clear()
+            self._set_state(state)
 
     def reset(self) -> None:
         """Prepare to replay the Raft log from an empty cluster state.
 
         Readers keep seeing the previous `state` until the replay catches up with it.
         """
-        self._replay_state = State()
+        with self.trials.lock:
+            self.trials.clear()
+            self._replay_state = State()
 
     @property
     def _newest(self) -> State:
@@ -143,7 +177,14 @@ class Ledger:
     `state` is immutable, so it is safe to keep a reference.
     """
 
-    def __init__(self, replica: RaftReplica, machine: StateMachine, clock: Clock) -> None:
+    def __init__(
+        self,
+        replica: RaftReplica,
+        machine: StateMachine,
+        clock: Clock,
+        failures: FailureTracker | None = None,
+    ) -> None:
+        self._failures = failures or FailureTracker(clock)
         self._replica = replica
         self._machine = machine
         self._clock = clock
@@ -188,8 +229,8 @@ class Ledger:
         call this.
 
         For a repeated request, returns the index of the entry that first carried it out. Raises
-        ProposalRejectedError, `OutdatedNodeError` (a node is too old for the command) or
-        NotLeaderError if nothing changed, and otherwise OutcomeUnknownError.
+        ProposalRejectedError, `OutdatedNodeError` (a node is too old for the command),
+        CommandFailedError or NotLeaderError if nothing changed, and otherwise OutcomeUnknownError.
         """
         requirement = required_format_of_command(command, self.state)
         if requirement.format > BASE_REQUIREMENT.format:
@@ -197,9 +238,12 @@ class Ledger:
             command = replace(command, needs=requirement.format)
         entry = encode_proposal(LogEntry(self._clock.wall_ms(), command))
         recorded = _recorded_commands.get()
+        trial = self._try_entry(entry, command)
         try:
             index, result = await self._replica.propose(entry, timeout_s)
         except BaseException as error:
+            if isinstance(error, MillError) and not isinstance(error, OutcomeUnknownError):
+                self._machine.trials.withdraw(trial)
             if recorded is not None and not (isinstance(error, MillError) and error.unwritten):
                 recorded.append(command)
             raise
@@ -208,6 +252,21 @@ class Ledger:
         if recorded is not None:
             recorded.append(command)
         return result.index if isinstance(result, DuplicateRequest) else index
+
+    def _try_entry(self, entry: bytes, command: AnyCommand) -> Trial:
+        """Try an entry. Propose it without an `await` in between, so that both keep their order."""
+        try:
+            return self._machine.trials.try_entry(entry, self.raft_term)
+        except Exception as error:
+            if not self.is_leader:  # its state may be too old for the command
+                raise NotLeaderError(self.leader) from error
+            raise self._report_failed_command(command, error) from error
+
+    def _report_failed_command(self, command: AnyCommand, error: Exception) -> CommandFailedError:
+        """Raise the `internal` alarm for a command, and return the error for its caller."""
+        name = type(command).__name__
+        self._failures.record_bug("the Raft log", "command", name, error)
+        return CommandFailedError(name, error)
 
     async def read_linearizable(self) -> State:
         """Return a linearizable read of the state, which includes every write acknowledged before

@@ -605,7 +605,7 @@ class NodeServer:
         """Create the ledger, and the parts that stand in for a leader while there is none."""
         self.state_machine = StateMachine()
         self.replica = RaftReplica(self._raft_settings(), self.state_machine)
-        self.ledger = Ledger(self.replica, self.state_machine, self.cluster_clock)
+        self.ledger = Ledger(self.replica, self.state_machine, self.cluster_clock, self.failures)
         self.applied_position = AppliedPosition(self.data / "applied", self.ledger)
         self.restart_records = RestartRecordSyncer(self.applied_position, self.data / "allocs")
         self.local_view = LocalStateView(self.ledger, self.applied_position, self.config.name)

@@ -104,6 +104,13 @@ class FailureTracker:
                 series.count >= MIN_REPEATS and now_s - series.first_s >= MIN_ORDINARY_ERROR_S
             )
 
+    def record_bug(self, activity: str, kind: str, name: str, error: Exception) -> None:
+        """Log an exception that no lost race can explain, and report it at once."""
+        self.record(activity, kind, name, error)
+        if series := self._series.get((activity, kind, name)):
+            series.is_lasting = True
+        _log_failure(activity, f"{kind} {name}", error)
+
     def clear(self, activity: str, kind: str, name: str) -> None:
         if self._series:
             self._series.pop((activity, kind, name), None)
