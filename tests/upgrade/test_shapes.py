@@ -27,6 +27,7 @@ RELEASES = {
     "0.10.0": 10,
     "0.11.0": 11,
     "0.12.0": 12,
+    "0.13.0": 13,
 }
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()

@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Upgrading from it must work without downtime."""
-LAST_RELEASE_COMMIT = "edd86a29"
+LAST_RELEASE_COMMIT = "922c2356"
 """The version from which most users upgrade. Change it whenever a release is recorded."""
 needs_first_release_node = pytest.mark.skipif(
     sys.version_info >= (3, 13),
