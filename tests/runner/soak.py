@@ -1,6 +1,7 @@
 """Run the long soak tests, one part at a time: `make soak`, or `make soak PARTS="disk vm"`.
 
-A failed part does not stop the others. The exit status is 1 if any part failed.
+A part in `FULL_SIZES` can run at another size, as in `seeds=500`. A failed part does not stop the
+others. Each result is recorded in the manual. The exit status is 1 if any part failed.
 """
 
 from __future__ import annotations
@@ -13,12 +14,28 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 
+from reconciler.version import VERSION
 from tests.runner.parallel import CLEANUP_TIMEOUT_S, ROOT, end_at_the_first_signal
+from tests.runner.soak_results import PAGE, RESULTS_FILE, PartResult, record_result
 
 Command = Sequence[str]
+FULL_SIZES = {
+    "seeds": (10_000, "seeds"),
+    "release-gates": (50, "seeds"),
+    "promises": (10, "minutes"),
+    "releases": (1_000, "seeds"),
+    "workload-moves": (20, "seeds"),
+    "leaderless": (300, "seeds"),
+    "linearizability": (50, "rounds"),
+    "disk": (300, "builds"),
+    "ageing": (24, "months"),
+    "rehearsals": (20, "rehearsals"),
+    "fuzz-parsers": (100, "times the inputs"),
+}
+"""The default size, and its unit, of each part that has seeds or a duration."""
 
 
 def _module(arguments: str) -> Command:
@@ -34,39 +51,44 @@ def _find_tests(pattern: str, containing: str = "") -> list[str]:
     return [str(p.relative_to(ROOT)) for p in paths if re.search(containing, p.read_text())]
 
 
-def build_parts() -> dict[str, Sequence[Command]]:
+def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
     """Return the commands of each part. A part stops at its first failed command."""
+    size = {name: sizes.get(name, full) for name, (full, _) in FULL_SIZES.items()}
     sampled = _find_tests("test_*.py", r"support.fault_points import|support import .*fault_points")
     sampled = [path for path in sampled if not path.startswith("tests/sim/")]
     return {
-        "seeds": [_module("tests.sim.soak --goal 10000")],
+        "seeds": [_module(f"tests.sim.soak --goal {size['seeds']}")],
         "good-deploys": [_module("tests.sim.whole.good_deploys")],
-        "release-gates": [_module("tests.sim.whole.release_gates")],
+        "release-gates": [
+            _module(f"tests.sim.whole.release_gates --seeds {size['release-gates']}")
+        ],
         "check-histories": [
             _module("tests.git.real_gitea_checks"),
             _module("tests.git.check_histories"),
         ],
         "promises": [
-            _module("tests.releases.exhaust"),
+            _module(f"tests.releases.exhaust --minutes {size['promises']}"),
             _module("tests.releases.exhaust --mutants --depth 6"),
         ],
-        "releases": [_module("tests.releases.run --seeds 0..1000")],
-        "workload-moves": [_module("tests.sim.whole.workload_moves")],
+        "releases": [_module(f"tests.releases.run --seeds 0..{size['releases']}")],
+        "workload-moves": [
+            _module(f"tests.sim.whole.workload_moves --seeds {size['workload-moves']}")
+        ],
         "leaderless": [
-            _module("tests.sim.whole.leaderless"),
+            _module(f"tests.sim.whole.leaderless --seeds 0..{size['leaderless']}"),
             _pytest("", "tests/machines/leaderless.py"),
         ],
         "mutation": [_module("tests.mutation")],
         "growth": [_module("tests.sim.scale.growth")],
-        "linearizability": [_module("tests.proof.rounds --rounds 50")],
+        "linearizability": [_module(f"tests.proof.rounds --rounds {size['linearizability']}")],
         "pushes": [_module("tests.proof.pushes")],
         "pipelines": [_module("tests.proof.pipelines")],
         "registry": [_module("tests.proof.registry")],
         "new-projects": [_module("tests.proof.new_projects")],
         "witness": [_module("tests.witness"), _module("tests.witness --quiet 30")],
         "traffic": [_module("tests.proof.traffic")],
-        "disk": [_module("tests.proof.disk --builds 300")],
-        "ageing": [_module("tests.proof.ageing")],
+        "disk": [_module(f"tests.proof.disk --builds {size['disk']}")],
+        "ageing": [_module(f"tests.proof.ageing --months {size['ageing']}")],
         "fresh-servers": [_module("tests.packaging.fresh_server")],
         "docker": [_module("tests.packaging.beside_docker")],
         "boxes": [_module("tests.vm.soak")],
@@ -86,7 +108,9 @@ def build_parts() -> dict[str, Sequence[Command]]:
             )
         ],
         "long-tests": [[*_pytest("", *_find_tests("test_*.py", r"mark\.soak")), "-m", "soak"]],
-        "rehearsals": [_pytest("MILL_REHEARSALS=20", "tests/end_to_end/test_rehearsals.py")],
+        "rehearsals": [
+            _pytest(f"MILL_REHEARSALS={size['rehearsals']}", "tests/end_to_end/test_rehearsals.py")
+        ],
         "fault-points": [_pytest("MILL_EVERY_POINT=1", "tests/sim", *sampled)],
         "failures": [_pytest("", *_find_tests("scenarios_*.py"))],
         "floods": [_pytest("MILL_FLOOD=10000", "tests/pki/test_floods.py")],
@@ -103,7 +127,9 @@ def build_parts() -> dict[str, Sequence[Command]]:
             ["git", "--no-pager", "diff", "--exit-code", "reconciler/edge/envoy/*.so"],
         ],
         "fuzz-envoy-module": [_module("tests.edge.fuzz_http1_fixup")],
-        "fuzz-parsers": [_pytest("MILL_ODD_INPUT=100", *_find_tests("test_fuzz.py"))],
+        "fuzz-parsers": [
+            _pytest(f"MILL_ODD_INPUT={size['fuzz-parsers']}", *_find_tests("test_fuzz.py"))
+        ],
     }
 
 
@@ -129,10 +155,38 @@ def run_part(commands: Sequence[Command]) -> str:
     return "passed"
 
 
-def run_parts(parts: Mapping[str, Sequence[Command]]) -> int:
-    """Run the parts in order, print the summary and return the exit code."""
-    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+def _git(*arguments: str) -> str:
+    command = ["git", *arguments]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return ran.stdout.strip()
+
+
+def describe_commit() -> str:
+    """Return the tested commit, marked if anything but the soak's own record has changed."""
+    commit = _git("rev-parse", "--short=8", "HEAD") or "unknown"
+    if _git("status", "--porcelain", "--", ".", f":!{RESULTS_FILE}", f":!{PAGE}"):
+        return f"{commit}-dirty"
+    return commit
+
+
+def describe_size(name: str, sizes: Mapping[str, int]) -> str:
+    if name not in FULL_SIZES:
+        return "full"
+    full, unit = FULL_SIZES[name]
+    size = sizes.get(name, full)
+    if size < full:
+        return f"{size:,} of {full:,} {unit}"
+    return f"{size:,} {unit}"
+
+
+def run_parts(
+    parts: Mapping[str, Sequence[Command]],
+    on_result: Callable[[str, str], None] = lambda _name, _result: None,
+) -> int:
+    """Run the parts in order, print the summary and return the exit code.
+
+    `on_result` gets the name and result of each part that ran to its end.
+    """
     results = dict.fromkeys(parts, "not run")
     durations = dict.fromkeys(parts, timedelta())
     for number, (name, commands) in enumerate(parts.items(), 1):
@@ -142,7 +196,8 @@ def run_parts(parts: Mapping[str, Sequence[Command]]) -> int:
         durations[name] = timedelta(seconds=round(time.monotonic() - started_at))
         if results[name] == "interrupted":
             break
-    print(f"\nsoak tests of commit {commit.strip() or 'unknown'}")
+        on_result(name, results[name])
+    print(f"\nsoak tests of commit {describe_commit()}")
     for name, result in results.items():
         print(f"{name:18} {durations[name]}  {result}")
     remaining = " ".join(name for name, result in results.items() if result != "passed")
@@ -153,15 +208,35 @@ def run_parts(parts: Mapping[str, Sequence[Command]]) -> int:
 def main(arguments: list[str]) -> int:
     parts = build_parts()
     parser = argparse.ArgumentParser(prog="python -m tests.runner.soak", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help="the parts to run; default: all")
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART[=SIZE]", help="the parts to run; default: all"
+    )
     parser.add_argument("--list", action="store_true", help="list the parts and exit")
     options = parser.parse_args(arguments)
-    if unknown := [name for name in options.parts if name not in parts]:
+    names = []
+    sizes = {}
+    for argument in options.parts:
+        name, has_size, size = argument.partition("=")
+        names.append(name)
+        if not has_size:
+            continue
+        if name not in FULL_SIZES or not size.isdecimal() or int(size) == 0:
+            sized = ", ".join(FULL_SIZES)
+            parser.error(f"invalid size: {argument}. These parts take a positive number: {sized}")
+        sizes[name] = int(size)
+    if unknown := [name for name in names if name not in parts]:
         parser.error(f"unknown part: {', '.join(unknown)}. The parts are: {', '.join(parts)}")
     if options.list:
         print("\n".join(parts))
         return 0
-    return run_parts({name: parts[name] for name in options.parts or parts})
+    commit = describe_commit()
+
+    def record(name: str, result: str) -> None:
+        last = PartResult(result, VERSION, commit, describe_size(name, sizes))
+        record_result(ROOT, parts, name, last)
+
+    commands = build_parts(sizes)
+    return run_parts({name: commands[name] for name in names or parts}, record)
 
 
 if __name__ == "__main__":

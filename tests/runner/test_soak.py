@@ -8,7 +8,16 @@ import sys
 import pytest
 
 from tests.runner.parallel import ROOT
-from tests.runner.soak import build_parts, main, run_parts
+from tests.runner.soak import FULL_SIZES, build_parts, describe_size, main, run_parts
+from tests.runner.soak_results import (
+    HEADING,
+    PAGE,
+    RESULTS_FILE,
+    PartResult,
+    load_results,
+    record_result,
+    render_page,
+)
 
 INTERRUPTING_PART = """
 import os, signal, time
@@ -64,3 +73,43 @@ def test_unknown_part_is_rejected_with_the_valid_names(capsys: pytest.CaptureFix
     with pytest.raises(SystemExit, match="2"):
         main(["disks"])
     assert "unknown part: disks. The parts are: seeds, " in capsys.readouterr().err
+
+
+def test_size_changes_only_its_own_part_and_is_stated():
+    full = build_parts()
+    smaller = build_parts(dict.fromkeys(FULL_SIZES, 1))
+    assert {name for name in full if full[name] != smaller[name]} == set(FULL_SIZES)
+    assert describe_size("seeds", {"seeds": 500}) == "500 of 10,000 seeds"
+    assert describe_size("seeds", {}) == "10,000 seeds"
+
+
+@pytest.mark.parametrize("argument", ["vm=2", "seeds=0", "seeds=many"])
+def test_invalid_size_is_rejected(argument, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([argument])
+    assert f"invalid size: {argument}" in capsys.readouterr().err
+
+
+def test_table_shows_the_last_result_and_the_parts_that_never_ran(tmp_path):
+    for path, text in ((RESULTS_FILE, "{}"), (PAGE, f"before\n{HEADING}\nafter\n")):
+        (tmp_path / path).parent.mkdir(parents=True)
+        (tmp_path / path).write_text(text)
+    commands = {"a": [["true"]], "b": [["true"]]}
+
+    def record(name, result):
+        record_result(tmp_path, "abcd", name, PartResult(result, "1.0", "abc", "full"))
+
+    run_parts(commands, record)
+    run_parts({"b": [["false"]]}, record)
+    assert (tmp_path / PAGE).read_text() == (
+        f"before\n{HEADING}"
+        "| `a` | passed | 1.0 | `abc` | full |\n"
+        "| `b` | **failed with exit code 1** | 1.0 | `abc` | full |\n"
+        "| `c`, `d` | **no recorded run** | | | |\n"
+        "\nafter\n"
+    )
+
+
+def test_manual_shows_the_recorded_results():
+    page = (ROOT / PAGE).read_text()
+    assert page == render_page(page, build_parts(), load_results(ROOT))
