@@ -44,7 +44,7 @@ rejected.
 """
 
 PULL_RETRY_BUDGET_S = 120.0
-"""The total time that one pull may spend waiting on a registry's Retry-After."""
+"""The total time that one pull may spend waiting for a registry's rate limit."""
 
 RESOLVE_RETRY_BUDGET_S = 15.0
 """Shorter than for a pull, because a user is waiting for a deploy or plan."""

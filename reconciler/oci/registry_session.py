@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from datetime import UTC, datetime
@@ -38,6 +39,8 @@ CHUNK_BYTES = 1 << 20
 _MAX_ERROR_BODY_BYTES = 16 << 10
 _MAX_TOKEN_BODY_BYTES = 1 << 20
 _MIN_RETRY_DELAY_S = 0.5
+MAX_BRIEF_LIMIT_S = 30.0
+"""How long a 429 without Retry-After is retried. A longer one is a quota, and lasts for hours."""
 MIRROR_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
 """Shorter than for a registry, since another source follows."""
 
@@ -110,7 +113,7 @@ class RegistrySession:
 
     `auth` is `user:password`, a token, an AWS access key, or a Google service account's JSON key.
     The first request has no credentials. The session answers the registry's challenge, and reuses
-    the result for later requests. `retry_budget_s` limits the total Retry-After waiting, and
+    the result for later requests. `retry_budget_s` limits the total wait for rate limits, and
     `notify` is called before each wait. With `mirror`, the session is with that URL instead of the
     registry, and has no credentials.
     """
@@ -137,6 +140,7 @@ class RegistrySession:
             self._login = parse_registry_login(auth, ref)
             self._http = create_external_http_client(ref.base_url)
         self._retry_budget_s = retry_budget_s
+        self._limited_since: float | None = None
         self._notify = notify
         self._authorization = ""
         raw_token = self._login.raw_token if self._login else ""
@@ -213,13 +217,14 @@ class RegistrySession:
         return bytes(body)
 
     async def _send(self, request: httpx.Request, auth: httpx.Auth | None = None) -> httpx.Response:
-        """Send a request, retrying after each Retry-After delay while the retry budget lasts."""
+        """Send a request, and retry it after each 429 or Retry-After while the budget lasts."""
         while True:
             try:
                 response = await self._http.send(request, auth=auth, stream=True)
             except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
                 raise self._connection_error(request.url, error) from error
             wait_s = parse_retry_after_s(response.status_code, response.headers)
+            wait_s = wait_s or self._choose_rate_limit_delay_s(response.status_code)
             if not wait_s:
                 return response
             await response.aclose()
@@ -237,6 +242,22 @@ class RegistrySession:
                     f"({_describe_status(response.status_code)})"
                 )
             await asyncio.sleep(wait_s)
+
+    def _choose_rate_limit_delay_s(self, status: int) -> float:
+        """Return how long to wait after a response without Retry-After, or 0 to not retry.
+
+        ECR Public admits one image a second, so the delay is short. It is random, so that the
+        lookups of one deploy take turns.
+        """
+        if status != httpx.codes.TOO_MANY_REQUESTS:
+            self._limited_since = None
+            return 0.0
+        now = asyncio.get_running_loop().time()
+        if self._limited_since is None:
+            self._limited_since = now
+        wait_s = _MIN_RETRY_DELAY_S + random.random()  # noqa: S311  # only jitter
+        is_brief = now - self._limited_since < MAX_BRIEF_LIMIT_S
+        return wait_s if is_brief and wait_s <= self._retry_budget_s else 0.0
 
     def _connection_error(self, url: httpx.URL, error: Exception) -> ImagePullError:
         """Return the error for a request that got no response. With a proxy, a DNS failure concerns

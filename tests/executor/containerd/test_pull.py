@@ -188,8 +188,8 @@ async def test_registry_403_or_404_fails_permanently(client: ContainerdClient, s
     assert raised.value.final
 
 
-@pytest.mark.parametrize("status", [429, 500, 503])
-async def test_registry_429_or_5xx_is_retryable(client: ContainerdClient, status: int) -> None:
+@pytest.mark.parametrize("status", [500, 503])
+async def test_registry_5xx_is_retryable(client: ContainerdClient, status: int) -> None:
     with serve_fake_registry() as registry:
         registry.add_image("v1", server_image("v1"))
         registry.statuses["/manifests/v1"] = [status] * 9
