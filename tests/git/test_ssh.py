@@ -6,9 +6,7 @@ import asyncio
 import hashlib
 import shlex
 import subprocess
-import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -23,12 +21,7 @@ from reconciler.git.reader.reader_messages import (
     SendBuildContext,
 )
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.repository_url import (
-    GitCredentials,
-    GitLocation,
-    InvalidGitCredentialsError,
-    parse_location,
-)
+from reconciler.git.repository_url import GitCredentials, InvalidGitCredentialsError, parse_location
 from reconciler.git.sources.cache_retention import retain_git_caches
 from reconciler.git.sources.source_repositories import SourceRepositories
 from reconciler.git.ssh_keys import (
@@ -48,58 +41,14 @@ from tests.git.git_fixtures import (
     git,
 )
 from tests.git.leader_harness import LeaderHarness
+from tests.git.ssh_server import SshServer, run_sshd
 from tests.oci.unpack_context import unpack_context
-from tests.support.ports import free_port
-
-
-@dataclass
-class SshServer:
-    """A running sshd that accepts the keys in `authorized_keys`."""
-
-    port: int
-    authorized_keys: Path
-
-    def location(self, repository: GitWorkTree) -> GitLocation:
-        return parse_location(f"ssh://root@127.0.0.1:{self.port}{repository.directory}")
 
 
 @pytest.fixture
 def sshd(tmp_path: Path) -> Iterator[SshServer]:
-    directory = tmp_path / "sshd"
-    directory.mkdir()
-    Path("/run/sshd").mkdir(exist_ok=True)
-    subprocess.run(
-        ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "host"], check=True
-    )
-    ssh_server = SshServer(free_port(), directory / "authorized")
-    ssh_server.authorized_keys.touch()
-    (directory / "config").write_text(f"""\
-ListenAddress 127.0.0.1
-Port {ssh_server.port}
-HostKey {directory}/host
-AuthorizedKeysFile {ssh_server.authorized_keys}
-PermitRootLogin yes
-StrictModes no
-PidFile none
-UsePAM no
-AcceptEnv GIT_PROTOCOL
-SetEnv GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0=* PATH={directory}:/bin
-""")
-    with (directory / "log").open("w") as log:
-        process = subprocess.Popen(
-            ["/usr/sbin/sshd", "-D", "-e", "-f", directory / "config"], stderr=log
-        )
-        try:
-            deadline = time.monotonic() + 60
-            while "listening" not in (directory / "log").read_text():
-                assert process.poll() is None, (directory / "log").read_text()
-                if time.monotonic() > deadline:
-                    raise TimeoutError("sshd does not listen")
-                time.sleep(0.02)
-            yield ssh_server
-        finally:
-            process.terminate()
-            process.wait(30)
+    with run_sshd(tmp_path / "sshd", "AcceptEnv GIT_PROTOCOL") as server:
+        yield server
 
 
 async def test_ssh_source_requires_known_host_and_authorized_deploy_key(

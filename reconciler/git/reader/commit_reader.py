@@ -34,7 +34,6 @@ from reconciler.git.reader.reader_messages import (
 )
 from reconciler.git.reader.reftable import read_refs
 from reconciler.git.reader.remote_fetch import (
-    ContentUnavailableError,
     FetchTooLargeError,
     full_ref_name,
     list_remote_refs,
@@ -111,8 +110,8 @@ def _check_rewrite(
         return manifests
     try:
         is_rewritten = detect_history_rewrite(repository, manifests.sha, rules.since)
-    except Exception as error:  # an untrusted server, and the manifests were already read
-        if rules.linear and isinstance(error, ContentUnavailableError):
+    except Exception:  # an untrusted server, and the manifests were already read
+        if rules.linear:  # a failed request says nothing about the commit, so it is retried
             raise
         is_rewritten = None
     if rules.linear and is_rewritten is not False:

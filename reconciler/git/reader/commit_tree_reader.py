@@ -224,7 +224,6 @@ class CommitCheckout:
         ) and location.is_encrypted >= self.target.location.is_encrypted
         target = GitTarget(
             location=location,
-            branch="",
             commit=sha.decode(),
             credentials=self.target.credentials if same_server else None,
         )
@@ -241,6 +240,7 @@ class CommitCheckout:
         """Return a submodule's location from `.gitmodules`, resolving a relative URL against this
         repository's.
         """
+        parent = self.target.location
         try:
             mode, sha = read_tree(self.lookup, self.commit.tree)[_GITMODULES_FILE]
             text = self.read_file(_GITMODULES_FILE, mode, sha, self.cache.limits)
@@ -248,7 +248,7 @@ class CommitCheckout:
                 module_path.decode(): url.decode()
                 for module_path, url, _ in parse_submodules(ConfigFile.from_file(io.BytesIO(text)))
             }
-            url, parent = urls[path], self.target.location
+            url = urls[path]
             if url.startswith(("./", "../")):
                 if parent.kind not in ("http", "ssh"):
                     raise TreeRejectedError(
@@ -266,4 +266,7 @@ class CommitCheckout:
             raise TreeRejectedError(
                 f"submodule {path} is at {location.display_name}, which is not an http or ssh URL"
             )
+        if (parent.kind, location.kind, location.host) == ("http", "ssh", parent.host):
+            # The source has no key, but a forge serves the same path over HTTP.
+            return GitLocation("http", parent.origin, "/" + location.path.lstrip("/"))
         return location

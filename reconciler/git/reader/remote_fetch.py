@@ -51,6 +51,7 @@ MAX_LINE_CHARS = 200
 MAX_TAG_DEPTH = 5
 PEELED_SUFFIX = b"^{}"
 """A server lists the commit of an annotated tag under the tag's name with this suffix."""
+_CLONED_REF_PREFIXES = (b"refs/heads/", b"refs/tags/")
 
 
 class FetchTooLargeError(Exception):
@@ -71,8 +72,19 @@ class ContentUnavailableError(Exception):
     """
 
 
+class PackRequestFailedError(Exception):
+    """The server listed its refs, but then rejected or broke off the request for a pack. It may
+    accept another request.
+    """
+
+    def __init__(self, cause: Exception) -> None:
+        super().__init__(cause)
+        self.cause = cause
+
+
 class PackRequest(NamedTuple):
-    """The objects to download: `wants`, or else the branch's head. Files have no `depth`.
+    """The objects to download: `wants`, or else the branch's head, or else with `is_clone` all
+    branches and tags. Files have no `depth`.
 
     The server omits the contents of the commits `tips`, and the whole history of `since`. A thin
     pack may have deltas against the omitted objects.
@@ -84,6 +96,7 @@ class PackRequest(NamedTuple):
     tips: Sequence[ObjectID] = ()
     since: str = ""
     is_thin: bool = True
+    is_clone: bool = False
 
     def list_files(self) -> Sequence[ObjectID]:
         """Return the ids of the requested files."""
@@ -196,15 +209,23 @@ def download_pack(
     which the history was cut off.
 
     Nothing is written if the branch does not exist, or if the server cannot send single files.
+    Raises PackRequestFailedError, or another exception if any request would have failed.
     """
     heads = list(request.wants)
     client = create_git_client(target, request)
+    branch = full_ref_name(target)
+    prefixes = _CLONED_REF_PREFIXES if request.is_clone else ()
+    has_listed_refs = False
 
     def wants(refs: Mapping[Ref, ObjectID], depth: int | None = None) -> list[ObjectID]:
+        nonlocal has_listed_refs
+        has_listed_refs = True
         if request.list_files() and not client.can_fetch_files:
             return []
-        if not heads and full_ref_name(target) in refs:
-            heads.append(refs[full_ref_name(target)])
+        if not heads:
+            heads.extend(
+                {sha for name, sha in refs.items() if name == branch or name.startswith(prefixes)}
+            )
         # Over protocol v0, a server sends only what a ref points to directly, so the commit of an
         # annotated tag must be requested through the tag.
         tags_by_commit = {
@@ -212,20 +233,25 @@ def download_pack(
             for name, sha in refs.items()
             if name.endswith(PEELED_SUFFIX)
         }
-        return [tags_by_commit.get(sha, sha) for sha in heads]
+        return list(dict.fromkeys(tags_by_commit.get(sha, sha) for sha in heads))
 
     haves = [ObjectID(request.since.encode())] if request.since else request.tips
     if request.filter_spec:
         client.filter_v0.set_filter_for_next_fetch(request.depth, request.filter_spec)
-    fetched = client.fetch_pack(
-        target.location.path.encode(),
-        wants,
-        _StoredCommits(haves, lambda _: [], shallow=set(request.tips)),
-        write,
-        depth=request.depth or None,
-        ref_prefix=[full_ref_name(target)],
-        filter_spec=request.filter_spec,
-    )
+    try:
+        fetched = client.fetch_pack(
+            target.location.path.encode(),
+            wants,
+            _StoredCommits(haves, lambda _: [], shallow=set(request.tips)),
+            write,
+            depth=request.depth or None,
+            ref_prefix=[branch, *prefixes],
+            filter_spec=request.filter_spec,
+        )
+    except (GitServerError, GitProtocolError, http_errors.HTTPError, OSError) as error:
+        if has_listed_refs and "http resp 429" not in str(error):  # more would prolong the limit
+            raise PackRequestFailedError(error) from error
+        raise
     # A server that names no format uses SHA-1; git 3 defaults to SHA-256 for new repositories.
     object_format = get_object_format(fetched.object_format or DEFAULT_OBJECT_FORMAT.name)
     return next(iter(heads), None), object_format, fetched.new_shallow or set()
@@ -243,6 +269,8 @@ def describe_git_error(error: BaseException, target: GitTarget) -> str:
     """Return a readable, stable message for an error, without memory addresses, ports
     or secrets. It ends with the server's own explanation, if there is one.
     """
+    if isinstance(error, PackRequestFailedError):
+        error = error.cause
     message = _describe_failure(error, target)
     explanation = " ".join(" ".join(getattr(error, "__notes__", ())).split())
     if target.credentials and target.credentials.password:

@@ -2,6 +2,7 @@
 
 A remote repository is read from its cache, and an object is fetched when it is first needed. The
 first fetch brings only a commit's directories. Later ones also bring the small files that changed.
+If a request fails, the next one asks less of the server; the last one is that of `git clone`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from reconciler.git.reader.remote_fetch import (
     ContentUnavailableError,
     FetchTooLargeError,
     PackRequest,
+    PackRequestFailedError,
     describe_git_error,
     download_pack,
     open_local_repo,
@@ -36,6 +38,11 @@ MAX_OFFERED_TIPS = 8
 """The server reads every directory of each commit that the client says it has."""
 MAX_FILES_PER_FETCH = 10_000
 """Keeps a request below 1 MB, which is nginx's default limit."""
+NEAR_COMMITS, FAR_COMMITS = 16, 256
+"""How far below the branch's head to look for a commit that the server does not send by its id.
+Gates usually need a near one, and bisect has at most 200."""
+_WHOLE_HISTORY = 2**31 - 1
+"""The depth of `git fetch --unshallow`."""
 _SMALL_FILE_BYTES = GitReadLimits().file_bytes
 _NO_FILES, _ONLY_COMMITS = b"blob:none", b"tree:0"
 
@@ -123,12 +130,11 @@ class RemoteRepository:
         """Fetch `depth` generations of commits, except the ancestors of `since`. Return True if
         that certainly left none out, which requires the larger download of `is_exact`.
         """
-        wants = [ObjectID(sha.encode()) for sha in commits]
-        tips = [] if since else self._list_tips()[:MAX_OFFERED_TIPS]
+        wants = tuple(ObjectID(sha.encode()) for sha in commits)
+        tips = () if since else tuple(self._list_tips()[:MAX_OFFERED_TIPS])
+        request = PackRequest(wants, _ONLY_COMMITS, depth, tips, since, is_thin=not is_exact)
         try:
-            result = self._fetch(
-                PackRequest(wants, _ONLY_COMMITS, depth, tips, since, is_thin=not is_exact)
-            )
+            result = next(self._fetch_commits(request, _ONLY_COMMITS))
         except FetchTooLargeError:  # the server ignored the filter and sent files too
             return False
         return (
@@ -137,13 +143,11 @@ class RemoteRepository:
 
     def _fetch_directories(self) -> Iterator[_FetchResult]:
         """Fetch the commit in ways that assume less and less about the cache, one for each step."""
-        wants = [self._commit] if self._commit else []
-        if tips := self._list_other_tips():
-            # A file that comes with its commit is a delta, but one requested by id is complete.
-            size = max(_SMALL_FILE_BYTES, 2 * self._cache.read_largest_file_size())
-            with suppress(FetchTooLargeError, ContentUnavailableError):  # the next one is smaller
-                yield self._fetch(PackRequest(wants, _filter_by_size(size), 1, tips))
-        yield self._fetch(PackRequest(wants, _NO_FILES, 1))
+        wants = (self._commit,) if self._commit else ()
+        # A file that comes with its commit is a delta, but one requested by id is complete.
+        size = max(_SMALL_FILE_BYTES, 2 * self._cache.read_largest_file_size())
+        request = PackRequest(wants, _filter_by_size(size), 1, self._list_other_tips())
+        yield from self._fetch_commits(request, _NO_FILES)
 
     def _fetch_files(self, sha: ObjectID) -> Iterator[_FetchResult]:
         """Fetch a file and other expected ones by their ids. If the server does not allow that, the
@@ -155,17 +159,56 @@ class RemoteRepository:
         subject = self.expected_files[sha]
         if len(wants) > 1:
             subject += " and the other files in use"
-        yield self._fetch(PackRequest(wants), subject)
+        failure = None
+        try:
+            yield self._fetch(PackRequest(wants), subject)
+        except PackRequestFailedError as error:
+            if not (isinstance(error.cause, GitServerError) and error.cause.rejects_any(wants)):
+                failure = error
         filter_spec = _filter_by_size(self._cache.limits.file_bytes)
-        if tips := self._list_other_tips():
-            yield self._fetch(PackRequest([self._commit], filter_spec, 1, tips))
-        yield self._fetch(PackRequest([self._commit], filter_spec, 1))
+        request = PackRequest((self._commit,), filter_spec, 1, self._list_other_tips())
+        try:
+            yield from self._fetch_commits(request, filter_spec)
+        except FetchTooLargeError:
+            if failure:  # a retry of the smaller request may succeed
+                raise self._explain_failure(failure) from None
+            raise
+
+    def _fetch_commits(self, request: PackRequest, plain_filter: bytes) -> Iterator[_FetchResult]:
+        """Send `request` and then its fallbacks, and yield each result that has the wanted commits.
+
+        End after such a result for a request that offered nothing, which uses `plain_filter`: an
+        object that is still missing does not pass that filter. Raise an error if there is none.
+        """
+        failures: list[PackRequestFailedError] = []
+        for attempt in _list_attempts(request, plain_filter):
+            is_fallback = attempt.wants != request.wants
+            try:
+                result = self._fetch(attempt)
+            except PackRequestFailedError as error:
+                failures.append(error)
+                continue
+            except (FetchTooLargeError, ContentUnavailableError) as error:
+                if attempt.filter_spec != plain_filter:  # a later request is smaller
+                    continue
+                if failures and isinstance(error, FetchTooLargeError):
+                    hint = "; set uploadpack.allowAnySHA1InWant there" if is_fallback else ""
+                    raise ContentUnavailableError(
+                        f"{describe_git_error(failures[0], self._target)}, and without that "
+                        f"request, {error}{hint}"
+                    ) from error
+                raise
+            if not is_fallback or result.commits.issuperset(request.wants):
+                yield result
+                if not attempt.tips and not attempt.since:
+                    return
+        raise self._explain_failure(failures[0])
 
     def _list_tips(self) -> list[ObjectID]:
         return self._cache.list_tips(self._target.location)
 
-    def _list_other_tips(self) -> list[ObjectID]:
-        return [sha for sha in self._list_tips() if sha != self._commit][:MAX_OFFERED_TIPS]
+    def _list_other_tips(self) -> tuple[ObjectID, ...]:
+        return tuple(sha for sha in self._list_tips() if sha != self._commit)[:MAX_OFFERED_TIPS]
 
     def _fetch(self, request: PackRequest, subject: str = "the commit") -> _FetchResult:
         try:
@@ -173,16 +216,21 @@ class RemoteRepository:
         except FetchTooLargeError as error:
             error.subject = f"submodule {self._submodule}" if self._submodule else subject
             raise
-        except Exception as error:
-            if isinstance(error, GitServerError) and error.rejects_any(request.list_files()):
-                return _FetchResult(None, set(), set())
-            if not self._submodule or isinstance(error, MemoryError | ContentUnavailableError):
-                raise
-            raise ContentUnavailableError(
-                f"cannot fetch submodule {self._submodule}: "
-                f"{describe_git_error(error, self._target)}; "
-                "add it to .dockerignore if the image does not need it"
-            ) from error
+        except (PackRequestFailedError, ContentUnavailableError, MemoryError):
+            raise
+        except Exception as error:  # noqa: BLE001  # a server can make dulwich raise anything
+            raise self._explain_failure(error)  # noqa: B904
+
+    def _explain_failure(self, error: Exception) -> Exception:
+        """Return an error that names the submodule, if this repository is one."""
+        if not self._submodule:
+            return error
+        explained = ContentUnavailableError(
+            f"cannot fetch submodule {self._submodule}: {describe_git_error(error, self._target)}; "
+            "add it to .dockerignore if the image does not need it"
+        )
+        explained.__cause__ = error
+        return explained
 
     def _download_and_store(self, request: PackRequest) -> _FetchResult:
         cache = self._cache
@@ -226,6 +274,27 @@ def expect_file(lookup: ObjectLookup, sha: ObjectID, path: str) -> None:
     """Declare a file before it is read. A remote repository fetches declared files together."""
     if isinstance(lookup, RemoteRepository):
         lookup.expected_files.setdefault(sha, path)
+
+
+def _list_attempts(request: PackRequest, plain_filter: bytes) -> list[PackRequest]:
+    """Return a request for commits, followed by those to send if it fails.
+
+    A server may reject the commits that the cache offers. Over protocol v0, which git speaks behind
+    a default sshd, it may also reject the id of any commit that no ref points to.
+    """
+    plain = request._replace(filter_spec=plain_filter, tips=(), since="")
+    if not request.tips and not request.since:
+        request = plain
+    attempts = [request, plain]
+    if request.wants:
+        tips = tuple(sha for sha in request.tips if sha not in request.wants)
+        attempts += [
+            request._replace(wants=(), tips=tips, depth=request.depth + NEAR_COMMITS),
+            request._replace(wants=(), tips=tips, depth=request.depth + FAR_COMMITS),
+            plain._replace(wants=(), depth=request.depth + FAR_COMMITS),
+            plain._replace(wants=(), depth=_WHOLE_HISTORY, is_clone=True),
+        ]
+    return list(dict.fromkeys(attempts))
 
 
 def _filter_by_size(max_bytes: int) -> bytes:
