@@ -21,6 +21,7 @@ from reconciler.importers.compose import (
     unreached_variables,
 )
 from reconciler.importers.compose.container_settings import move_secrets_to_env
+from reconciler.importers.compose.dockerfiles import read_dockerfile
 from reconciler.importers.compose.external_networks import add_external_host_todos
 from reconciler.importers.compose.gpus import convert_gpus
 from reconciler.importers.compose.mounts import is_global_mode_service
@@ -29,6 +30,11 @@ from reconciler.importers.compose.projects import add_aliases
 from reconciler.importers.compose.repeated_todos import merge_repeated_todos
 from reconciler.importers.compose.secret_merging import merge_secrets
 from reconciler.importers.compose.shared_directories import share_nested_directories
+from reconciler.importers.dockerfile_health_check import (
+    parse_duration_s,
+    parse_health_check,
+    read_health_check,
+)
 from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
@@ -43,6 +49,7 @@ from reconciler.importers.manifest_writer import (
     secret_setup_comments,
 )
 from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
+from reconciler.language.docker_health_check import MAX_RETRIES, DockerHealthCheck
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.source_text_and_errors import Problem
@@ -282,57 +289,48 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
     ports.add_udp_health_check(service)
 
 
-_MAX_HEALTH_RETRIES = 100
-
-
 def _convert_healthcheck(service: ImportedService) -> None:
-    """Convert `healthcheck`. Compose's default timings are longer than mill's, so they are set
-    explicitly.
-    """
-    check = ("healthcheck",)
-    test = service.get_yaml_node(*check, "test")
-    argv = [text for text in service.get_setting_strings(*check, "test") if text]
-    if (
-        test is None
-        or not argv
-        or service.is_setting_enabled(*check, "disable")
-        or argv[0] == "NONE"
-    ):
+    """Convert `healthcheck`, with the Dockerfile's `HEALTHCHECK` for the settings that it omits."""
+    if service.is_setting_enabled("healthcheck", "disable"):
         return
-    if not isinstance(test, YamlSequence) or argv[0] == "CMD-SHELL":
-        script = argv[-1] if isinstance(test, YamlSequence) else argv[0]
-        argv = ["/bin/sh", "-c", script]
-    elif argv[0] == "CMD":
-        argv = argv[1:]
-    attributes: dict[str, OutputValue] = {
-        "command": move_secrets_to_env(service, argv, "healthcheck")
-    }
-    if interval := convert_duration(service.get_setting_text(*check, "interval")):
-        attributes["interval"] = interval
-    attributes["timeout"] = convert_duration(service.get_setting_text(*check, "timeout")) or "30s"
-    retries = service.get_setting_text(*check, "retries").lstrip("0")  # 0 means the default
-    if retries.isdecimal() and int(retries) != 3:
-        attributes["unhealthy"] = min(max(int(retries), 1), _MAX_HEALTH_RETRIES)
-    start_period_s, interval_s = (
-        round(_parse_duration_s(service.get_setting_text(*check, key)))
-        for key in ("start_period", "interval")
+    own_check = _read_healthcheck(service)
+    build_args = service.get_setting_mapping("build", "args")
+    image_check = read_health_check(
+        read_dockerfile(service), {name: value for name, value in build_args.items() if value}
     )
-    deadline_s = start_period_s + (interval_s or 30) * (int(retries) if retries.isdecimal() else 3)
-    if deadline_s > 60:
-        attributes["deadline"] = f"{min(deadline_s, 3600)}s"
+    check = own_check.inherit(image_check)
+    if not check.command:
+        return
+    has_own_command = any(service.get_yaml_node(key) for key in ("command", "entrypoint"))
+    if has_own_command and not any(own_check) and "port" not in service.block.attributes:
+        # A worker often shares the web server's image. Docker lets it run although it fails.
+        service.block.add_todo(
+            "the Dockerfile's HEALTHCHECK was not converted, because this service has its own "
+            f"command and no port. If the check suits it, add:\n  {check.format_block()}"
+        )
+        return
+    attributes: dict[str, OutputValue] = {
+        "command": move_secrets_to_env(service, check.command, "healthcheck"),
+        **check.convert_timings(),
+    }
     block = ManifestOutputBlock("health", attributes=attributes)
-    if retries.isdecimal() and int(retries) > _MAX_HEALTH_RETRIES:
-        block.add_comment(f"The Compose file allowed {retries} consecutive failures.", "unhealthy")
+    if not own_check.test:
+        block.add_comment("The HEALTHCHECK of the Dockerfile.")
+    if check.retries > MAX_RETRIES:
+        block.add_comment(
+            f"The Compose file allowed {check.retries} consecutive failures.", "unhealthy"
+        )
     service.block.blocks.append(block)
 
 
-_DURATION_PART_RE = re.compile(r"(\d+(?:\.\d+)?)(ms|us|ns|h|m|s)?")
-_SECONDS_PER_UNIT = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 0.001, "us": 1e-6, "ns": 1e-9}
-
-
-def _parse_duration_s(text: str) -> float:
-    return sum(
-        float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART_RE.findall(text)
+def _read_healthcheck(service: ImportedService) -> DockerHealthCheck:
+    test = tuple(filter(None, service.get_setting_strings("healthcheck", "test")))
+    is_list = isinstance(service.get_yaml_node("healthcheck", "test"), YamlSequence)
+    if test and test[0] not in ("NONE", "CMD", "CMD-SHELL"):
+        test = ("CMD" if is_list else "CMD-SHELL", *test)
+    names = ("interval", "timeout", "start_period", "retries")
+    return parse_health_check(
+        test, {name: service.get_setting_text("healthcheck", name) for name in names}
     )
 
 
@@ -340,7 +338,7 @@ def convert_duration(text: str) -> str:
     """Convert a Compose duration such as `1m30s` to manifest syntax, or return "" if it is empty or
     zero.
     """
-    seconds = _parse_duration_s(text)
+    seconds = parse_duration_s(text)
     if not seconds:
         return ""
     if seconds < 1 or seconds != int(seconds):

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.importers.compose.container_settings import add_default_memory_max
+from reconciler.importers.dockerfile_health_check import read_health_check
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ManifestOutputBlock,
@@ -339,15 +340,6 @@ class _ScaffoldBuilder:
             )
         if not app.is_static and (source := find_loopback_listener(project.sources)):
             self._todos.append(f"{source} listens only on localhost. Make it listen on 0.0.0.0.")
-        path = app.health_path or (
-            "/" if app.is_static or has_root_route(project.sources, project.dependencies) else ""
-        )
-        health = ManifestOutputBlock("health", attributes={"path": path} if path else {"tcp": True})
-        health.add_comment(
-            "Use any path that returns 2xx when the app is ready."
-            if path
-            else 'This checks only the port. Better: path = "/health", or any that returns 2xx.'
-        )
         build = self._create_build_block()
         build.add_comment(
             f"Build the image from the {app.dockerfile_name} in this directory on each deploy."
@@ -356,7 +348,7 @@ class _ScaffoldBuilder:
             "service",
             self._name,
             {"port": port, "watch": "1m"},
-            [build, health, ManifestOutputBlock("route", self._host)],
+            [build, self._create_health_block(), ManifestOutputBlock("route", self._host)],
         )
         web.add_comment("Roll back if a new version fails within its first minute.", "watch")
         if app.needs_init:
@@ -366,6 +358,27 @@ class _ScaffoldBuilder:
         if command and not app.dockerfile and not app.has_command:
             web.attributes["command"] = ("sh", "-c", add_exec(command))
         return web
+
+    def _create_health_block(self) -> ManifestOutputBlock:
+        app, project = self._app, self._project
+        own_dockerfile = "" if app.dockerfile else self._directory.read_text(app.dockerfile_name)
+        check = read_health_check(own_dockerfile or "", {})
+        if check.command:
+            health = ManifestOutputBlock(
+                "health", attributes={"command": check.command, **check.convert_timings()}
+            )
+            health.add_comment(f"The HEALTHCHECK of the {app.dockerfile_name}.")
+            return health
+        path = app.health_path or (
+            "/" if app.is_static or has_root_route(project.sources, project.dependencies) else ""
+        )
+        health = ManifestOutputBlock("health", attributes={"path": path} if path else {"tcp": True})
+        health.add_comment(
+            "Use any path that returns 2xx when the app is ready."
+            if path
+            else 'This checks only the port. Better: path = "/health", or any that returns 2xx.'
+        )
+        return health
 
     def _is_port_a_guess(self) -> bool:
         """Return True if the app may open its port itself, and nothing shows which one.

@@ -1,0 +1,77 @@
+"""Convert a Docker health check, from an image, a Dockerfile or a Compose file, to a `health`
+block. Pure.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import NamedTuple
+
+from reconciler.language.value_formatting import format_duration
+
+MAX_RETRIES = 100
+"""The largest value of `unhealthy`."""
+_DOCKER_INTERVAL_S, _DOCKER_TIMEOUT_S, _DOCKER_RETRIES = 30.0, 30.0, 3
+_DEFAULT_DEADLINE_S, _MAX_DEADLINE_S = 60, 3600
+
+
+class DockerHealthCheck(NamedTuple):
+    """A health check as Docker stores it, with 0 or () for each setting that is not given.
+
+    `test` is `CMD` and the arguments, `CMD-SHELL` and a script for `shell`, or `NONE`.
+    """
+
+    test: tuple[str, ...] = ()
+    interval_s: float = 0.0
+    timeout_s: float = 0.0
+    start_period_s: float = 0.0
+    retries: int = 0
+    shell: tuple[str, ...] = ()
+
+    @property
+    def command(self) -> list[str]:
+        """The program and its arguments, or [] if there is no check."""
+        match self.test:
+            case ("CMD", *argv):
+                return argv
+            case ("CMD-SHELL", *_, script):
+                return [*(self.shell or ("/bin/sh", "-c")), script]
+            case _:
+                return []
+
+    def inherit(self, parent: DockerHealthCheck) -> DockerHealthCheck:
+        """Take each setting that is not given from `parent`, as a container does from its image."""
+        return self._make(own or inherited for own, inherited in zip(self, parent, strict=True))
+
+    def convert_timings(self) -> dict[str, str | int]:
+        """Return the attributes besides `command`. Docker's default times are longer than mill's,
+        so they are set explicitly.
+        """
+        attributes: dict[str, str | int] = {}
+        if self.interval_s:
+            attributes["interval"] = _format_seconds(self.interval_s)
+        attributes["timeout"] = _format_seconds(self.timeout_s or _DOCKER_TIMEOUT_S)
+        retries = self.retries or _DOCKER_RETRIES
+        if retries != _DOCKER_RETRIES:
+            attributes["unhealthy"] = min(retries, MAX_RETRIES)
+        deadline_s = round(self.start_period_s + (self.interval_s or _DOCKER_INTERVAL_S) * retries)
+        if deadline_s > _DEFAULT_DEADLINE_S:
+            attributes["deadline"] = f"{min(deadline_s, _MAX_DEADLINE_S)}s"
+        return attributes
+
+    def format_block(self) -> str:
+        """Return the `health` block on one line, or "" if there is no check."""
+        if not self.command:
+            return ""
+        attributes = {"command": self.command, **self.convert_timings()}
+        text = "; ".join(
+            f"{name} = {json.dumps(value, ensure_ascii=False)}"
+            for name, value in attributes.items()
+        )
+        escaped = re.sub(r"([$%])\{", r"\1\1{", text)  # these would start a template
+        return f"health {{ {escaped} }}"
+
+
+def _format_seconds(seconds: float) -> str:
+    return format_duration(max(round(seconds * 1000), 1))
