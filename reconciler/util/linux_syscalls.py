@@ -42,6 +42,13 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
     _check(_load_libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, signum, None, 0))
 
 
+def ptrace(request: int, pid: int, data: int = 0) -> None:
+    """Make a ptrace(2) request that needs no address. Raises OSError."""
+    import ctypes
+
+    _check(_load_libc().ptrace(request, pid, None, ctypes.c_void_p(data)))
+
+
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new file in memory, which child processes do not inherit."""
     return _check(_load_libc().memfd_create(name.encode(), _MFD_CLOEXEC))

@@ -117,6 +117,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         "recovery": [_pytest("", "tests/proof/recovery.py")],
         "databases": [_pytest("", "-s", "tests/proof/databases.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
+        "ended-commands": [_pytest("", "-s", "tests/proof/ended_commands.py")],
         "store-faults": [_module("tests.proof.store_faults")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
         "clients": [_pytest("", "-s", "tests/proof/real_clients/scenario.py")],

@@ -489,7 +489,9 @@ class NodeContainerRuntime:
 
         async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
             try:
-                code, output = await run_probe_command(self._client, request.alloc, argv, timeout_s)
+                code, output = await run_probe_command(
+                    self._client, request.alloc, argv, timeout_s, self._exec_sessions.directory
+                )
             except ContainerRuntimeError as error:
                 reason = self._mask_secrets(translate_runc_error(error.what), request)
                 raise OSError(reason) from None

@@ -106,7 +106,7 @@ class ExecSessionManager:
 
     def __init__(self, client: ContainerdClient, directory: Path) -> None:
         self._client = client
-        self._directory = directory
+        self.directory = directory
         self._active_count = 0
         self._forwarder = PortForwarder(client)
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
@@ -116,7 +116,7 @@ class ExecSessionManager:
 
     def create_fifos(self, alloc: str, *, terminal: bool) -> ExecFifos:
         """Create the terminal or pipe FIFOs of an interactive container that is about to start."""
-        return ExecFifos.create(self._directory, alloc, terminal=terminal)
+        return ExecFifos.create(self.directory, alloc, terminal=terminal)
 
     async def make_container_attachable(
         self, alloc: str, fifos: ExecFifos, pid: int, flush: FlushCallback | None, notice: str = ""
@@ -132,8 +132,12 @@ class ExecSessionManager:
         self._spawn_cleanup(self._terminate_unless_attached(alloc, self._unattached[alloc]))
 
     async def kill_leftover_commands(self) -> None:
-        """Terminate the commands that a previous agent process left behind."""
-        await kill_orphaned_execs(self._client, self._directory)
+        """End the commands that a previous agent process left behind.
+
+        Their grace period passes in the background, so that it does not delay the agent's start.
+        """
+        self._spawn_cleanup(kill_orphaned_execs(self._client, self.directory, self._grace_s))
+        await asyncio.sleep(0)  # lets it list them before a new command starts
 
     async def serve_session(
         self, request: ExecSessionRequest, frames: AsyncIterator[bytes], send: FrameSender
@@ -193,7 +197,7 @@ class ExecSessionManager:
         self, request: ExecRequest, frames: AsyncIterator[bytes], send: FrameSender
     ) -> None:
         starting = asyncio.ensure_future(
-            start_exec(self._client, request.alloc, _build_exec_options(request), self._directory)
+            start_exec(self._client, request.alloc, _build_exec_options(request), self.directory)
         )
         try:
             command = await asyncio.shield(starting)
@@ -367,7 +371,7 @@ async def _forward_input(
             case (_, ResizeFrame(columns, rows)):
                 await command.resize(columns, rows)
             case (_, SignalFrame(name)):
-                command.send_signal(parse_signal(name))
+                await command.send_signal(parse_signal(name))
             case (_, EofFrame()):
                 if terminal:
                     await command.write_stdin(END_OF_INPUT)

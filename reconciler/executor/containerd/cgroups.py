@@ -247,6 +247,17 @@ async def freeze_cgroups(cgroups: Iterable[str]) -> AsyncIterator[None]:
         await asyncio.shield(watchdog.wait())
 
 
+async def wait_until_thawed(cgroup: str, timeout_s: float) -> None:
+    """Wait while a cgroup is frozen or freezing, but no longer than `timeout_s`."""
+    if (freezer := _find_freezer(cgroup)) is None:
+        return
+    file, _, thaw_value = freezer
+    with contextlib.suppress(OSError):  # includes TimeoutError
+        async with asyncio.timeout(timeout_s):
+            while file.read_text().strip() != thaw_value:  # noqa: ASYNC110  # no notification
+                await asyncio.sleep(_FREEZE_POLL_INTERVAL_S)
+
+
 async def _freeze_and_wait(freezers: list[tuple[Path, str, str]]) -> None:
     for file, freeze_value, _ in freezers:
         with contextlib.suppress(FileNotFoundError):

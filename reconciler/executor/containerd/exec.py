@@ -2,7 +2,7 @@
 exit.
 
 Each command has a directory of FIFOs. The directory outlives the agent, so that the next agent can
-kill commands whose client is gone.
+end commands whose client is gone.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import secrets
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -33,11 +33,13 @@ from reconciler.executor.containerd.client import (
 )
 from reconciler.executor.containerd.containers import (
     ProcessExit,
+    find_running_pid,
     wait_for_container,
     wait_for_process,
 )
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
 from reconciler.executor.containerd.oci_runtime_spec import ContainerUser
+from reconciler.executor.containerd.process_tree import end_process_tree, signal_process_tree
 from reconciler.executor.containerd.rootfs import (
     CGROUP_LABEL,
     GROUPS_LABEL,
@@ -47,7 +49,6 @@ from reconciler.executor.containerd.rootfs import (
     resolve_user,
 )
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
-from reconciler.util.processes import pids_in_cgroup
 
 PIPE_BUFFER_BYTES = 1024 * 1024
 HANGUP_GRACE_S = 5.0
@@ -56,12 +57,7 @@ PAUSE_WAIT_S, _PAUSE_POLL_INTERVAL_S = 20.0, 0.5
 """How long a command waits for a container that a backup has paused."""
 _PAUSED_ERROR = "cannot exec in a paused"
 KILLED_EXIT_CODE = 137
-_EXIT_POLL_INTERVAL_S = 0.2
 _FIFO_OPEN_RETRY_DELAY_S = 0.005
-_KILL_ROUNDS = 8
-_CHILDREN_FIRST_ROUNDS = 25
-"""Rounds in which only processes without children are killed, before the rest is killed at once."""
-_REAP_WAIT_S = 0.02
 FlushCallback = Callable[[], Awaitable[None]]
 _PROCESS_TYPE_URL = "types.containerd.io/opencontainers/runtime-spec/1/Process"
 
@@ -91,10 +87,8 @@ class ExecFifos(NamedTuple):
         """Create the FIFOs in a new directory below `base_dir`. With a terminal, stderr is merged
         into stdout.
         """
-        exec_dir = base_dir / f"{container_id}.{secrets.token_hex(6)}"
-        for directory in reversed([parent for parent in exec_dir.parents if not parent.exists()]):
-            directory.mkdir(mode=0o700, exist_ok=True)
-        exec_dir.mkdir(mode=0o700)
+        exec_dir = base_dir / _new_exec_id(container_id)
+        _create_private_directory(exec_dir)
         fifos = cls(exec_dir, ())
         os.mkfifo(fifos.stdin, 0o600)
         for name in (fifos.stdout,) if terminal else (fifos.stdout, fifos.stderr):
@@ -132,8 +126,18 @@ class ExecFifos(NamedTuple):
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
+def _new_exec_id(container_id: str) -> str:
+    return f"{container_id}.{secrets.token_hex(6)}"
+
+
+def _create_private_directory(directory: Path) -> None:
+    for parent in reversed([parent for parent in directory.parents if not parent.exists()]):
+        parent.mkdir(mode=0o700, exist_ok=True)
+    directory.mkdir(mode=0o700)
+
+
 class ExecProcess:
-    """A running command in a container. Its owner must call `release` when done."""
+    """A running command in a container. Its owner must call `clean_up` when done."""
 
     def __init__(
         self,
@@ -226,11 +230,9 @@ class ExecProcess:
         with contextlib.suppress(ContainerRuntimeError):
             await self._client.call(grpc_methods.TASK_RESIZE, request)
 
-    def send_signal(self, signum: int) -> int:
-        """Signal the command's whole session, as a terminal does, and return the number of
-        processes signalled.
-        """
-        return _signal_session(self._cgroup, self._pid, signum)
+    async def send_signal(self, signum: int) -> None:
+        """Signal the command and its descendants, as a terminal does."""
+        await signal_process_tree(self._cgroup, self._pid, signum)
 
     async def wait(self) -> int:
         """Wait for the exit code, or 128 + the signal number. The wait survives restarts of
@@ -264,42 +266,20 @@ class ExecProcess:
     async def clean_up(self, *, has_exited: bool, grace_s: float = HANGUP_GRACE_S) -> None:
         """Clean up the command's process and close its FIFOs.
 
-        A process that is still running is terminated, unless it is detached.
+        A process that is still running is ended, unless it is detached: it gets SIGHUP, and SIGKILL
+        after `grace_s`. One whose output goes to its log is killed at once, so that it cannot act
+        on truncated input.
         """
         try:
-            if not self.detached:
-                await (
-                    self.delete() if has_exited else self.terminate_after_client_disconnect(grace_s)
-                )
+            if self.detached:
+                return
+            if not has_exited:
+                await end_process_tree(self._cgroup, self._pid, 0.0 if self._flush else grace_s)
+                with contextlib.suppress(TimeoutError, ContainerRuntimeError):
+                    await asyncio.wait_for(self.wait(), HANGUP_GRACE_S)
+            await self.delete()
         finally:
             self.close()
-
-    async def terminate_after_client_disconnect(self, grace_s: float) -> None:
-        """Terminate the process after its client has gone: send SIGHUP, as a terminal does, and
-        SIGKILL after `grace_s`.
-
-        A process whose output goes to its log is killed at once, so that it cannot act on truncated
-        input.
-        """
-        wait_task = asyncio.ensure_future(self.wait())
-        try:
-            loop = asyncio.get_running_loop()
-            deadline = loop.time() + grace_s
-            if self._flush is None:
-                self.send_signal(signal.SIGHUP)
-                self.send_signal(signal.SIGCONT)  # a stopped process cannot handle SIGHUP
-                await asyncio.wait({wait_task}, timeout=grace_s)
-                # Poll, because the kernel sends no notification.
-                while self.send_signal(0) and loop.time() < deadline:  # noqa: ASYNC110
-                    await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-            for _ in range(_KILL_ROUNDS):  # a process may fork between the listing and the signal
-                if not self.send_signal(signal.SIGKILL):
-                    break
-                await asyncio.sleep(_REAP_WAIT_S)
-            await asyncio.wait({wait_task}, timeout=HANGUP_GRACE_S)
-        finally:
-            wait_task.cancel()
-            await self.delete()
 
 
 async def start_exec(
@@ -357,20 +337,25 @@ async def attach_to_main_process(
     )
 
 
-async def kill_orphaned_execs(client: ContainerdClient, base_dir: Path) -> None:
-    """Kill the commands that a previous agent started for users, and remove their FIFOs."""
-    for exec_dir in _list_exec_dirs(base_dir):
-        container_id = exec_dir.name.rpartition(".")[0]
-        with contextlib.suppress(ContainerRuntimeError, OSError, ValueError):
-            record = await get_container_record(client, container_id)
-            _signal_session(
-                record.labels.get(CGROUP_LABEL, ""),
-                int((exec_dir / "pid").read_text()),
-                signal.SIGKILL,
-            )
-        with contextlib.suppress(ContainerRuntimeError):
-            await _delete_exec(client, container_id, exec_dir.name)
-        shutil.rmtree(exec_dir, ignore_errors=True)
+async def kill_orphaned_execs(
+    client: ContainerdClient, base_dir: Path, grace_s: float = 0.0
+) -> None:
+    """End the commands that a previous agent started, and remove their directories."""
+    await asyncio.gather(
+        *(_end_orphaned_exec(client, exec_dir, grace_s) for exec_dir in _list_exec_dirs(base_dir))
+    )
+
+
+async def _end_orphaned_exec(client: ContainerdClient, exec_dir: Path, grace_s: float) -> None:
+    container_id = exec_dir.name.rpartition(".")[0]
+    with contextlib.suppress(ContainerRuntimeError, OSError, ValueError):
+        record = await get_container_record(client, container_id)
+        pid = int((exec_dir / "pid").read_text())
+        if pid == await find_running_pid(client, container_id):
+            grace_s = 0.0  # a task's run must not act on truncated input
+        await end_process_tree(record.labels.get(CGROUP_LABEL, ""), pid, grace_s)
+    await _force_delete_exec(client, container_id, exec_dir.name)  # a probe records no pid
+    shutil.rmtree(exec_dir, ignore_errors=True)
 
 
 def _list_exec_dirs(base_dir: Path) -> list[Path]:
@@ -470,100 +455,6 @@ async def _delete_exec(client: ContainerdClient, container_id: str, exec_id: str
         await client.call_ignoring_cancellation(grpc_methods.TASK_DELETE_EXEC, request)
 
 
-class _ProcessStatus(NamedTuple):
-    parent: int
-    session: int
-
-
-def _list_processes(cgroup: str) -> dict[int, _ProcessStatus]:
-    """Return a container's processes by pid, without zombies.
-
-    Only these are ever signalled, because a pid may have been reused outside the container.
-    """
-    processes = {}
-    for pid in pids_in_cgroup(cgroup):
-        with contextlib.suppress(OSError):
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            if fields[0] != b"Z":  # proc(5): state, parent, process group, session
-                processes[pid] = _ProcessStatus(int(fields[1]), int(fields[3]))
-    return processes
-
-
-def _signal_all(pids: Iterable[int], signum: int) -> int:
-    """Send a signal to each process; return how many still existed."""
-    count = 0
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            os.kill(pid, signum)
-            count += 1
-    return count
-
-
-def _signal_session(cgroup: str, leader: int, signum: int) -> int:
-    return _signal_all(
-        (pid for pid, status in _list_processes(cgroup).items() if status.session == leader), signum
-    )
-
-
-def _find_process_tree(cgroup: str, sessions: set[int]) -> dict[int, _ProcessStatus]:
-    """Return a container's processes that belong to the Unix `sessions`, and add the sessions that
-    their descendants have started.
-    """
-    processes = _list_processes(cgroup)
-    while True:
-        tree = {pid: status for pid, status in processes.items() if status.session in sessions}
-        started = {status.session for status in processes.values() if status.parent in tree}
-        if started <= sessions:
-            return tree
-        sessions |= started
-
-
-def _has_unreaped_children(pid: int) -> bool:
-    """Return True if a process has children, including zombies, which a cgroup does not list.
-
-    On a busy machine, a parent may not have run since its child was killed.
-    """
-    try:
-        return bool(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-    except OSError:  # it has exited, or the kernel lacks this file
-        return False
-
-
-async def _kill_process_tree(cgroup: str, leader: int) -> None:
-    """Kill a command and everything that it started.
-
-    Children are killed first, so that their parents reap them. An orphan goes to the container's
-    first process, and few programs reap those: the zombies would add up to the process limit.
-    """
-    sessions = {leader}
-    for attempt in range(_CHILDREN_FIRST_ROUNDS + _KILL_ROUNDS):
-        tree = _find_process_tree(cgroup, sessions)
-        if not tree:
-            return
-        parents: set[int] = set()
-        if attempt < _CHILDREN_FIRST_ROUNDS:
-            parents = {status.parent for status in tree.values()}
-            parents.update(filter(_has_unreaped_children, tree))
-        await _kill_together(cgroup, tree.keys() - parents, tree.keys() & parents)
-        await asyncio.sleep(_REAP_WAIT_S)
-
-
-async def _kill_together(cgroup: str, victims: set[int], parents: set[int]) -> None:
-    """Kill processes while their parents are paused.
-
-    Otherwise a shell could exit at the first death, and orphan a child that is still dying.
-    """
-    _signal_all(parents, signal.SIGSTOP)
-    try:
-        _signal_all(victims, signal.SIGKILL)
-        for _ in range(_KILL_ROUNDS):
-            if not victims & _list_processes(cgroup).keys():
-                break
-            await asyncio.sleep(_REAP_WAIT_S)
-    finally:
-        _signal_all(parents & _list_processes(cgroup).keys(), signal.SIGCONT)
-
-
 async def _kill_exec(client: ContainerdClient, container_id: str, exec_id: str) -> None:
     """Kill a command with all its descendants, and wait for its exit."""
     with contextlib.suppress(ContainerRuntimeError):  # it has just exited
@@ -571,7 +462,7 @@ async def _kill_exec(client: ContainerdClient, container_id: str, exec_id: str) 
         lookup = pb.GetRequest(container_id=container_id, exec_id=exec_id)
         pid = (await client.call(grpc_methods.TASK_GET, lookup)).process.pid
         if pid:
-            await _kill_process_tree(record.labels.get(CGROUP_LABEL, ""), pid)
+            await end_process_tree(record.labels.get(CGROUP_LABEL, ""), pid, 0.0)
     with contextlib.suppress(ContainerRuntimeError):  # in case it has left the container's cgroup
         await client.call_ignoring_cancellation(
             grpc_methods.TASK_KILL,
@@ -679,7 +570,11 @@ class LastOutputLineReader:
 
 
 async def run_probe_command(
-    client: ContainerdClient, container_id: str, args: tuple[str, ...], timeout_s: float
+    client: ContainerdClient,
+    container_id: str,
+    args: tuple[str, ...],
+    timeout_s: float,
+    base_dir: Path | None = None,
 ) -> tuple[int | None, str]:
     """Run a health check command in a container, and return its exit code and last line of output.
 
@@ -687,12 +582,12 @@ async def run_probe_command(
     stderr, or from stdout if stderr is empty. After `timeout_s`, or if the caller is cancelled, the
     command and all its descendants are killed. The exit code is None after a timeout. Raises
     `RuntimeNotFoundError` if the container is not running, and `ContainerRuntimeError` if the
-    program does not exist.
+    program does not exist. The next agent finds the command by a directory below `base_dir`.
     """
     main_process = msgspec.json.decode(
         (await get_container_record(client, container_id)).spec.value
     )["process"]
-    exec_id = f"probe-{secrets.token_hex(6)}"
+    exec_id = _new_exec_id(container_id)
     # Use separate pipes, because two streams in one pipe have no defined order. Without an output,
     # runc provides a read-only /dev/null, and curl, wget and Python fail on their first write.
     async with LastOutputLineReader() as output, LastOutputLineReader() as errors:
@@ -703,10 +598,15 @@ async def run_probe_command(
             build_process_spec(main_process, ExecOptions(args=args), None),
             ("", output.path, errors.path),
         )
+        if base_dir:
+            with contextlib.suppress(OSError):  # a full disk must not fail the probe
+                _create_private_directory(base_dir / exec_id)
         try:
             code = await _wait_or_kill(client, container_id, exec_id, timeout_s)
         finally:
             await _force_delete_exec(client, container_id, exec_id)
+            if base_dir:
+                shutil.rmtree(base_dir / exec_id, ignore_errors=True)
         return code, errors.last_line() or output.last_line()
 
 
