@@ -41,6 +41,7 @@ from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
+from reconciler.plan.watched_services import list_changes_in_watch
 
 _LASTING_EFFECT_RE = re.compile(r" is not (undone|rolled back|restored)\b")
 _RETURNING_SECRET_RE = re.compile(r"secret \S+ returns from version \d+ to version \d+")
@@ -409,4 +410,10 @@ def list_warnings_of_revert(
         if change.action == "update"
     ]
     warnings = list_rollback_warnings(state, [failed, *later], changes, secrets)
+    in_watch = list_changes_in_watch(state, failed)
+    warnings += tuple(
+        f"{change.service} is not rolled back, because it runs a hotfix"
+        for change in failed.changes
+        if change not in in_watch
+    )
     return merge_warnings(warnings, {*state.services, *state.tasks})

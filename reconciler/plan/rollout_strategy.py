@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.same_version import is_same_version_and_scale
+from reconciler.plan.watched_services import list_changes_in_watch, list_watched_services
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
@@ -202,7 +203,7 @@ def _continues_watch(state: State, diff: ServiceDiff) -> bool:
         live is not None
         and diff.generation > live.generation
         and any(
-            (change := deploy.find_service_change(diff.service)) and change.watch_ms
+            diff.service in list_watched_services(state, deploy)
             for deploy in state.deploys_in_post_deploy_watch()
         )
     )
@@ -224,9 +225,9 @@ def find_alloc_failed_after_deploy(state: State, deploy: Deploy) -> Allocation |
             and (not alloc.reason or alloc.reason.startswith(_OWN_FAILURE_REASONS))
         ):
             unhealthy.setdefault(alloc.service, []).append(alloc)
-    for change in deploy.changes if unhealthy else ():
-        spec = state.live_spec(change.service) if change.watch_ms else None
-        failed = unhealthy.get(change.service, [])
+    for service in list_watched_services(state, deploy) if unhealthy else ():
+        spec = state.live_spec(service)
+        failed = unhealthy.get(service, [])
         if spec is not None and 2 * len(failed) > max(1, state.desired_replicas(spec)):
             return max(failed, key=lambda alloc: (alloc.restarts, alloc.id))
     return None
@@ -237,7 +238,9 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
     sorted by id.
     """
     allocs = [alloc for alloc in state.allocations.values() if is_standby_of_deploy(alloc, deploy)]
-    return sorted(allocs, key=lambda alloc: alloc.id)
+    # The standbys of a service that has left the watch belong to its hotfix.
+    watched = list_watched_services(state, deploy)
+    return sorted((a for a in allocs if a.service in watched), key=lambda alloc: alloc.id)
 
 
 def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
@@ -257,7 +260,7 @@ def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
 def plan_deploy_revert(
     state: State, deploy: Deploy, healthy_ids: Collection[str]
 ) -> tuple[ServiceChange, ...]:
-    """Return the service changes that revert a whole deploy to the previous revisions.
+    """Return the service changes that revert a deploy to the previous revisions, but no hotfix.
 
     Standby allocations (old replicas that still run) in `healthy_ids` serve immediately; all other
     slots stay vacant and are healed.
@@ -265,7 +268,7 @@ def plan_deploy_revert(
     previous = {service.name: service for service in deploy.before}
     return tuple(
         _plan_service_revert(state, deploy, change, previous.get(change.service), healthy_ids)
-        for change in deploy.changes
+        for change in list_changes_in_watch(state, deploy)
         if change.action != "unchanged"
         and (change.watch_ms or not _still_runs_as_before(state, previous.get(change.service)))
     )

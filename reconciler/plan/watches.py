@@ -1,7 +1,8 @@
 """Decide when a watch can pass, which watches a deploy ends, and how one is rolled back. Pure.
 
 A watch continues until a deploy replaces the version that it watches, or takes something that the
-old version would need. With `build`, that is known only once the images are built.
+old version would need. With `build`, that is known only once the images are built. A hotfix takes
+only its own services out of the watch, if the others can be reverted without them.
 """
 
 from __future__ import annotations
@@ -50,6 +51,16 @@ from reconciler.plan.rollout_strategy import (
     old_allocs_kept_for_revert,
     plan_deploy_revert,
 )
+from reconciler.plan.watched_services import (
+    is_hotfix_change,
+    list_changes_in_watch,
+    takes_out_of_watch,
+)
+
+PARTIAL_WATCH_FORMAT = 14
+"""The first format whose leader leaves a hotfix out of a revert. Nothing new is stored for that,
+but an older node could become the leader during the watch.
+"""
 
 
 def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeployWatch:
@@ -87,7 +98,7 @@ def find_watch_end_ms(
     Returns None while a service has no healthy replica, or is being restarted.
     """
     end_ms = watched.watch_until_ms
-    for change in watched.changes:
+    for change in list_changes_in_watch(state, watched):
         spec = state.live_spec(change.service) if change.watch_ms else None
         if spec is None or not state.desired_replicas(spec):
             continue
@@ -111,13 +122,20 @@ def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
     full_nodes = _list_overcommitted_nodes(state, deploy) if watched else set()
     commands: list[AnyCommand] = []
     for other in watched:
-        standbys = [a for a in old_allocs_kept_for_revert(state, other) if a.node in full_nodes]
+        leaving = _list_services_leaving_watch(state, deploy, other)
+        kept = old_allocs_kept_for_revert(state, other)
+        standbys = [a for a in kept if a.node in full_nodes and a.service not in leaving]
         if resource := find_conflict_with_watch(state, deploy, other):
             reason = f"changes {resource}"
         elif standbys and deploy.origin.kind != "restart":
             reason = "needs the capacity of the old containers"
         else:
+            # The hotfix's own watch could not tell these containers from the ones that it keeps.
+            standbys += [alloc for alloc in kept if alloc.service in leaving]
             commands += map(make_standby_stop, standbys)
+            if leaving:
+                warning = f"the watch of {other.id} continues without {', '.join(leaving)}"
+                commands.append(WarnDeploy(deploy.id, warning, keep=True))
             continue
         commands.append(make_early_watch_end(state, other, f"{deploy.id} {reason}"))
         if deploy.origin.kind != "rollback":
@@ -131,10 +149,12 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
     "".
     """
     specs: dict[str, Workload] = {**state.specs, **state.task_specs}
-    harmless = [c for c in deploy.changes if _spares_watch(state, deploy, c, watched)]
+    leaving = _list_services_leaving_watch(state, deploy, watched)
+    staying = [change for change in deploy.changes if change.service not in leaving]
+    harmless = [c for c in staying if _spares_watch(state, deploy, c, watched)]
     claims = compute_deploy_resource_claims(
         [change for change in deploy.changes if change not in harmless],
-        [change for change in deploy.tasks if change.action in ("create", "remove")],
+        [change for change in deploy.tasks if _disturbs_task(state, deploy, change, watched)],
         specs,
         state,
         [change for change in deploy.secrets if change.changes_value],
@@ -145,8 +165,49 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
         for address in list_address_claims(specs.get(change.spec_hash))
         - list_address_claims(state.live_spec(change.service))
     }
-    claims = replace(claims, exclusive=claims.exclusive | new_addresses)
-    return claims.first_conflict(resource_claims_for_reverting_deploy(watched, state))
+    exclusive = claims.exclusive | new_addresses
+    rotated = {secret.name for secret in watched.secrets if secret.action == "update"}
+    for change in deploy.changes:
+        if change.service in leaving:  # it must run beside the previous version of everything else
+            exclusive |= list_address_claims(specs.get(change.spec_hash))
+            exclusive |= {f"secret {pin.name}" for pin in change.secrets if pin.name in rotated}
+    remaining = tuple(change for change in watched.changes if change.service not in leaving)
+    needed = resource_claims_for_reverting_deploy(replace(watched, changes=remaining), state)
+    return replace(claims, exclusive=exclusive).first_conflict(needed)
+
+
+def _list_services_leaving_watch(state: State, deploy: Deploy, watched: Deploy) -> list[str]:
+    """Return the services that a running hotfix takes out of a watch, or that have left it already.
+
+    The list is empty unless another service with `watch` remains.
+    """
+    if deploy.origin.kind != "manual" or not state.all_nodes_support_format(PARTIAL_WATCH_FORMAT):
+        return []
+    in_watch = list_changes_in_watch(state, watched)
+    leaving = [
+        change.service
+        for change in deploy.changes
+        if is_hotfix_change(deploy, change)
+        and (earlier := watched.find_service_change(change.service))
+        and (earlier not in in_watch or takes_out_of_watch(state, change, earlier))
+    ]
+    remaining = (
+        state.live_spec(c.service) for c in in_watch if c.watch_ms and c.service not in leaving
+    )
+    return leaving if any(spec and spec.watch_ms for spec in remaining) else []
+
+
+def _disturbs_task(state: State, deploy: Deploy, change: TaskChange, watched: Deploy) -> bool:
+    """Return True if a task's change is in the way of a revert, which restores all of its tasks."""
+    if not is_hotfix_change(deploy, change):
+        return change.action in ("create", "remove")
+    version = get_version(state, change)
+    return any(
+        earlier.task == change.task
+        and earlier.action != "unchanged"
+        and not version.is_same_as(get_version(state, earlier))
+        for earlier in watched.tasks
+    )
 
 
 def _spares_watch(state: State, deploy: Deploy, change: ServiceChange, watched: Deploy) -> bool:

@@ -38,6 +38,7 @@ from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
+from reconciler.plan.watched_services import list_watched_services
 from reconciler.util.containment import list_contained, map_contained
 
 
@@ -127,7 +128,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
         PostDeployWatchRow(
             deploy=deploy.id,
             until=responses.format_rfc3339(deploy.watch_until_ms),
-            services=tuple(change.service for change in deploy.changes if change.watch_ms),
+            services=list_watched_services(state, deploy),
         )
         for deploy in state.deploys_in_post_deploy_watch()
     )

@@ -16,7 +16,7 @@ from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
 from reconciler.fsm.commands import RecordWatchErrors
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
+from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.error_rate_rollback import (
     ERROR_WINDOW_S,
@@ -26,6 +26,7 @@ from reconciler.plan.error_rate_rollback import (
     is_above_error_limit,
     merge_response_counts,
 )
+from reconciler.plan.watched_services import list_changes_in_watch
 
 log = structlog.get_logger()
 
@@ -43,7 +44,7 @@ def error_rate_limits_for_deploy(state: State, deploy: Deploy) -> list[tuple[Ser
     """
     specs = (
         (change, state.specs.get(change.spec_hash))
-        for change in deploy.changes
+        for change in list_changes_in_watch(state, deploy)
         if change.watch_ms and change.action == "update"
     )
     return [(change, spec.watch_errors) for change, spec in specs if spec and spec.watch_errors]
@@ -63,6 +64,12 @@ def _find_switch_time_ms(state: State, watched: Deploy) -> int:
     )
 
 
+def _is_from_failed_deploy(state: State, alloc: Allocation) -> bool:
+    """Return True for a replica of a deploy, such as a hotfix, that was rolled back."""
+    deploy = state.deploys.get(alloc.deploy)
+    return deploy is not None and deploy.failure is not None and not deploy.reverts
+
+
 class DeployErrorRateMonitor:
     """Polls all nodes for the HTTP request and error counts of a deploy's services, to detect a
     faulty new version. It polls until `failure` has a result, or `stop` is called.
@@ -73,13 +80,18 @@ class DeployErrorRateMonitor:
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
         self._ledger, self._query_node = ledger, query_node
-        self._limits = error_rate_limits_for_deploy(ledger.state, deploy)
+        self._deploy = deploy
         self._switch_ms = _find_switch_time_ms(ledger.state, deploy)
         # By service and node, and kept while a node is unresponsive or has restarted.
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
-        self._deploy_id, self.excess_errors = deploy.id, deploy.excess_errors
+        self.excess_errors = deploy.excess_errors
         self.failure = asyncio.create_task(self._wait_for_failure())
+
+    def resume(self) -> None:
+        """Poll again after a failure that did not count."""
+        if self.failure.done():
+            self.failure = asyncio.create_task(self._wait_for_failure())
 
     async def stop(self) -> None:
         self.failure.cancel()
@@ -101,15 +113,14 @@ class DeployErrorRateMonitor:
 
     async def poll(self) -> DeployFailure | None:
         """Check each service once, and return a failure if the deploy must be rolled back."""
-        failures = await asyncio.gather(
-            *(self._check(change, limit) for change, limit in self._limits)
-        )
+        limits = error_rate_limits_for_deploy(self._ledger.state, self._deploy)
+        failures = await asyncio.gather(*(self._check(change, limit) for change, limit in limits))
         state = self._ledger.state
-        deploy = state.deploys.get(self._deploy_id)
+        deploy = state.deploys.get(self._deploy.id)
         if deploy is not None and self.excess_errors and not deploy.excess_errors:
             with contextlib.suppress(MillError):  # the next poll tries again
                 await self._ledger.propose_command(
-                    RecordWatchErrors(self._deploy_id, self.excess_errors)
+                    RecordWatchErrors(self._deploy.id, self.excess_errors)
                 )
         return next(filter(None, failures), None)
 
@@ -155,9 +166,10 @@ class DeployErrorRateMonitor:
         """Query the nodes for a service's HTTP request and error counts, and return the reports of
         those that respond.
         """
+        state = self._ledger.state
         allocs = [
             alloc
-            for alloc in self._ledger.state.allocations.values()
+            for alloc in state.allocations.values()
             if alloc.service == change.service and alloc.status != "lost"
         ]
         baseline_start_ms = self._switch_ms - ERROR_WINDOW_S * 1000
@@ -167,6 +179,7 @@ class DeployErrorRateMonitor:
                 for alloc in allocs
                 # A later deploy that keeps the containers gives them its own revision.
                 if alloc.revision >= change.to_revision
+                and not _is_from_failed_deploy(state, alloc)
                 and alloc.node in nodes
                 # A deleted service of the same name had these revision numbers too.
                 and not 0 < alloc.ended_ms < self._switch_ms

@@ -35,6 +35,7 @@ from reconciler.plan.rollout_strategy import (
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
 )
+from reconciler.plan.watched_services import list_watched_services
 from reconciler.plan.watches import (
     find_conflict_with_watch,
     find_watch_end_ms,
@@ -248,6 +249,10 @@ class PostDeployWatchController(msgspec.Struct):
         await self._wait_for_conflicting_deploys(deploy)
         state = self.ledger.state
         if self._find_watched_deploy(state, deploy.id) is None:
+            return
+        if cause.service not in list_watched_services(state, deploy):
+            if errors is not None:  # a hotfix has replaced the failing version meanwhile
+                errors.resume()
             return
         standbys = list(filterfalse(self._is_gone, old_allocs_kept_for_revert(state, deploy)))
         healthy_ids = [alloc.id for alloc in standbys if self._is_healthy(alloc)]
