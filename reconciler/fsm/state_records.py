@@ -1049,6 +1049,8 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     suspension: SourceSuspension | None = added_in_format(10, None)
     kept_tasks: tuple[KeptTaskVersion, ...] = added_in_format(10, ())
     resume: SourceResume | None = added_in_format(12, None)
+    rejected: tuple[str, ...] = added_in_format(1, ())
+    """The latest commits that failed without being quarantined, as for an invalid manifest."""
 
     @property
     def is_suspended(self) -> bool:

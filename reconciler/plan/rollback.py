@@ -41,7 +41,7 @@ from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
-from reconciler.plan.watched_services import list_changes_in_watch
+from reconciler.plan.releases.watch_scope import list_changes_in_watch
 
 _LASTING_EFFECT_RE = re.compile(r" is not (undone|rolled back|restored)\b")
 _RETURNING_SECRET_RE = re.compile(r"secret \S+ returns from version \d+ to version \d+")

@@ -23,7 +23,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.same_version import is_same_version_and_scale
-from reconciler.plan.watched_services import list_changes_in_watch, list_watched_services
+from reconciler.plan.releases.watch_scope import list_changes_in_watch, list_watched_services
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices

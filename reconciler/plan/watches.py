@@ -51,7 +51,7 @@ from reconciler.plan.rollout_strategy import (
     old_allocs_kept_for_revert,
     plan_deploy_revert,
 )
-from reconciler.plan.watched_services import (
+from reconciler.plan.releases.watch_scope import (
     is_hotfix_change,
     list_changes_in_watch,
     takes_out_of_watch,

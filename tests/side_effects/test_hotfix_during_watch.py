@@ -1,4 +1,4 @@
-"""A hotfix of one service leaves the watch of another running, if its rollback spares the hotfix."""
+"""A hotfix of one service leaves the watch of another running, if its rollback spares that fix."""
 
 from __future__ import annotations
 

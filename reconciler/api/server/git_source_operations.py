@@ -82,6 +82,10 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
             name, commit, self.history_reader
         )
 
+    async def is_ancestor(self, name: str, commit: str, live: str) -> bool:
+        """Return True if a source's repository shows that `live` descends from `commit`."""
+        return await self._require_controller().requests.is_ancestor(name, commit, live)
+
     async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:
         """Return the commit that each ref points to. Raises Unavailable if the repository does not
         respond.

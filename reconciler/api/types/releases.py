@@ -40,6 +40,18 @@ class ReleaseList(ApiResponse, frozen=True, kw_only=True):
     releases: tuple[ReleaseRow, ...]
 
 
+class CommitProgressResponse(ApiResponse, frozen=True, kw_only=True):
+    """What has become of a commit, now that a source runs the commit `live`.
+
+    `running`: its versions run. `superseded`: `live` descends from it, and has other versions or
+    skipped it. `failed`: it was rejected or rolled back, for `reason`. Otherwise it is `pending`.
+    """
+
+    result: Literal["running", "superseded", "failed", "pending"]
+    live: str
+    reason: str = ""
+
+
 class WatchResultRow(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the watch that `deploy` began for `services`.
 

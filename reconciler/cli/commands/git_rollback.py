@@ -5,6 +5,7 @@ commit is deployed.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -12,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.api.calls.deploys import RollbackSource
-from reconciler.api.calls.releases import ListReleases
+from reconciler.api.calls.releases import ListReleases, ShowCommitProgress
 from reconciler.api.calls.sources import ShowSource
 from reconciler.api.source_display import format_release_name
 from reconciler.api.types.sources import RollbackSourceRequest
@@ -28,7 +29,7 @@ from reconciler.cli.output import (
 )
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_out_of_sync_services
-from reconciler.errors import Conflict, NotFound, Unavailable
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 POLL_INTERVAL_S = 0.5
+PROGRESS_INTERVAL_S = 10.0
+"""How often an unchanged source is asked about a commit again, which reads its repository."""
 
 
 def _validate_commit_option(
@@ -149,21 +152,23 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
 @click.option(
     "--watch", is_flag=True, help="Also wait for the end of the watch, and fail unless it passes"
 )
+@click.option("--or-later", is_flag=True, help="Also accept a live commit that descends from it")
 @pass_settings
 def wait_until_commit_deployed(
-    settings: CliSettings, name: str, commit: str, timeout: str, watch: bool
+    settings: CliSettings, name: str, commit: str, timeout: str, watch: bool, or_later: bool
 ) -> None:
     """Wait until a commit is running.
 
-    Fails if the commit is not deployed, so a CI job can run it after `git push`. During the watch
-    that follows a deploy, the commit may still be rolled back automatically.
+    Fails if the commit is not deployed, so a CI job can run it after `git push`. Later commits that
+    leave its versions running do not matter. During the watch that follows a deploy, the commit may
+    still be rolled back automatically.
 
     Arguments:
       SOURCE: Source name
 
     Examples:
       mill git wait shop
-      mill git wait shop --commit 9ec33af --timeout 10m
+      mill git wait shop --commit 9ec33af --or-later --timeout 10m
       mill git wait shop --watch
     """
     import asyncio
@@ -177,15 +182,20 @@ def wait_until_commit_deployed(
     async def work(client: Client) -> Reply[GitSourceResponse]:
         loop, last, watched = asyncio.get_running_loop(), "", ""
         deadline = loop.time() + timeout_ms / 1000
+        awaited = _AwaitedCommit(client, commit, or_later)
         while True:
             try:
                 reply = await send_call_with(client, ShowSource(name))
                 source = reply.value
-                if not watched and is_commit_running(source, commit):
+                if not watched and await awaited.is_running(source, loop.time()):
                     if not watch:
                         return reply
                     watched = source.applied
+                    awaited.commit = commit or watched
                 if watched and not source.watch_until:
+                    with suppress(Conflict):  # the watch's own result explains that better
+                        if await awaited.is_running(source, loop.time()):
+                            watched = source.applied
                     await _check_commit_survived_watch(client, source, watched)
                     return reply
             except Unavailable:  # a leader election does not decide the outcome
@@ -216,11 +226,49 @@ def wait_until_commit_deployed(
             await asyncio.sleep(POLL_INTERVAL_S)
 
     response, raw = run_with_client(settings, work)
-    print_result(
-        settings,
-        raw,
-        lambda: [f"  {sanitize_line(name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"],
-    )
+    text = f"  {sanitize_line(name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"
+    if not response.applied.startswith(commit):
+        text += f", and includes {commit[:SHORT_COMMIT_CHARS]}"
+    print_result(settings, raw, lambda: [text])
+
+
+class _AwaitedCommit:
+    """The commit that `mill git wait` waits for; "" stands for the head of the branch."""
+
+    def __init__(self, client: Client, commit: str, or_later: bool) -> None:
+        self.commit = commit
+        self._client = client
+        self._or_later = or_later
+        self._last_seen: object = None
+        self._accepts_live = False
+
+    async def is_running(self, source: SourceRow, now_s: float) -> bool:
+        """Return True if the commit, or an acceptable later one, is running.
+
+        Raises Conflict if further waiting cannot help.
+        """
+        if source.head.startswith(self.commit) or source.applied.startswith(self.commit):
+            return is_commit_running(source, self.commit)
+        seen = (source.head, source.applied, source.status, now_s // PROGRESS_INTERVAL_S)
+        if seen != self._last_seen:
+            self._accepts_live = await self._is_live_commit_accepted(source)
+            self._last_seen = seen
+        return is_commit_running(source, source.applied if self._accepts_live else self.commit)
+
+    async def _is_live_commit_accepted(self, source: SourceRow) -> bool:
+        try:
+            progress = await self._client.call(ShowCommitProgress(source.name, self.commit))
+        except MillError:  # a leader election, or an older node that lacks this call
+            return False
+        if progress.result == "failed":
+            raise _make_not_running_error(source, self.commit, progress.reason)
+        if progress.result == "superseded" and not self._or_later:
+            raise Conflict(
+                f"{self.commit[:SHORT_COMMIT_CHARS]} is not running: source {source.name} has "
+                f"moved on to the later commit {progress.live[:SHORT_COMMIT_CHARS]}",
+                hint="to accept a later commit, add --or-later",
+            )
+        return progress.result in ("running", "superseded") and progress.live == source.applied
 
 
 async def _check_commit_survived_watch(client: Client, source: SourceRow, commit: str) -> None:
@@ -269,14 +317,18 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
         and (source.status in ("synced", "suspended") or source.hold or not is_head)
     ):
         return True
-    if source.status == "suspended" or (is_head and source.status in ("synced", "failing", "held")):
-        reason = (
-            "; ".join(filter(None, (describe_out_of_sync_services(source), source.reason)))
-            or source.status
-        )
-        raise Conflict(
-            "the git source has not deployed the requested version: "
-            f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running: {reason}",
-            hint=f"check the source with: mill git show {source.name}",
-        )
+    # If the commit is the live one, the cluster has drifted from it.
+    is_known = is_head or source.applied.startswith(commit)
+    is_settled = source.status in ("synced", "failing", "held")
+    if source.status == "suspended" or (is_known and is_settled):
+        reasons = filter(None, (describe_out_of_sync_services(source), source.reason))
+        raise _make_not_running_error(source, commit, "; ".join(reasons) or source.status)
     return False
+
+
+def _make_not_running_error(source: SourceRow, commit: str, reason: str) -> Conflict:
+    return Conflict(
+        "the git source has not deployed the requested version: "
+        f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running: {reason}",
+        hint=f"check the source with: mill git show {source.name}",
+    )

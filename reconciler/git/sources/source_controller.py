@@ -74,7 +74,8 @@ class SourceController:
             ledger, repositories, deploy_commit, self.schedule, gate_readers, moves, chance
         )
         self._syncs: dict[str, SourceSync] = {}
-        self.requests = SourceRequests(ledger, repositories, self._syncs)
+        history = gate_readers.history if gate_readers else None
+        self.requests = SourceRequests(ledger, repositories, self._syncs, history)
         self.image_update_status: dict[str, str] = {}
         """The latest result of automatic image updates, by source (`image_tag_updates.py`)."""
         self.forge_problems: dict[str, str] = {}
@@ -196,6 +197,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         head="",
         applied="",
         quarantined=(),
+        rejected=(),
         rewritten="",
         rewritten_ms=0,
         hold=None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from reconciler.errors import Conflict
 from reconciler.fsm.commands import (
@@ -20,6 +21,7 @@ from reconciler.git.reader.reader_messages import (
     ReadRules,
     RepositoryUnreachable,
 )
+from reconciler.git.sources.release_gate_evaluator import CommitHistoryReader
 from reconciler.git.sources.source_repositories import (
     ListCommitsCallback,
     ReadCommitCallback,
@@ -31,6 +33,10 @@ from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.status import find_live_commit
 
+MAX_RECENT_COMMITS = 100
+"""How many commits before the live one an abbreviated id is compared with."""
+_FULL_ID_CHARS = 40
+
 
 class SourceRequests:
     """The requests about sources. Each raises NotFound for an unknown source.
@@ -40,11 +46,16 @@ class SourceRequests:
     """
 
     def __init__(
-        self, ledger: Ledger, repositories: SourceRepositories, syncs: Mapping[str, SourceSync]
+        self,
+        ledger: Ledger,
+        repositories: SourceRepositories,
+        syncs: Mapping[str, SourceSync],
+        history: CommitHistoryReader | None = None,
     ) -> None:
         self._ledger = ledger
         self._repositories = repositories
         self._syncs = syncs
+        self._history = history
 
     # frozen, so shared safely
     def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
@@ -119,6 +130,27 @@ class SourceRequests:
         location, credentials = self._repositories.locate(source)
         live = find_live_commit(self._ledger.state, source)
         return await reader(location, source.branch, live, commit, credentials)
+
+    async def is_ancestor(self, name: str, commit: str, live: str) -> bool:
+        """Return True if the repository shows that `live` descends from `commit`, whose id may be
+        abbreviated.
+        """
+        source = get_source(self._ledger.state, name)
+        if self._history is None or self._ledger.state.drill:
+            return False
+        location, credentials = self._repositories.locate(source)
+        recent = await self._history.list_earlier_commits(
+            location, source.branch, live, MAX_RECENT_COMMITS, credentials=credentials
+        )
+        if isinstance(recent, RepositoryUnreachable):
+            return False
+        if any(item.startswith(commit) for item in recent):
+            return True
+        if len(commit) < _FULL_ID_CHARS:
+            return False
+        # To rule an ancestor out takes the whole history, so first check for a commit that is new.
+        check = partial(self._history.is_ancestor, location, source.branch, credentials=credentials)
+        return await check(live, commit) is False and await check(commit, live) is True
 
     async def read_commit(
         self,

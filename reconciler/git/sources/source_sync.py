@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import NamedTuple, assert_never
 
+import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -478,6 +479,10 @@ class SourceSync:
             )
             if command is None:
                 return
+        if source is not None and command.status == "failing" and command.head:
+            # The status is lost with the next commit, but `mill git wait` may ask later.
+            is_known = command.head in (source.applied, command.quarantine, *source.quarantined)
+            command = msgspec.structs.replace(command, rejects_head=not is_known)
         await self._ledger.propose_command(command)
         log.info(
             "source_observed",

@@ -38,7 +38,7 @@ from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
-from reconciler.plan.watched_services import list_watched_services
+from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.util.containment import list_contained, map_contained
 
 

@@ -26,7 +26,7 @@ from reconciler.plan.error_rate_rollback import (
     is_above_error_limit,
     merge_response_counts,
 )
-from reconciler.plan.watched_services import list_changes_in_watch
+from reconciler.plan.releases.watch_scope import list_changes_in_watch
 
 log = structlog.get_logger()
 

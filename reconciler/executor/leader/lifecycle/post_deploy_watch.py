@@ -35,7 +35,7 @@ from reconciler.plan.rollout_strategy import (
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
 )
-from reconciler.plan.watched_services import list_watched_services
+from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.watches import (
     find_conflict_with_watch,
     find_watch_end_ms,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 
 import msgspec
 from msgspec import UNSET
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls import deploys as calls
-from reconciler.api.calls.releases import ListReleases
+from reconciler.api.calls.releases import ListReleases, ShowCommitProgress
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.call_permissions import find_deploy_or_build, list_changed_names
@@ -21,13 +22,15 @@ from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
-from reconciler.api.types.releases import ReleaseList
+from reconciler.api.types.releases import CommitProgressResponse, ReleaseList
 from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
-from reconciler.errors import Conflict, NotFound
+from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
+from reconciler.plan.releases.commit_progress import find_commit_progress
 from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
+from reconciler.plan.releases.status import find_live_commit
 from reconciler.util.containment import map_contained
 
 DEFAULT_DEPLOY_LIMIT = 100
@@ -71,6 +74,27 @@ async def list_releases(ctx: RequestContext, call: ListReleases) -> ReleaseList:
         stale=responses.stale_read_response_field(ctx),
         releases=tuple(map(build_release_row, reversed(history.releases.values()))),
     )
+
+
+async def show_commit_progress(
+    ctx: RequestContext, call: ShowCommitProgress
+) -> CommitProgressResponse:
+    """Say whether a commit's versions run, or it has failed, or the live commit has passed it."""
+    state = await ctx.read_cluster_state()
+    source = require_source(state, call.name)
+    if not re.fullmatch(r"[0-9a-f]{4,64}", call.commit):
+        raise Unprocessable(
+            f"cannot look up the commit {call.commit!r}: expected 4 to 64 hexadecimal digits",
+            hint="use the output of: git rev-parse HEAD",
+        )
+    live = find_live_commit(state, source)
+    result, reason = find_commit_progress(state, source, call.commit)
+    response = CommitProgressResponse(index=state.index, result=result, live=live, reason=reason)
+    if result != "pending" or not live or live.startswith(call.commit):
+        return response
+    if await ctx.server_dependencies.sources.is_ancestor(source.name, call.commit, live):
+        return replace(response, result="superseded")
+    return response
 
 
 async def show_deploy(ctx: RequestContext, call: calls.ShowDeploy) -> DeployResponse:
@@ -140,6 +164,7 @@ def _deploy_response(ctx: RequestContext, state: State, deploy: Deploy) -> Deplo
 CALLS = bind(
     calls.ListDeploys.handled_by(list_deploys),
     ListReleases.handled_by(list_releases),
+    ShowCommitProgress.handled_by(show_commit_progress),
     calls.ShowDeploy.handled_by(show_deploy),
     calls.FollowDeploy.handled_by(follow_deploy),
     calls.CancelDeploy.handled_by(cancel_deploy),

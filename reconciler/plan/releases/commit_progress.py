@@ -1,0 +1,62 @@
+"""Say what has become of a commit that is not a source's live one, as far as the state shows."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Source
+from reconciler.plan.releases.history import Release, find_release_history, list_deploys_of_source
+from reconciler.plan.releases.rollback_targets import list_rolled_back_services
+
+
+class CommitProgress(NamedTuple):
+    """`running`: the live release has the commit's versions. `failed`: it was rejected or rolled
+    back, for `reason`. `pending`: it may still be deployed, or its result is unknown.
+    """
+
+    result: Literal["running", "failed", "pending"]
+    reason: str = ""
+
+
+def find_commit_progress(state: State, source: Source, commit: str) -> CommitProgress:
+    """Return the progress of a commit, whose id may be abbreviated."""
+    history = find_release_history(state, source.name)
+    releases = [item for item in history.commit_releases if item.commit.startswith(commit)]
+    good = [item for item in releases if item.state != "rolled_back"]
+    if good and history.live and _has_versions_of(history.live, good[-1]):
+        return CommitProgress("running")
+    if good and (names := list_rolled_back_services(history, good[-1])):
+        return CommitProgress("failed", f"its version of {', '.join(names)} was rolled back")
+    if good or source.applied.startswith(commit):
+        return CommitProgress("pending")
+    if source.head.startswith(commit):  # it may be retried, so the source's status decides
+        return CommitProgress("pending")
+    if releases:
+        return CommitProgress("failed", _describe_rollback(releases[-1].reason))
+    if not any(item.startswith(commit) for item in (*source.quarantined, *source.rejected)):
+        return CommitProgress("pending")
+    for deploy in reversed(list_deploys_of_source(state, source.name)):
+        if deploy.failure and deploy.origin.commit.startswith(commit):
+            return CommitProgress("failed", _describe_rollback(deploy.failure.reason))
+    return CommitProgress("failed", "it was rejected")
+
+
+def _describe_rollback(reason: str) -> str:
+    return f"it was rolled back: {reason}" if reason else "it was rolled back"
+
+
+def _has_versions_of(live: Release, earlier: Release) -> bool:
+    """Return True if a release runs all that an earlier one declared, at any scale."""
+    if deploy_number(live.id) < deploy_number(earlier.id):
+        return False
+    pins = {pin.name: pin for pin in live.secrets}
+    if any(pins.get(pin.name, pin) != pin for pin in earlier.secrets):
+        return False
+    running = live.workloads
+    return all(
+        name in running and running[name].is_same_at_any_scale(version.committed or version)
+        for name, version in earlier.workloads.items()
+        if not version.runs_only_in_deploys
+    )
