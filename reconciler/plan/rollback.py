@@ -39,9 +39,9 @@ from reconciler.plan.releases.migrations import list_migration_warnings
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
+from reconciler.plan.releases.watch_scope import list_changes_in_watch
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
-from reconciler.plan.releases.watch_scope import list_changes_in_watch
 
 _LASTING_EFFECT_RE = re.compile(r" is not (undone|rolled back|restored)\b")
 _RETURNING_SECRET_RE = re.compile(r"secret \S+ returns from version \d+ to version \d+")

@@ -22,8 +22,8 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
-from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.releases.watch_scope import list_changes_in_watch, list_watched_services
+from reconciler.plan.same_version import is_same_version_and_scale
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices

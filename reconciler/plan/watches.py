@@ -38,6 +38,11 @@ from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.rolled_back import find_rolled_back_build
 from reconciler.plan.releases.versions import get_version
+from reconciler.plan.releases.watch_scope import (
+    is_hotfix_change,
+    list_changes_in_watch,
+    takes_out_of_watch,
+)
 from reconciler.plan.resource_reservations import (
     compute_deploy_resource_claims,
     is_preview_workload,
@@ -50,11 +55,6 @@ from reconciler.plan.rollout_strategy import (
     WATCH_RESULT_FORMAT,
     old_allocs_kept_for_revert,
     plan_deploy_revert,
-)
-from reconciler.plan.releases.watch_scope import (
-    is_hotfix_change,
-    list_changes_in_watch,
-    takes_out_of_watch,
 )
 
 PARTIAL_WATCH_FORMAT = 14

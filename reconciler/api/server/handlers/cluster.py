@@ -36,9 +36,9 @@ from reconciler.api.types.rows import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
+from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
-from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.util.containment import list_contained, map_contained
 
 

@@ -30,12 +30,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, Deploy, DeployFailure
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
+from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.rollout_strategy import (
     WATCH_RESULT_FORMAT,
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
 )
-from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.watches import (
     find_conflict_with_watch,
     find_watch_end_ms,
