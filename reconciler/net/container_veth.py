@@ -24,7 +24,7 @@ _SUBNET_PREFIX_LENGTH = 24
 # From linux/rtnetlink.h, linux/if_link.h, linux/if_addr.h and linux/veth.h.
 _NEW_LINK, _DELETE_LINK, _GET_LINK, _SET_LINK, _NEW_ADDRESS, _NEW_ROUTE = 16, 17, 18, 19, 20, 24
 _LINK_ADDRESS, _LINK_NAME, _LINK_MTU, _LINK_MASTER = 1, 3, 4, 10
-_LINK_INFO, _LINK_FAMILY_SETTINGS, _LINK_NAMESPACE_FD = 18, 26, 28
+_LINK_INFO, _LINK_FAMILY_SETTINGS, _LINK_GROUP, _LINK_NAMESPACE_FD = 18, 26, 27, 28
 _INFO_KIND, _INFO_DATA, _VETH_PEER = 1, 2, 1
 _IPV6_ADDRESS_MODE, _IPV6_ADDRESS_MODE_NONE = 8, b"\x01"
 _ADDRESS_PEER, _ADDRESS_LOCAL = 1, 2
@@ -43,9 +43,9 @@ class _Link(msgspec.Struct, frozen=True):
     mtu: int
 
 
-def connect_container(layout: NodeNetworkLayout, alloc: str, address: str) -> None:
+def connect_container(layout: NodeNetworkLayout, alloc: str, address: str, group: int = 0) -> None:
     """Give an allocation's existing namespace a link to the bridge, `address` and a default
-    route.
+    route. If given, the link is in the interface `group` before it carries a packet.
     """
     path, node_end = layout.container_netns_path(alloc), layout.container_veth_name(alloc)
     with (
@@ -60,6 +60,9 @@ def connect_container(layout: NodeNetworkLayout, alloc: str, address: str) -> No
             _delete_link(node, node_end)
             _delete_link(container, CONTAINER_LINK)
             _create_veth(node, node_end, path, address, bridge.mtu)
+        if group:
+            attribute = pack_attribute(_LINK_GROUP, group)
+            send_request(node, _SET_LINK, 0, _select_link(node_end) + attribute)
         _disable_ipv6_address(node, node_end)
         _disable_ipv6_address(container, CONTAINER_LINK)
         _set_link_up(container, "lo")

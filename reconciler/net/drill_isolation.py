@@ -9,30 +9,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, run_network_command
+from reconciler.net import nftables
+from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout
 
 DNS_TIMEOUT_S = 30.0
 DNS_POLL_INTERVAL_S = 0.05
-_TABLE = "ip drill"
+_TABLE = f"ip {nftables.DRILL.current}"
 
 
-def build_drill_rules(layout: NodeNetworkLayout) -> tuple[str, ...]:
-    """Return the nftables commands that reject connections to the outside and to the machines.
+async def load_drill_rules(layout: NodeNetworkLayout) -> None:
+    """Reject connections to the outside and to the machines. Raises `NetworkSetupError` or OSError.
 
     Another node's machine is reached through a tunnel, not the uplink, so it has its own rule.
     """
     machines = f'iifname "{layout.bridge_name}" ip daddr {layout.addresses.machine_network}'
-    return (
+    lines = (
         f"add table {_TABLE}",
-        f"add chain {_TABLE} refuse",
-        f"add chain {_TABLE} leaving {{ type filter hook forward priority filter; }}",
-        f"flush table {_TABLE}",
-        f"add rule {_TABLE} refuse ct direction reply accept",
-        f"add rule {_TABLE} refuse meta l4proto tcp reject with tcp reset",
-        f"add rule {_TABLE} refuse reject",
-        f'add rule {_TABLE} leaving oifname "uplink" goto refuse',
-        f"add rule {_TABLE} leaving {machines} goto refuse",
+        f"add chain {_TABLE} mill_refuse",
+        f"add chain {_TABLE} mill_leaving {{ type filter hook forward priority filter; }}",
+        f"add rule {_TABLE} mill_refuse ct direction reply accept",
+        f"add rule {_TABLE} mill_refuse meta l4proto tcp reject with tcp reset",
+        f"add rule {_TABLE} mill_refuse reject",
+        f'add rule {_TABLE} mill_leaving oifname "uplink" goto mill_refuse',
+        f"add rule {_TABLE} mill_leaving {machines} goto mill_refuse",
     )
+    await nftables.replace_tables(layout.node_netns_path, nftables.DRILL, lines)
 
 
 async def isolate_for_drill(layout: NodeNetworkLayout, is_dns_isolated: Callable[[], bool]) -> None:
@@ -42,17 +43,10 @@ async def isolate_for_drill(layout: NodeNetworkLayout, is_dns_isolated: Callable
     one too early. Raises NetworkSetupError, and the container then does not start.
     """
     try:
-        await run_network_command(
-            "nsenter",
-            f"--net={layout.node_netns_path}",
-            "nft",
-            "-f",
-            "-",
-            lines=build_drill_rules(layout),
-        )
-    except NetworkSetupError as error:
+        await load_drill_rules(layout)
+    except (NetworkSetupError, OSError) as error:
         raise NetworkSetupError(
-            f"cannot isolate the drill's containers from the outside: {error.what}",
+            f"cannot isolate the drill's containers from the outside: {error}",
             hint="check that nftables is installed: apt-get install nftables",
         ) from error
     try:

@@ -24,8 +24,6 @@ _PROGRAMS = {"ip": "iptables", "ip6": "ip6tables"}
 _NFTABLES_GROUP = 1 << 7 - 1
 _NEW_TABLE, _DELETE_TABLE, _NEW_CHAIN, _DELETE_CHAIN, _NEW_RULE, _DELETE_RULE = 0, 2, 3, 5, 6, 8
 _RULE_CHANGES = (_NEW_TABLE, _DELETE_TABLE, _NEW_CHAIN, _DELETE_CHAIN, _NEW_RULE, _DELETE_RULE)
-_TABLE_NAME_ATTRIBUTE = 1
-_NFGENMSG_BYTES = 4
 
 
 class FirewallDump(NamedTuple):
@@ -85,12 +83,11 @@ def has_legacy_tables(family: str) -> bool:
 class FirewallChangeListener:
     """Receives the kernel's notifications of nftables changes, which include those of iptables-nft.
 
-    It ignores set elements, which programs such as fail2ban change all the time, and changes within
-    `own_table`. Legacy iptables has no notifications.
+    It ignores set elements, which programs such as fail2ban change all the time. Legacy iptables
+    has no notifications.
     """
 
-    def __init__(self, own_table: str) -> None:
-        self._own_table = own_table.encode() + b"\0"
+    def __init__(self) -> None:
         self._changed = asyncio.Event()
         self._socket = socket.socket(
             socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, netlink.NETLINK_NETFILTER
@@ -134,11 +131,5 @@ class FirewallChangeListener:
         except OSError:  # the buffer overflowed, so notifications were lost
             self._changed.set()
             return
-        for kind, payload in netlink.split_messages(data):
-            change = kind & 0xFF
-            if change == _DELETE_TABLE or (
-                change in _RULE_CHANGES
-                and netlink.find_attribute(payload[_NFGENMSG_BYTES:], _TABLE_NAME_ATTRIBUTE)
-                != self._own_table
-            ):
-                self._changed.set()
+        if any(kind & 0xFF in _RULE_CHANGES for kind, _ in netlink.split_messages(data)):
+            self._changed.set()

@@ -17,6 +17,7 @@ UDP from the peers.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import select
@@ -28,12 +29,13 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.net import ip_forwarding, netns, wireguard
+from reconciler.net import ip_forwarding, netns, nftables, wireguard
 from reconciler.net.netns import (
     DeviceMissingError,
     NetworkSetupError,
     NodeNetworkLayout,
     TunnelOverlay,
+    build_address_commands,
     delete_link,
     list_link_mtus,
     query_iproute2_json,
@@ -192,11 +194,11 @@ async def _ensure_uplink(layout: NodeNetworkLayout, mtu: int) -> None:
     )
     in_machine = (
         f"link set {layout.uplink_interface_name} mtu {mtu} addrgenmode none up",
-        f"addr replace {machine} peer {node}/32 dev {layout.uplink_interface_name}",
+        *build_address_commands(layout.uplink_interface_name, machine, node),
     )
     in_node = (
         f"link set uplink mtu {mtu} addrgenmode none up",
-        f"addr replace {node} peer {machine}/32 dev uplink",
+        *build_address_commands("uplink", node, machine),
         f"route replace default via {machine} dev uplink src {node}",
         # Without these, a packet to an unknown node would loop between machine and node.
         f"route replace unreachable {layout.addresses.container_network}",
@@ -261,51 +263,66 @@ async def load_host_nft_table(
     layout: NodeNetworkLayout, hosts: Collection[str] | None = None
 ) -> None:
     """Load the machine's nftables rules in one transaction. If given, `hosts` are the peers that
-    may send VXLAN packets.
+    may send VXLAN packets; otherwise the peers stay the same.
 
     Does nothing if the table is still as the same commands left it.
     """
-    add, table, uplink = (
-        "add rule ip",
-        layout.nftables_table_name,
-        f'"{layout.uplink_interface_name}"',
-    )
+    table = f"ip {layout.nftables_table_name}"
+    uplink = f'"{layout.uplink_interface_name}"'
+    listing = await _list_table(layout)
+    if hosts is None:
+        hosts = _read_peers(listing)
     local_sources = f"{{ {layout.subnet}, {layout.overlay_address} }}"
     cluster_networks = (
         f"{{ {layout.addresses.container_network}, {layout.addresses.service_network} }}"
     )
     lines = [
-        f"add table ip {table}",
-        f"add set ip {table} peers {{ type ipv4_addr; }}",
-        f"add chain ip {table} outward {{ type nat hook postrouting priority srcnat; }}",
-        f"add chain ip {table} inward {{ type filter hook forward priority filter; }}",
-        f"add chain ip {table} tunnel {{ type filter hook input priority filter; }}",
-        f"flush table ip {table}",
-        f"{add} {table} outward ip saddr {local_sources} ip daddr != {cluster_networks} oifname != "
-        f"{uplink} masquerade",
-        f"{add} {table} inward oifname {uplink} ct state != {{ established, related }} drop",
+        f"add table {table}",
+        f"delete table {table}",  # with the chains of other versions, and any change by hand
+        f"add table {table}",
+        f"add set {table} mill_peers {{ type ipv4_addr; }}",
+        f"add chain {table} mill_outward {{ type nat hook postrouting priority srcnat; }}",
+        f"add chain {table} mill_inward {{ type filter hook forward priority filter; }}",
+        f"add chain {table} mill_tunnel {{ type filter hook input priority filter; }}",
+        f"add rule {table} mill_outward ip saddr {local_sources} ip daddr != {cluster_networks} "
+        f"oifname != {uplink} masquerade",
+        f"add rule {table} mill_inward oifname {uplink} ct state != {{ established, related }} "
+        "drop",
         # The VXLAN id, after 8 bytes of UDP header and 4 of flags.
-        f"{add} {table} tunnel udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID} ip saddr != @peers drop",
+        f"add rule {table} mill_tunnel udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID} "
+        "ip saddr != @mill_peers drop",
     ]
     address = layout.overlay.address if isinstance(layout.overlay, TunnelOverlay) else ""
     guard = await ip_forwarding.build_forwarding_guard_rules(layout.uplink_interface_name, address)
-    lines += [f"{add} {table} inward {rule}" for rule in guard]
-    if hosts is not None:
-        lines.append(f"flush set ip {table} peers")
+    lines += [f"add rule {table} mill_inward {rule}" for rule in guard]
     if hosts:
-        lines.append(f"add element ip {table} peers {{ {', '.join(sorted(set(hosts)))} }}")
-    if _loaded_tables.get(layout.node_netns) != (lines, await _list_table(table)):
+        lines.append(f"add element {table} mill_peers {{ {', '.join(sorted(set(hosts)))} }}")
+    if _loaded_tables.get(layout.node_netns) != (lines, listing):
         await run_network_command("nft", "-f", "-", lines=tuple(lines))
-        if listing := await _list_table(table):
+        if listing := await _list_table(layout):
             _loaded_tables[layout.node_netns] = lines, listing
 
 
-async def _list_table(table: str) -> str:
-    """Return the contents of one of the machine's nftables tables, or "" if it is missing."""
+async def _list_table(layout: NodeNetworkLayout) -> str:
+    """Return the contents of the machine's nftables table as JSON, or "" if it is missing."""
     try:
-        return await run_network_command("nft", "list", "table", "ip", table)
+        return await run_network_command(
+            "nft", "--json", "list", "table", "ip", layout.nftables_table_name
+        )
     except NetworkSetupError:
         return ""
+
+
+def _read_peers(listing: str) -> list[str]:
+    """Return the peers in the listing of the machine's table, whichever version has loaded it."""
+    sets = [row["set"] for row in json.loads(listing or "{}").get("nftables", ()) if "set" in row]
+    return [
+        element
+        for nft_set in sets
+        if nft_set["name"] in ("mill_peers", "peers")
+        for element in nft_set.get("elem", ())
+        if isinstance(element, str)  # an element with a comment was added by hand
+    ]
 
 
 # -- routes to the other nodes ---------------------------------------------------------------------
@@ -410,9 +427,16 @@ class SlirpUplink:
 
     async def ensure_running(self) -> int:
         """Give the node's containers access to the host's networks, and return the pid of
-        slirp4netns. Raises `NetworkSetupError`.
+        slirp4netns. Raises `NetworkSetupError` or OSError.
         """
         layout = self._layout
+        table = f"ip {nftables.OUTSIDE.current}"
+        rules = (
+            f"add table {table}",
+            f"add chain {table} mill_leaving {{ type nat hook postrouting priority srcnat; }}",
+            f'add rule {table} mill_leaving oifname "uplink" masquerade',
+        )
+        await nftables.replace_tables(layout.node_netns_path, nftables.OUTSIDE, rules)
         pids = _find_slirp_pids(layout)
         if pids and "uplink" in await list_link_mtus(layout.node_netns):
             return pids[0]
@@ -425,19 +449,6 @@ class SlirpUplink:
             # Unassigned cluster addresses must not leak to an external network that uses them.
             f"route replace unreachable {layout.addresses.container_network}",
             f"route replace default via {SLIRP_GATEWAY} dev uplink",
-        )
-        await run_network_command(
-            "nsenter",
-            f"--net={layout.node_netns_path}",
-            "nft",
-            "-f",
-            "-",
-            lines=(
-                "add table ip outside",
-                "add chain ip outside leaving { type nat hook postrouting priority srcnat; }",
-                "flush table ip outside",
-                'add rule ip outside leaving oifname "uplink" masquerade',
-            ),
         )
         if not (pids := _find_slirp_pids(layout)):
             raise NetworkSetupError(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from reconciler.net.netns import NodeNetworkLayout, read_sysctl, run_network_command, write_sysctl
+from reconciler.net import nftables
+from reconciler.net.netns import NodeNetworkLayout, run_network_command, write_sysctl
 
 UNACKNOWLEDGED_TIMEOUT_S = 86_400
 """Conntrack missed most packets of a cached connection, so its data may seem unacknowledged for
@@ -20,18 +21,19 @@ async def remove_nat_cache(layout: NodeNetworkLayout) -> None:
 
     Raises `NetworkSetupError` or OSError.
     """
-    # Only the cache enabled this option. It must stay enabled until the next boot, because
-    # conntrack cannot check the sequence number of a reset on a connection that was cached.
-    name = layout.node_netns
-    if not await asyncio.to_thread(read_sysctl, name, f"{_CONNTRACK}ignore_invalid_rst"):
+    tables = await nftables.list_tables(layout.node_netns_path)
+    deletions = tuple(
+        f"delete table {family} handle {handle}"
+        for family, name, handle in tables
+        if name == "nat_cache"
+    )
+    if not deletions:
         return
     for state in ("unacknowledged", "max_retrans"):  # the tables have held these timeouts
         setting = f"{_CONNTRACK}timeout_{state}"
-        await asyncio.to_thread(write_sysctl, name, setting, UNACKNOWLEDGED_TIMEOUT_S)
+        await asyncio.to_thread(write_sysctl, layout.node_netns, setting, UNACKNOWLEDGED_TIMEOUT_S)
     in_node = "nsenter", f"--net={layout.node_netns_path}"
     qdisc = "dev", layout.bridge_name
     if "clsact" in await run_network_command(*in_node, "tc", "qdisc", "show", *qdisc):
         await run_network_command(*in_node, "tc", "qdisc", "del", *qdisc, "clsact")
-    tables = await run_network_command(*in_node, "nft", "list", "tables")
-    if deletions := tuple(f"delete {row}" for row in tables.splitlines() if "nat_cache" in row):
-        await run_network_command(*in_node, "nft", "-f", "-", lines=deletions)
+    await nftables.run_nft_transaction(layout.node_netns_path, deletions)

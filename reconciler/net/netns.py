@@ -259,10 +259,27 @@ class DeviceMissingError(NetworkSetupError):
 async def run_ip_commands(name: str | None, *lines: str) -> None:
     """Run `ip` commands as one batch, in the namespace `name` or, for None, the current one.
 
-    Adding a link that already exists is not an error. Raises `DeviceMissingError` or
-    `NetworkSetupError`.
+    Adding a link or a rule, or appending a route, is not an error if it exists. Raises
+    `DeviceMissingError` or `NetworkSetupError`.
     """
     await run_iproute2_batch("ip", name, *_strip_unsupported_options(lines))
+
+
+def build_address_commands(link: str, address: str, network: str) -> tuple[str, ...]:
+    """Return the `ip` commands that give a link an address, and a route to `network`: the address's
+    subnet, or the address at the link's other end.
+
+    The kernel adds an address's routes only if the address is new, so a repair must name them.
+    """
+    if "/" in network:
+        assignment = f"{address}/{network.partition('/')[2]}"
+    else:
+        assignment = f"{address} peer {network}/32"
+    return (
+        f"addr replace {assignment} dev {link}",
+        f"route append local {address} dev {link} proto kernel src {address}",
+        f"route replace {network} dev {link} proto kernel src {address}",
+    )
 
 
 def _strip_unsupported_options(lines: tuple[str, ...]) -> tuple[str, ...]:
@@ -358,7 +375,7 @@ def _namespace_args(name: str | None) -> tuple[str, ...]:
 
 
 def _raise_batch_errors(stderr: str, command: tuple[str, ...], lines: tuple[str, ...]) -> None:
-    """Raise the first error in a command's stderr, ignoring links that already exist.
+    """Raise the first error in a command's stderr, ignoring additions that already exist.
 
     `ip -force -batch` reports each failure as reason lines followed by `Command failed -:N`.
     """
@@ -370,9 +387,8 @@ def _raise_batch_errors(stderr: str, command: tuple[str, ...], lines: tuple[str,
             reasons.append(stderr_line)
             continue
         line = lines[int(failure_match[1]) - 1]
-        if not (
-            line.startswith("link add ") and any("File exists" in reason for reason in reasons)
-        ):
+        is_addition = line.startswith(("link add ", "rule add ", "route append "))
+        if not (is_addition and any("File exists" in reason for reason in reasons)):
             reason = "; ".join(reasons) or stderr_line
             error_type = DeviceMissingError if "Cannot find device" in reason else NetworkSetupError
             raise error_type(f"{command[0]} {line!r}: {reason}", at=at)

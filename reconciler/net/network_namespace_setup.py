@@ -22,8 +22,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import assert_never
 
-from reconciler.net import container_veth, host_uplink_and_routes, netns, network_policy, wireguard
+from reconciler.net import (
+    container_veth,
+    host_uplink_and_routes,
+    netns,
+    network_policy,
+    nftables,
+    wireguard,
+)
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
+from reconciler.net.drill_isolation import load_drill_rules
 from reconciler.net.firewall_rules import remove_firewall_rules
 from reconciler.net.netns import (
     DevClusterHubOverlay,
@@ -31,14 +39,16 @@ from reconciler.net.netns import (
     NetworkSetupError,
     NodeNetworkLayout,
     TunnelOverlay,
+    build_address_commands,
     check_node_number,
     delete_link,
     list_link_mtus,
     mac_from_ipv4,
     run_ip_commands,
 )
-from reconciler.net.network_inventory import list_detached_container_links
+from reconciler.net.network_inventory import list_container_links
 from reconciler.net.port_reuse import enable_port_reuse
+from reconciler.net.preview_isolation import load_preview_rules
 
 
 async def ensure_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
@@ -62,22 +72,30 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
     await asyncio.to_thread(_create_node_namespace, layout)
     await run_ip_commands(
         layout.node_netns,
+        "rule add priority 0 lookup local protocol kernel",
+        "rule add priority 32766 lookup main protocol kernel",
         "link set lo up",
+        "addr replace 127.0.0.1/8 dev lo",
+        "route replace local 127.0.0.1 dev lo proto kernel src 127.0.0.1",
+        "route replace local 127.0.0.0/8 dev lo proto kernel src 127.0.0.1",
         f"link add {layout.bridge_name} address {mac_from_ipv4(layout.gateway)} type bridge",
         f"link set {layout.bridge_name} addrgenmode none up",
-        f"addr replace {layout.gateway}/24 dev {layout.bridge_name}",
+        *build_address_commands(layout.bridge_name, layout.gateway, layout.subnet),
         # As the second address of its subnet, only a socket that binds it has it as its source.
         f"addr replace {layout.probe_address}/24 dev {layout.bridge_name}",
+        f"route replace local {layout.probe_address} dev {layout.bridge_name} proto kernel "
+        f"src {layout.gateway}",
         f"route replace local {layout.addresses.service_network} dev lo",
         f"route replace local {NAME_SERVER_ADDRESS} dev lo",
     )
-    detached = await asyncio.to_thread(list_detached_container_links, layout)
+    links = await asyncio.to_thread(list_container_links, layout)
     with contextlib.suppress(DeviceMissingError):  # a container has just been removed
         await run_ip_commands(
             layout.node_netns,
             *(
                 f"link set {link} addrgenmode none master {layout.bridge_name} up"
-                for link in detached
+                for link, is_attached in links.items()
+                if not is_attached
             ),
         )
     await _update_running_containers(layout)
@@ -275,7 +293,14 @@ async def _update_running_containers(layout: NodeNetworkLayout) -> None:
 
     if allocs:
         await asyncio.to_thread(tune_namespaces)
-        await network_policy.admit_probes_to_loaded_policy(layout)
+    with contextlib.suppress(OSError):  # `mill dev` also runs on a kernel without nftables
+        tables = {table.name for table in await nftables.list_tables(layout.node_netns_path)}
+        if nftables.NETWORKS.former in tables:
+            await network_policy.admit_probes_to_loaded_policy(layout)
+        if nftables.PREVIEWS.former in tables:
+            await load_preview_rules(layout)
+        if nftables.DRILL.former in tables:
+            await load_drill_rules(layout)
 
 
 async def _ensure_veth(
@@ -300,7 +325,12 @@ async def _ensure_hub_link(layout: NodeNetworkLayout) -> None:
         f"link add eth0 address {mac_from_ipv4(layout.overlay_address)} "
         f"type veth peer name {layout.hub_veth_name} netns {layout.hub_netns}",
         layout.hub_veth_name,
-        ("link set eth0 addrgenmode none up", f"addr replace {layout.overlay_address}/24 dev eth0"),
+        (
+            "link set eth0 addrgenmode none up",
+            *build_address_commands(
+                "eth0", layout.overlay_address, layout.addresses.overlay_network
+            ),
+        ),
     )
     await run_ip_commands(
         layout.hub_netns,

@@ -15,15 +15,11 @@ import ipaddress
 import socket
 from collections.abc import Collection, Mapping
 
-from reconciler.net.netns import (
-    NetworkSetupError,
-    NodeNetworkLayout,
-    mac_from_ipv4,
-    run_network_command,
-)
+from reconciler.net import nftables
+from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, mac_from_ipv4
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
-NETWORK_POLICY_TABLE = "networks"
+NETWORK_POLICY_TABLE = nftables.NETWORKS.current
 
 
 async def ensure_network_policy(
@@ -35,7 +31,8 @@ async def ensure_network_policy(
     others.
 
     `networks` maps each network's name to its members' addresses. If the previous call `applied`
-    the same networks, only the members that differ are sent. Raises `NetworkSetupError`.
+    the same networks, only the members that differ are sent. Raises `NetworkSetupError` or
+    OSError.
     """
     if applied and list(applied) == list(networks):
         changed = {name for name in networks if networks[name] != applied[name]}
@@ -49,10 +46,8 @@ async def ensure_network_policy(
                 families=("bridge", "ip"),
             )
             return
-    await run_network_command(
-        *("nsenter", f"--net={layout.node_netns_path}", "nft", "-f", "-"),
-        lines=tuple(build_network_policy_rules(layout, networks)),
-    )
+    rules = build_network_policy_rules(layout, networks)
+    await nftables.replace_tables(layout.node_netns_path, nftables.NETWORKS, rules)
 
 
 def _encode_members(
@@ -62,12 +57,12 @@ def _encode_members(
     kernel's encoding.
     """
     sets: dict[str, SetElements] = {
-        f"n{number}": dict.fromkeys(map(socket.inet_aton, members))
+        f"mill_n{number}": dict.fromkeys(map(socket.inet_aton, members))
         for number, (name, members) in enumerate(networks.items())
         if name in names
     }
     chains = {address: name for name, members in sets.items() for address in members}
-    return {**sets, "senders": chains, "private": dict.fromkeys(chains)}
+    return {**sets, "mill_senders": chains, "mill_private": dict.fromkeys(chains)}
 
 
 async def admit_probes_to_loaded_policy(layout: NodeNetworkLayout) -> None:
@@ -75,16 +70,13 @@ async def admit_probes_to_loaded_policy(layout: NodeNetworkLayout) -> None:
 
     Those rules are replaced only once the node has the cluster's state, and probes start earlier.
     """
-    rule = f"{NETWORK_POLICY_TABLE} between {_build_probe_reply_rule(layout)}"
-    with contextlib.suppress(NetworkSetupError):  # without private networks, there is no table
-        await run_network_command(
-            "nsenter",
-            f"--net={layout.node_netns_path}",
-            "nft",
-            "-f",
-            "-",
-            lines=(f"insert rule bridge {rule}", f"insert rule ip {rule}"),
-        )
+    rules = tuple(
+        f"insert rule {family} {name} between {_build_probe_reply_rule(layout)}"
+        for family, name, _ in await nftables.list_tables(layout.node_netns_path)
+        if name == nftables.NETWORKS.former
+    )
+    with contextlib.suppress(NetworkSetupError):  # the table has just been replaced
+        await nftables.run_nft_transaction(layout.node_netns_path, rules)
 
 
 def _build_probe_reply_rule(layout: NodeNetworkLayout) -> str:
@@ -96,17 +88,8 @@ def _build_probe_reply_rule(layout: NodeNetworkLayout) -> str:
 def build_network_policy_rules(
     layout: NodeNetworkLayout, networks: Mapping[str, tuple[str, ...]]
 ) -> list[str]:
-    """Return the nftables commands that isolate `networks`. They form one transaction, so the old
-    rules apply until the new ones do.
-    """
-    lines = [
-        line
-        for family in ("bridge", "ip")
-        for line in (
-            f"add table {family} {NETWORK_POLICY_TABLE}",
-            f"delete table {family} {NETWORK_POLICY_TABLE}",
-        )
-    ]
+    """Return the nftables commands that create the tables which isolate `networks`."""
+    lines: list[str] = []
     if not networks:
         return lines
     cluster_networks = (
@@ -117,7 +100,7 @@ def build_network_policy_rules(
         f"{{ {layout.gateway}, {layout.addresses.overlay_network}, "
         f"{layout.addresses.machine_network} }}"
     )
-    crossing = f"ip daddr {cluster_networks} ip daddr != {nodes} jump between"
+    crossing = f"ip daddr {cluster_networks} ip daddr != {nodes} jump mill_between"
     pass_to_ip_layer = (
         f"ether daddr set {mac_from_ipv4(layout.gateway)} meta pkttype set host accept"
     )
@@ -130,13 +113,17 @@ def build_network_policy_rules(
         ),
     ):
         table = f"{family} {NETWORK_POLICY_TABLE}"
-        lines += [f"add table {table}", f"add chain {table} refuse", f"add chain {table} between"]
-        lines += [f"add rule {table} refuse {rule}" for rule in reject_rules]
+        lines += [
+            f"add table {table}",
+            f"add chain {table} mill_refuse",
+            f"add chain {table} mill_between",
+        ]
+        lines += [f"add rule {table} mill_refuse {rule}" for rule in reject_rules]
         lines += _build_membership_rules(layout, table, networks)
         for hook, rule in hooks.items():
             lines += [
-                f"add chain {table} {hook} {{ type filter hook {hook} priority filter; }}",
-                f"add rule {table} {hook} {rule}",
+                f"add chain {table} mill_{hook} {{ type filter hook {hook} priority filter; }}",
+                f"add rule {table} mill_{hook} {rule}",
             ]
     return [*lines, *_build_service_address_rules(layout, len(networks))]
 
@@ -144,33 +131,33 @@ def build_network_policy_rules(
 def _build_membership_rules(
     layout: NodeNetworkLayout, table: str, networks: Mapping[str, tuple[str, ...]]
 ) -> list[str]:
-    """Return the rules of the chain `between`, which every packet between containers passes.
+    """Return the rules of the chain `mill_between`, which every packet between containers passes.
 
     Each network has a set and a chain of the same name. A map selects the sender's chain, so the
     cost of a packet does not depend on the number of networks.
     """
     lines = [
-        f"add map {table} senders {{ type ipv4_addr : verdict; }}",
-        f"add set {table} private {{ type ipv4_addr; }}",
-        f"add rule {table} between {_build_probe_reply_rule(layout)}",
-        f"add rule {table} between ip saddr vmap @senders",
-        f"add rule {table} between ip daddr @private goto refuse",
+        f"add map {table} mill_senders {{ type ipv4_addr : verdict; }}",
+        f"add set {table} mill_private {{ type ipv4_addr; }}",
+        f"add rule {table} mill_between {_build_probe_reply_rule(layout)}",
+        f"add rule {table} mill_between ip saddr vmap @mill_senders",
+        f"add rule {table} mill_between ip daddr @mill_private goto mill_refuse",
     ]
     chains: dict[str, str] = {}
     for number, members in enumerate(networks.values()):
-        name = f"n{number}"
+        name = f"mill_n{number}"
         chains |= dict.fromkeys(members, name)
         lines += [
             f"add set {table} {name} {{ type ipv4_addr; elements = {{ {', '.join(members)} }}; }}",
             f"add chain {table} {name}",
             f"add rule {table} {name} ip daddr @{name} accept",
-            f"add rule {table} {name} goto refuse",
+            f"add rule {table} {name} goto mill_refuse",
         ]
     senders = ", ".join(f"{address} : goto {name}" for address, name in chains.items())
     return [
         *lines,
-        f"add element {table} senders {{ {senders} }}",
-        f"add element {table} private {{ {', '.join(chains)} }}",
+        f"add element {table} mill_senders {{ {senders} }}",
+        f"add element {table} mill_private {{ {', '.join(chains)} }}",
     ]
 
 
@@ -181,14 +168,15 @@ def _build_service_address_rules(layout: NodeNetworkLayout, network_count: int) 
     The check of the container's address is not enough: these rules may not list a new container
     yet, and its own node cannot tell the client from Envoy.
     """
-    chain, called = f"ip {NETWORK_POLICY_TABLE} translated", "ct original ip daddr"
+    chain = f"ip {NETWORK_POLICY_TABLE} mill_translated"
+    called = "ct original ip daddr"
     rules = ["ct state != new accept", f'iifname != "{layout.bridge_name}" accept']
     rules.append(f"{called} != {layout.addresses.service_network} accept")
     for number in range(network_count):
         rules += [
-            f"ip saddr @n{number} {called} @n{number} accept",
-            f"ip saddr @n{number} goto refuse",
-            f"{called} @n{number} goto refuse",
+            f"ip saddr @mill_n{number} {called} @mill_n{number} accept",
+            f"ip saddr @mill_n{number} goto mill_refuse",
+            f"{called} @mill_n{number} goto mill_refuse",
         ]
     return [
         f"add chain {chain} {{ type filter hook forward priority filter; }}",

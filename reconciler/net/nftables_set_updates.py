@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from reconciler.net import netlink
 from reconciler.net.netlink import pack_attribute, pack_message, pack_nested
+from reconciler.net.nftables import record_own_transaction
 
 SetElements: TypeAlias = Mapping[bytes, bytes | str | None]
 """The elements of a set or map by key, in the kernel's encoding. A value is data, the name of a
@@ -73,7 +74,10 @@ def _send_transaction(netns_path: str, requests: Sequence[tuple[int, int, bytes]
         *(pack_message(kind, flags | netlink.ACK, body) for kind, flags, body in requests),
         pack_message(_BATCH_END, 0, _BATCH_HEADER),
     )
-    with netlink.open_netlink_socket(netns_path, netlink.NETLINK_NETFILTER) as kernel:
+    with (
+        record_own_transaction(netns_path),
+        netlink.open_netlink_socket(netns_path, netlink.NETLINK_NETFILTER) as kernel,
+    ):
         kernel.send(b"".join(batch))
         for _ in requests:  # a failed commit is reported before the acknowledgements
             list(netlink.read_response(kernel))

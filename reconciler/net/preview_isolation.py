@@ -6,13 +6,9 @@ arrive, because a container can choose its source address.
 
 from __future__ import annotations
 
+from reconciler.net import nftables
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
-from reconciler.net.netns import (
-    NetworkSetupError,
-    NodeNetworkLayout,
-    run_ip_commands,
-    run_network_command,
-)
+from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, run_ip_commands
 
 PREVIEW_LINK_GROUP = 77
 PREVIEW_PACKET_MARK = 0x70000000
@@ -31,28 +27,30 @@ _RULES_BY_CHAIN = {
 }
 
 
+async def load_preview_rules(layout: NodeNetworkLayout) -> None:
+    """Load the rules for all previews' links. Raises `NetworkSetupError` or OSError."""
+    lines = []
+    for (family, hook), rules in _RULES_BY_CHAIN.items():
+        table = f"{family} {nftables.PREVIEWS.current}"
+        lines += [
+            f"add table {table}",
+            f"add chain {table} mill_{hook} {{ type filter hook {hook} priority filter; }}",
+            *(f"add rule {table} mill_{hook} {rule}" for rule in rules),
+        ]
+    await nftables.replace_tables(layout.node_netns_path, nftables.PREVIEWS, lines)
+
+
 async def isolate_preview_container(layout: NodeNetworkLayout, alloc: str) -> None:
     """Load the rules, and apply them to a container's link.
 
     This runs before each start, so it needs no cluster state after a reboot. Raises
     NetworkSetupError, and the container then does not start.
     """
-    lines = []
-    for (family, hook), rules in _RULES_BY_CHAIN.items():
-        chain = f"{family} previews {hook}"
-        lines += [
-            f"add table {family} previews",
-            f"add chain {chain} {{ type filter hook {hook} priority filter; }}",
-            f"flush chain {chain}",
-            *(f"add rule {chain} {rule}" for rule in rules),
-        ]
     try:
-        await run_network_command(
-            "nsenter", f"--net={layout.node_netns_path}", "nft", "-f", "-", lines=tuple(lines)
-        )
-    except NetworkSetupError as error:
+        await load_preview_rules(layout)
+    except (NetworkSetupError, OSError) as error:
         raise NetworkSetupError(
-            f"cannot keep the preview's container {alloc} from link-local addresses: {error.what}",
+            f"cannot keep the preview's container {alloc} from link-local addresses: {error}",
             hint="check that nftables is installed: apt-get install nftables",
         ) from error
     link = layout.container_veth_name(alloc)

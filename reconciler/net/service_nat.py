@@ -21,15 +21,15 @@ from operator import itemgetter
 
 import msgspec
 
+from reconciler.net import nftables
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.nat_cache_removal import remove_nat_cache
-from reconciler.net.netns import NodeNetworkLayout, read_sysctl, run_network_command, write_sysctl
+from reconciler.net.netns import NodeNetworkLayout, read_sysctl, write_sysctl
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
-_TABLE_NAME = "services"
-NAT_TABLE = f"ip {_TABLE_NAME}"
+NAT_TABLE = f"ip {nftables.SERVICES.current}"
 PRELOADED_REPLICA_COUNTS = range(1, 9)
 """The replica counts whose chains always exist, so that most changes affect only elements."""
 _PROTOCOL_NUMBERS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
@@ -115,14 +115,14 @@ async def ensure_service_nat(
 
     If the rules that are `loaded` are known, only the differences are sent. If the kernel rejects
     them, for example because a chain is missing, the whole table is loaded. Open connections keep
-    their allocation. Raises `NetworkSetupError`.
+    their allocation. Raises `NetworkSetupError` or OSError.
     """
     if loaded is not None:
         with contextlib.suppress(OSError):
             await asyncio.to_thread(
                 update_set_elements,
                 layout.node_netns_path,
-                _TABLE_NAME,
+                nftables.SERVICES.current,
                 _encode_elements(loaded.without(nat)),
                 _encode_elements(nat.without(loaded)),
             )
@@ -130,14 +130,8 @@ async def ensure_service_nat(
     limit = await asyncio.to_thread(
         read_sysctl, layout.node_netns, "net/netfilter/nf_conntrack_max"
     )
-    await run_network_command(
-        "nsenter",
-        f"--net={layout.node_netns_path}",
-        "nft",
-        "-f",
-        "-",
-        lines=tuple(build_service_nat_rules(layout, nat, limit or SMALL_CONNTRACK_TABLE)),
-    )
+    rules = build_service_nat_rules(layout, nat, limit or SMALL_CONNTRACK_TABLE)
+    await nftables.replace_tables(layout.node_netns_path, nftables.SERVICES, rules)
     await asyncio.to_thread(_write_sysctls, layout)
     await remove_nat_cache(layout)
 
@@ -181,12 +175,11 @@ async def delete_stale_udp_flows(layout: NodeNetworkLayout, nat: ServiceNat) -> 
 def build_service_nat_rules(
     layout: NodeNetworkLayout, nat: ServiceNat, conntrack_limit: int = SMALL_CONNTRACK_TABLE
 ) -> list[str]:
-    """Return the nftables commands that replace the DNAT table from service IPs to containers.
+    """Return the nftables commands that create the DNAT table from service IPs to containers.
 
     Services are map elements, and share one chain per replica count. So neither the time to load
     the table nor the time per connection grows much with their number.
     """
-    lines = [f"add table {NAT_TABLE}", f"delete table {NAT_TABLE}"]
     node_addresses = ", ".join(
         (layout.gateway, layout.probe_address, layout.overlay_address, NAME_SERVER_ADDRESS)
     )
@@ -196,7 +189,7 @@ def build_service_nat_rules(
     chains = {
         # Envoy's connections are not tracked: a busy node would fill the conntrack table. TCP to a
         # service's address is looked up, because it may belong to a connection that bypasses Envoy.
-        "untracked_in": (
+        "mill_untracked_in": (
             "type filter hook prerouting priority raw",
             # Connections from other nodes are translated only there.
             f"ip saddr {nodes} ip protocol tcp notrack accept",
@@ -207,33 +200,33 @@ def build_service_nat_rules(
             "icmp type destination-unreachable icmp code frag-needed accept",
             f"ip daddr {{ {node_addresses} }} notrack",
             "ip protocol tcp accept",
-            "ip daddr . meta l4proto . th dport @proxied notrack",
+            "ip daddr . meta l4proto . th dport @mill_proxied notrack",
             # A tracked flow would stay untranslated after its service gets a backend. Replies to
             # hairpin flows are addressed to the first service address, and must stay tracked.
             f"meta l4proto udp ip daddr {layout.addresses.service_network} "
-            f"ip daddr != {layout.addresses.service_address(0)} ip daddr != @served notrack",
+            f"ip daddr != {layout.addresses.service_address(0)} ip daddr != @mill_served notrack",
         ),
-        "untracked_out": (
+        "mill_untracked_out": (
             "type filter hook output priority raw",
             f"ip saddr {{ {node_addresses}, {layout.addresses.service_network} }} notrack",
         ),
-        "translate": (
+        "mill_translate": (
             "type nat hook prerouting priority dstnat",
-            f"{is_syn} ip daddr . tcp dport @bypassed limit rate {rate}/second burst {rate} "
-            f"packets ct mark set {BYPASS_MARK} ip daddr vmap @replicas",
-            "ip daddr . meta l4proto . th dport @proxied accept",
+            f"{is_syn} ip daddr . tcp dport @mill_bypassed limit rate {rate}/second "
+            f"burst {rate} packets ct mark set {BYPASS_MARK} ip daddr vmap @mill_replicas",
+            "ip daddr . meta l4proto . th dport @mill_proxied accept",
             # Only on SYN, so that connections to a listener that Envoy is draining stay with it.
-            f"{is_syn} ip daddr vmap @replicas",
-            "meta l4proto udp ip daddr vmap @replicas",
+            f"{is_syn} ip daddr vmap @mill_replicas",
+            "meta l4proto udp ip daddr vmap @mill_replicas",
         ),
         # Envoy keeps its listener for the open connections, and would accept before it finds that
         # the service has no replica.
-        "refuse": (
+        "mill_refuse": (
             "type filter hook input priority filter",
             f"ip daddr {layout.addresses.service_network} {is_syn} "
-            "ip daddr . meta l4proto . th dport != @proxied reject with tcp reset",
+            "ip daddr . meta l4proto . th dport != @mill_proxied reject with tcp reset",
         ),
-        "hairpin": (
+        "mill_hairpin": (
             "type nat hook postrouting priority srcnat",
             f"ct mark {BYPASS_MARK} meta l4proto tcp ip daddr {layout.subnet} "
             f"snat to {layout.gateway}:{BYPASS_SOURCE_PORTS}",
@@ -245,19 +238,19 @@ def build_service_nat_rules(
             f"snat to {layout.addresses.service_address(0)}",
         ),
     }
-    lines += [
+    lines = [
         f"add table {NAT_TABLE}",
-        f"add set {NAT_TABLE} proxied {{ type ipv4_addr . inet_proto . inet_service; }}",
-        f"add set {NAT_TABLE} bypassed {{ type ipv4_addr . inet_service; }}",
-        f"add set {NAT_TABLE} served {{ type ipv4_addr; }}",
-        f"add map {NAT_TABLE} replicas {{ type ipv4_addr : verdict; }}",
-        f"add map {NAT_TABLE} backends {{ type ipv4_addr . mark : ipv4_addr; }}",
+        f"add set {NAT_TABLE} mill_proxied {{ type ipv4_addr . inet_proto . inet_service; }}",
+        f"add set {NAT_TABLE} mill_bypassed {{ type ipv4_addr . inet_service; }}",
+        f"add set {NAT_TABLE} mill_served {{ type ipv4_addr; }}",
+        f"add map {NAT_TABLE} mill_replicas {{ type ipv4_addr : verdict; }}",
+        f"add map {NAT_TABLE} mill_backends {{ type ipv4_addr . mark : ipv4_addr; }}",
     ]
     for count in sorted({*PRELOADED_REPLICA_COUNTS, *map(len, nat.backends.values())}):
         lines += [
-            f"add chain {NAT_TABLE} choose_{count}",
-            f"add rule {NAT_TABLE} choose_{count} meta mark set numgen random mod {count} "
-            "dnat to ip daddr . meta mark map @backends",
+            f"add chain {NAT_TABLE} mill_choose_{count}",
+            f"add rule {NAT_TABLE} mill_choose_{count} meta mark set numgen random mod {count} "
+            "dnat to ip daddr . meta mark map @mill_backends",
         ]
     for name, (hook, *rules) in chains.items():
         lines.append(f"add chain {NAT_TABLE} {name} {{ {hook}; }}")
@@ -265,12 +258,16 @@ def build_service_nat_rules(
     backends = nat.backends.items()
     return [
         *lines,
-        *_add_elements("proxied", (" . ".join(map(str, entry)) for entry in sorted(nat.proxied))),
-        *_add_elements("bypassed", (f"{vip} . {port}" for vip, port in sorted(nat.bypassed))),
-        *_add_elements("served", nat.backends),
-        *_add_elements("replicas", (f"{vip} : goto choose_{len(ips)}" for vip, ips in backends)),
         *_add_elements(
-            "backends",
+            "mill_proxied", (" . ".join(map(str, entry)) for entry in sorted(nat.proxied))
+        ),
+        *_add_elements("mill_bypassed", (f"{vip} . {port}" for vip, port in sorted(nat.bypassed))),
+        *_add_elements("mill_served", nat.backends),
+        *_add_elements(
+            "mill_replicas", (f"{vip} : goto mill_choose_{len(ips)}" for vip, ips in backends)
+        ),
+        *_add_elements(
+            "mill_backends",
             (f"{vip} . {index} : {ip}" for vip, ips in backends for index, ip in enumerate(ips)),
         ),
     ]
@@ -283,14 +280,18 @@ def _encode_elements(nat: ServiceNat) -> dict[str, SetElements]:
     """
     pack_ip = socket.inet_aton
     return {
-        "proxied": {
+        "mill_proxied": {
             pack_ip(vip) + struct.pack("!B3xH2x", _PROTOCOL_NUMBERS[protocol], port): None
             for vip, protocol, port in nat.proxied
         },
-        "bypassed": {pack_ip(vip) + struct.pack("!H2x", port): None for vip, port in nat.bypassed},
-        "served": dict.fromkeys(map(pack_ip, nat.backends)),
-        "replicas": {pack_ip(vip): f"choose_{len(ips)}" for vip, ips in nat.backends.items()},
-        "backends": {
+        "mill_bypassed": {
+            pack_ip(vip) + struct.pack("!H2x", port): None for vip, port in nat.bypassed
+        },
+        "mill_served": dict.fromkeys(map(pack_ip, nat.backends)),
+        "mill_replicas": {
+            pack_ip(vip): f"mill_choose_{len(ips)}" for vip, ips in nat.backends.items()
+        },
+        "mill_backends": {
             pack_ip(vip) + struct.pack("=I", index): pack_ip(ip)
             for vip, ips in nat.backends.items()
             for index, ip in enumerate(ips)

@@ -23,6 +23,7 @@ import msgspec
 from reconciler.net.netns import (
     NetworkSetupError,
     NodeNetworkLayout,
+    build_address_commands,
     delete_link,
     is_namespace,
     list_link_mtus,
@@ -451,10 +452,11 @@ async def _ensure_vxlan_device(layout: NodeNetworkLayout, address: str) -> None:
         existing = None
     if existing is None:
         await _create_vxlan_device(layout, temporary_name, address)
+    overlay_network = layout.addresses.overlay_network
     await run_ip_commands(
         layout.node_netns,
         f"link set {VXLAN_INTERFACE} addrgenmode none up",
-        f"addr replace {layout.overlay_address}/24 dev {VXLAN_INTERFACE}",
+        *build_address_commands(VXLAN_INTERFACE, layout.overlay_address, overlay_network),
     )
 
 

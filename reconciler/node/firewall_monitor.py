@@ -33,7 +33,7 @@ class FirewallMonitor:
     """Restores mill's rules whenever the machine's firewall changes.
 
     `faults` holds the traffic that is still dropped, and `on_change` is called if it changes.
-    `on_table_lost` is called if mill's own table is gone, as after `nft flush ruleset`. While
+    `restore_own_table` is called after every change, which may be `nft flush ruleset`. While
     nothing changes, the monitor runs no program, unless the machine uses legacy iptables.
     """
 
@@ -42,21 +42,21 @@ class FirewallMonitor:
         layout: NodeNetworkLayout,
         data_dir: Path,
         on_change: Callable[[], None],
-        on_table_lost: Callable[[], None],
+        restore_own_table: Callable[[], None],
     ) -> None:
         self._layout = layout
         self._data_dir = data_dir
         self._on_change = on_change
-        self._on_table_lost = on_table_lost
+        self._restore_own_table = restore_own_table
         self._error = ""
         self.faults: tuple[MachineFault, ...] = ()
 
     async def run(self) -> None:
-        with contextlib.closing(
-            FirewallChangeListener(self._layout.nftables_table_name)
-        ) as listener:
+        with contextlib.closing(FirewallChangeListener()) as listener:
             checked_device, has_changed = "", True
             while True:
+                if has_changed:
+                    self._restore_own_table()
                 device = find_default_route_device()
                 if (
                     has_changed
@@ -95,8 +95,6 @@ class FirewallMonitor:
         except MillError as error:
             errors.append(error)
         dump = await dump_firewall(with_ipv6=bool(allowed.ports))
-        if f"ip {layout.nftables_table_name}" not in dump.list_nft_tables():
-            self._on_table_lost()
         try:
             if await ensure_firewall_rules(dump, allowed):
                 log.info("firewall_rules_updated")

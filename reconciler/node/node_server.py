@@ -323,7 +323,11 @@ class NodeServer:
         )
         self.name_servers = NameServerMonitor(list_name_servers, self.data / "dns-worked")
         self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
-        self.network = NetworkRepairer(self.layout, self._reload_network_rules)
+        self.network = NetworkRepairer(
+            self.layout,
+            self._reload_network_rules,
+            lambda: self.supervisor.list_running_requests() if self.supervisor else [],
+        )
         self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
         self._loopback_api_listeners: list[socket.socket] = []
 

@@ -59,8 +59,8 @@ class LabNetwork:
             number, network_namespace_setup.ensure_routes_to_peer_nodes(self.nodes[number], hosts)
         )
 
-    def create_container(self, number: int, alloc: str = "web-aaaaaa") -> str:
-        address = f"10.77.{number}.10"
+    def create_container(self, number: int, alloc: str = "web-aaaaaa", address: str = "") -> str:
+        address = address or f"10.77.{number}.10"
         self.run_on(
             number,
             network_namespace_setup.ensure_container_network(self.nodes[number], alloc, address),
@@ -102,6 +102,17 @@ def observed_source_address(
         return str(source[0])
 
 
+def connect_from(netns: str, address: str, port: int) -> bool:
+    """Return True if a connection is accepted, and False if it is refused."""
+    with closing(create_socket_in_namespace(netns, socket.AF_INET, socket.SOCK_STREAM)) as client:
+        client.settimeout(TIMEOUT_S)
+        try:
+            client.connect((address, port))
+        except ConnectionRefusedError:
+            return False
+    return True
+
+
 def can_deliver_datagram(
     source_netns: str, target_netns: str, address: str, timeout_s: float = TIMEOUT_S
 ) -> bool:
@@ -123,10 +134,10 @@ def can_deliver_datagram(
 
 @contextlib.contextmanager
 def open_tcp_connection(
-    source_netns: str, target_netns: str, address: str
+    source_netns: str, target_netns: str, address: str, via: str = ""
 ) -> Iterator[Callable[[bytes], bytes]]:
     """Open a connection and yield a function that sends a body and returns the bytes that the peer
-    received.
+    received. `via` is a service address that leads to `address`.
     """
     with (
         closing(bind_socket(target_netns, address)) as server,
@@ -136,7 +147,7 @@ def open_tcp_connection(
         ThreadPoolExecutor(1) as sender,
     ):
         client.settimeout(TIMEOUT_S)
-        client.connect(server.getsockname())
+        client.connect((via or address, server.getsockname()[1]))
         with closing(server.accept()[0]) as accepted:
             accepted.settimeout(TIMEOUT_S)
 

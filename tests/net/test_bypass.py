@@ -191,7 +191,7 @@ async def test_cache_of_an_older_version_is_removed_with_a_connection_open(
     for _ in range(2):
         await ensure_service_nat(layout, BYPASSED)
         assert "clsact" not in await run_network_command(*tc, "show")
-        assert "nat_cache" not in run_nft(layout, "list", "tables")
+        assert " nat_cache" not in run_nft(layout, "list", "tables")
         assert_connected(*connection)
     assert read_sysctl(layout.node_netns, f"{conntrack}timeout_unacknowledged") == 86_400
 

@@ -259,12 +259,12 @@ def test_monitor_restores_rules_after_a_reload(router: Router, tmp_path: Path) -
     router.call(reload_twice)
 
 
-def test_listener_ignores_set_elements_and_own_table(router: Router) -> None:
+def test_listener_ignores_set_elements(router: Router) -> None:
     async def listen() -> None:
         router.shell("nft 'add table ip mill-x; add table ip bans'")
         router.shell("nft 'add set ip bans hosts { type ipv4_addr; }'")
-        with contextlib.closing(FirewallChangeListener("mill-x")) as listener:
-            router.shell("nft 'add chain ip mill-x a; add element ip bans hosts { 192.0.2.1 }'")
+        with contextlib.closing(FirewallChangeListener()) as listener:
+            router.shell("nft 'add element ip bans hosts { 192.0.2.1 }'")
             assert not await listener.wait_for_change(0.1)
             router.shell("nft delete table ip mill-x")
             assert await listener.wait_for_change(60)

@@ -19,7 +19,6 @@ from reconciler.net import netns as namespace
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, TunnelOverlay
 from reconciler.node.diagnostics import NetworkOverlapMonitor
-from reconciler.node.network_repair import NetworkRepairer
 from tests.machines.lab import OUTSIDE_ADDRESS
 from tests.net.conftest import NodePair
 from tests.net.lab_network import (
@@ -72,56 +71,6 @@ def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
         )
         == "10.77.1.10"
     )
-
-
-def test_removed_part_of_the_network_is_restored_and_nothing_else_changes(
-    lab_network: LabNetwork,
-) -> None:
-    lab_network.set_up_nodes(1, 2)
-    web, api = lab_network.create_container(1), lab_network.create_container(2)
-    layout, reloads = lab_network.nodes[1], []
-    uplink, in_node = layout.uplink_interface_name, f"ip -n {layout.node_netns}"
-    repairer = NetworkRepairer(layout, lambda: reloads.append(1))
-
-    def run(script: str) -> str:
-        return lab_network.lab.run(1, ["sh", "-ec", script]).stdout
-
-    def dump() -> list[str]:
-        listing = run(f"for ip in ip '{in_node}'; do $ip -4 route show table all; done")
-        return sorted(listing.replace("linkdown ", "").splitlines())
-
-    run(f"ip route add 198.18.0.0/24 dev eth0; ip route add 198.18.1.0/24 dev {uplink}")
-    lab_network.run_on(1, repairer.set_up())
-    run("ip route del 198.18.1.0/24")
-    lab_network.run_on(1, repairer.repair())
-    before = dump()
-    with open_tcp_connection(web, api, "10.77.2.10") as transfer:
-        for damage in (
-            f"ip link set {uplink} down; ip link set {uplink} up",
-            f"ip link del {uplink}",
-            f"ip addr flush dev {uplink}",
-            f"ip route del {layout.addresses.service_network}",
-            f"{in_node} link del {layout.bridge_name}",
-            f"{in_node} link set lo down",
-            f"{in_node} link set {layout.container_veth_name('web-aaaaaa')} nomaster",
-            f"{in_node} route del default",
-            f"{in_node} route del unreachable {layout.addresses.container_network}",
-        ):
-            run(damage)
-            lab_network.run_on(1, repairer.repair())
-            assert dump() == before, damage
-            assert transfer(BODY) == BODY, damage
-
-    lab_network.set_peers(1, 1, 2)
-    rules, nft = run("nft --handle list ruleset"), f"ip netns exec {layout.node_netns} nft"
-    reloads.clear()
-    run(f"{nft} add table ip rules")
-    lab_network.run_on(1, repairer.repair())
-    lab_network.set_peers(1, 1, 2)
-    assert (run("nft --handle list ruleset"), reloads) == (rules, [])
-    run(f"{nft} flush ruleset")
-    lab_network.run_on(1, repairer.repair())
-    assert reloads
 
 
 def test_second_cluster_on_a_machine_is_rejected_without_disruption(

@@ -96,7 +96,7 @@ def test_outbound_traffic_is_masqueraded_and_inbound_is_blocked(lab_network: Lab
     assert lab_network.lab.run(0, add_route).returncode == 0
     assert not can_deliver_datagram(hub, web, "10.77.1.10", BLOCKED_TIMEOUT_S)
     lab_network.lab.run(
-        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "inward"]
+        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "mill_inward"]
     )
     assert can_deliver_datagram(hub, web, "10.77.1.10")
 
@@ -155,7 +155,7 @@ def test_tunnel_drops_packets_from_non_peers(lab_network: LabNetwork) -> None:
     lab_network.set_peers(1)
     assert not can_deliver_datagram(second_netns, web, "10.77.1.10", BLOCKED_TIMEOUT_S)
     lab_network.lab.run(
-        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "tunnel"]
+        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "mill_tunnel"]
     )
     assert can_deliver_datagram(second_netns, web, "10.77.1.10")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, closing
@@ -13,12 +12,12 @@ import pytest
 
 from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
-from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.network_policy import ensure_network_policy
 from reconciler.node.network_sync import NetworkPolicyController
 from tests.edge.states import FakeLedger
 from tests.fsm.machine import make_cluster, make_service
-from tests.net.lab_network import bind_socket, observed_source_address
+from tests.net.lab_network import bind_socket, connect_from, observed_source_address
 
 pytestmark = pytest.mark.containers
 
@@ -67,18 +66,8 @@ class ListeningContainers:
         return {
             address
             for address in addresses
-            if await asyncio.to_thread(_can_connect, netns, address)
+            if await asyncio.to_thread(connect_from, netns, address, PORT)
         }
-
-
-def _can_connect(netns: str, address: str) -> bool:
-    with closing(create_socket_in_namespace(netns, socket.AF_INET, socket.SOCK_STREAM)) as client:
-        client.settimeout(20)
-        try:
-            client.connect((address, PORT))
-        except ConnectionRefusedError:
-            return False
-    return True
 
 
 @pytest.fixture

@@ -12,7 +12,12 @@ import pytest
 
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.network_policy import ensure_network_policy
-from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
+from reconciler.net.service_nat import (
+    NAT_TABLE,
+    ServiceNat,
+    delete_stale_udp_flows,
+    ensure_service_nat,
+)
 from tests.net.test_network_policy import (
     DEFAULT_ON_NODE_1,
     DEFAULT_ON_NODE_2,
@@ -147,7 +152,7 @@ def run_nft(layout: NodeNetworkLayout, *args: str) -> str:
 
 def list_rules(layout: NodeNetworkLayout) -> list[str]:
     """Return the sorted words of the NAT table, because elements are listed in hash order."""
-    return sorted(run_nft(layout, "list", "table", "ip", "services").replace(",", " ").split())
+    return sorted(run_nft(layout, f"list table {NAT_TABLE}").replace(",", " ").split())
 
 
 async def test_incremental_update_equals_a_full_load_and_runs_no_program(
@@ -178,8 +183,8 @@ async def test_whole_table_is_loaded_if_a_chain_or_the_table_is_missing(
     large = ServiceNat({VIP: tuple(f"10.77.2.{n}" for n in range(10, 30))})
     await ensure_service_nat(layout, ServiceNat())
     await ensure_service_nat(layout, large, ServiceNat())
-    assert "choose_20" in list_rules(layout)
-    run_nft(layout, "delete", "table", "ip", "services")
+    assert "mill_choose_20" in list_rules(layout)
+    run_nft(layout, f"delete table {NAT_TABLE}")
     await ensure_service_nat(layout, ServiceNat({VIP: (SHOP_ON_NODE_1,)}), large)
     with ExitStack() as stack:
         server = serve(stack, containers.paths[SHOP_ON_NODE_1], TCP, SHOP_ON_NODE_1)

@@ -273,6 +273,16 @@ class AllocSupervisor:
             else tuple(self._actors[a].report for a in sorted(self._actors))
         )
 
+    def list_running_requests(self) -> list[StartRequest]:
+        """Return the requests of the containers that run, and are not being stopped or replaced."""
+        return [
+            actor.request
+            for actor in self._actors.values()
+            if actor.request is not None
+            and actor.report.phase == "running"
+            and actor.report.restarts == actor.request.restarts
+        ]
+
     async def list_healthy_allocs(self, _query: HealthyAllocsQuery) -> HealthyAllocs:
         """Return the allocations that pass their health check, for a dependent's node."""
         running = (report for report in self.list_alloc_reports() if report.phase == "running")

@@ -613,16 +613,16 @@ def build_firewall_rules(blocked: Iterable[str]) -> tuple[str, ...]:
     networks = sorted(
         {str(IPv4Network(network, strict=False)) for network in (*ALWAYS_BLOCKED, *blocked)}
     )
-    out = "add rule inet build out"
+    out = "add rule inet mill_build mill_out"
     return (
-        "add table inet build",
-        "delete table inet build",
-        "add table inet build",
-        "add set inet build barred { type ipv4_addr; flags interval; auto-merge; }",
-        f"add element inet build barred {{ {', '.join(networks)} }}",
-        "add chain inet build out { type filter hook output priority filter; }",
+        "add table inet mill_build",
+        "delete table inet mill_build",
+        "add table inet mill_build",
+        "add set inet mill_build mill_barred { type ipv4_addr; flags interval; auto-merge; }",
+        f"add element inet mill_build mill_barred {{ {', '.join(networks)} }}",
+        "add chain inet mill_build mill_out { type filter hook output priority filter; }",
         f'{out} oifname "lo" accept',
-        f"{out} ip daddr @barred reject",
+        f"{out} ip daddr @mill_barred reject",
         f"{out} meta nfproto ipv6 reject",
     )
 
