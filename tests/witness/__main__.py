@@ -1,4 +1,4 @@
-"""Run the witness: every fault at the leader and at the database's node, then a quiet half hour.
+"""Run the witness: every fault at the leader and at the database's node, and three pairs of faults.
 
 Results and logs are kept in build/witness/. Each cluster runs in its own process, and takes the
 next round that no other has taken.
@@ -26,7 +26,7 @@ from tests.runner.parallel import ROOT, end_at_the_first_signal
 from tests.witness.operations import OPERATIONS
 from tests.witness.quiet import list_false_alarms
 from tests.witness.rounds import Round, RoundPlan, RoundResult
-from tests.witness.server_events import FAULTS
+from tests.witness.server_events import FAULTS, PAIRS
 from tests.witness.site import run_site
 
 POSITIONS = ("leader", "database")
@@ -35,8 +35,9 @@ POSITIONS = ("leader", "database")
 def plan_rounds(seed: int) -> list[RoundPlan]:
     """Pair every fault and position with an operation, using all operations equally often."""
     chance = random.Random(seed)
-    operations = itertools.cycle(chance.sample(list(OPERATIONS), len(OPERATIONS)))
-    cases = list(itertools.product(FAULTS, POSITIONS))
+    names = [name for name in OPERATIONS if name != "none"]
+    operations = itertools.cycle(chance.sample(names, len(names)))
+    cases = [case for case in itertools.product(FAULTS, POSITIONS) if not FAULTS[case[0]].is_pair]
     chance.shuffle(cases)
     cases.sort(key=lambda case: bool(FAULTS[case[0]].operations))  # the short rounds come last
     plans = [RoundPlan("cut-off", "migration", "deploy", seed)]
@@ -45,6 +46,17 @@ def plan_rounds(seed: int) -> list[RoundPlan]:
         operation = chance.choice(suitable) if suitable else next(operations)
         plans.append(RoundPlan(fault, position, operation, seed))
     return plans
+
+
+def select_rounds(options: argparse.Namespace) -> list[RoundPlan]:
+    """Return the rounds that the options name, or else all."""
+    seed = options.seed
+    pairs = [RoundPlan(fault, position, "none", seed) for fault, position in PAIRS]
+    plans = [parse_round(text, seed) for text in options.rounds]
+    if options.pairs:
+        plans += pairs
+    plans += random.Random(seed).sample(plan_rounds(seed), options.sample)
+    return plans or [*pairs, *plan_rounds(seed)]
 
 
 def parse_round(text: str, seed: int) -> RoundPlan:
@@ -165,6 +177,10 @@ def main() -> int:
     parser.add_argument(
         "rounds", nargs="*", metavar="FAULT:POSITION:OPERATION", help="run only these rounds"
     )
+    parser.add_argument("--pairs", action="store_true", help="run the rounds of two faults")
+    parser.add_argument(
+        "--sample", type=int, default=0, metavar="N", help="run N other rounds, drawn by the seed"
+    )
     parser.add_argument("--seed", type=int, default=0, help="chooses operations and moments")
     parser.add_argument("--clusters", type=int, default=3, help="number of parallel clusters")
     parser.add_argument("--resume", action="store_true", help="keep the last run's results")
@@ -181,9 +197,7 @@ def main() -> int:
     options.output.mkdir(parents=True, exist_ok=True)
     if options.quiet:
         return int(not run_quiet_period(options))
-    plans = [parse_round(text, options.seed) for text in options.rounds] or plan_rounds(
-        options.seed
-    )
+    plans = select_rounds(options)
     if not options.resume:
         for path in options.output.glob("*:*:*.json"):
             path.unlink()

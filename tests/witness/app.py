@@ -68,6 +68,8 @@ class Handler(BaseHTTPRequestHandler):
         role, node, release = sys.argv[1], os.environ["MILL_NODE"], os.environ.get("RELEASE", "")
         status, name = 200, self.path.rpartition("/")[2]
         body = {"node": node, "alloc": os.environ["MILL_ALLOC"], "release": release}
+        if role in self.headers.get("X-Crash", "").split() and name != "health":
+            os._exit(1)
         if node in self.headers.get("X-Hang-On", "").split():
             self.rfile.read(1)  # until the ingress closes the connection
             self.close_connection = True

@@ -46,6 +46,8 @@ class Fault(NamedTuple):
     """How long it lasts if no request fails. The slowest alarm about a link takes 45 s."""
     is_quiet: bool = False
     """It needs nobody, so W7 allows no notification."""
+    is_pair: bool = False
+    """It is two faults. The second lasts for `hold_s` in any case, so that W8 can judge it."""
 
 
 @contextlib.contextmanager
@@ -179,6 +181,15 @@ def _hang_requests(scene: Scene) -> Iterator[Inject]:
         yield lambda: setattr(observer, "hanging_nodes", nodes)
     finally:
         observer.hanging_nodes = ""
+
+
+@contextlib.contextmanager
+def crash_service(scene: Scene, service: str) -> Iterator[Inject]:
+    crashing = scene.site.observer.crashing_services
+    try:
+        yield partial(crashing.add, service)
+    finally:
+        crashing.discard(service)
 
 
 @contextlib.contextmanager

@@ -33,10 +33,14 @@ REQUEST_KINDS = {
 
 
 class Observer:
-    """Fills `record` from `start` until `close`. Applications on `hanging_nodes` never respond."""
+    """Fills `record` from `start` until `close`.
+
+    Applications on `hanging_nodes` never respond, and `crashing_services` exit at every request.
+    """
 
     def __init__(self, lab: Lab) -> None:
         self.record, self.hanging_nodes = Record(), ""
+        self.crashing_services: set[str] = set()
         self.receiver_status = 204
         self.unlisted_nodes: set[int] = set()
         """The nodes that get no requests, as if they had been taken out of DNS."""
@@ -55,6 +59,10 @@ class Observer:
                     ids = {a["id"] for root in roots for a in (root, *root["so"])}
                     notification = Notification(time.monotonic(), message["title"], ids, roots)
                     observer.record.notifications.append(notification)
+                if observer.receiver_status == 204:
+                    observer.record.resolutions += [
+                        (time.monotonic(), alarm["id"]) for alarm in message["over"]
+                    ]
                 self.send_response(observer.receiver_status)
                 self.end_headers()
 
@@ -82,7 +90,9 @@ class Observer:
                 connection.sock.settimeout(REQUEST_TIMEOUT_S)
                 connection.sock.bind((next(self._client_addresses), 0))
                 connection.sock.connect((self._lab.machine(node).address, 80))
-                connection.request(method, path, headers={"X-Hang-On": self.hanging_nodes})
+                crashing = " ".join(self.crashing_services.copy())
+                headers = {"X-Hang-On": self.hanging_nodes, "X-Crash": crashing}
+                connection.request(method, path, headers=headers)
                 response = connection.getresponse()
                 data = response.read()
             except (OSError, http.client.HTTPException) as error:

@@ -60,6 +60,13 @@ class Operation:
         return {r.body["release"] for r in requests if "release" in r.body}
 
 
+class ListNodes(Operation):
+    """A command that changes nothing, for a round that is only about its faults."""
+
+    def start(self) -> tuple[str, ...]:
+        return ("nodes",)
+
+
 class Deploy(Operation):
     duration_s = MIGRATION_S + 10
 
@@ -222,4 +229,5 @@ OPERATIONS: dict[str, type[Operation]] = {
     "restore": Restore,
     "move": Move,
     "drain": Drain,
+    "none": ListNodes,
 }

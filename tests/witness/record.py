@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -39,6 +40,15 @@ class Notification(NamedTuple):
     alarm_ids: set[str]
     roots: list[dict[str, Any]]
 
+    @property
+    def alarms(self) -> list[dict[str, Any]]:
+        return [alarm for root in self.roots for alarm in (root, *root["so"])]
+
+    def names(self, service: str) -> bool:
+        """Return whether a service is among the things that fail or are affected."""
+        texts = (alarm[key] for alarm in self.alarms for key in ("subject", "what", "who"))
+        return any(service in re.findall(r"[\w-]+", text) for text in texts)
+
 
 @dataclass
 class Run:
@@ -56,6 +66,8 @@ class Record:
     requests: list[Request] = field(default_factory=list)
     notifications: list[Notification] = field(default_factory=list)
     runs: dict[str, Run] = field(default_factory=dict)
+    resolutions: list[tuple[float, str]] = field(default_factory=list)
+    """When the end of each notification's alarm was announced."""
 
     def list_requests(self, start: float, end: float = math.inf, kind: str = "") -> list[Request]:
         """Return the finished requests that were sent in this period."""

@@ -1,7 +1,7 @@
 """One round: start an operation, inject a fault, hold it, remove it, and check the invariants.
 
 The checks know the fault's node, and nothing about mill's internals. docs/internals/proof.md lists
-the invariants W1 to W7.
+the invariants W1 to W8.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from tests.witness.observer import REQUEST_KINDS
 from tests.witness.operations import OPERATIONS
 from tests.witness.record import Request
 from tests.witness.server_events import FAULTS
+from tests.witness.silence_check import find_unnamed_failures
 from tests.witness.site import NODES, VOLUMES, Site, wait_for
 
 NOTIFICATION_LIMIT_S = 120
@@ -125,6 +126,8 @@ class Round:
         removed_at = time.monotonic()
         self._wait_for_recovery(command)
         self._check_notifications(removed_at)
+        for violation in find_unnamed_failures(self.record, self.started_at, time.monotonic()):
+            self._report("W8", violation)
         self._check_overlaps()
         self._check_spared_requests()
         if self.result.has_recovered:
@@ -198,12 +201,15 @@ class Round:
     def _hold_fault(self) -> None:
         """Wait for the fault's time, and for as long as W1 needs to judge an outage."""
         outage_start = None
+        earliest_end = time.monotonic() + (self.fault.hold_s if self.fault.is_pair else 0)
 
         def may_end() -> bool:
             nonlocal outage_start
             self._observe()
             now = time.monotonic()
             outage_start = self.record.find_outage_start(self.injected_at, now)
+            if now < earliest_end:
+                return False
             if outage_start is not None:
                 return now > outage_start + NOTIFICATION_LIMIT_S
             return now > self.injected_at + self.fault.hold_s

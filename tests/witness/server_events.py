@@ -15,7 +15,7 @@ from functools import partial
 
 from reconciler.net.netns import create_socket_in_namespace
 from tests.machines.cluster import read_command_line
-from tests.witness.faults import BASIC_FAULTS, Fault, Inject, Scene
+from tests.witness.faults import BASIC_FAULTS, Fault, Inject, Scene, crash_service
 from tests.witness.outside import PORTS
 from tests.witness.site import NODES, VOLUMES, wait_for
 
@@ -215,6 +215,37 @@ def _shrink_and_grow(scene: Scene) -> None:
     site.observer.unlisted_nodes.clear()
 
 
+@contextlib.contextmanager
+def _apply_in_turn(scene: Scene, first: Fault, gap_s: int, second: Fault) -> Iterator[Inject]:
+    """Inject two faults, which then last together. The side service is not on the faulty node."""
+    site = scene.site
+    if site.find_volume_node("files") == scene.node:
+        site.require("volume", "move", "files", f"node-{scene.bystander}")
+    with first.apply(scene) as inject_first, second.apply(scene) as inject_second:
+
+        def inject() -> None:
+            inject_first()
+            _hold(gap_s)
+            site.log("injecting the second fault")
+            inject_second()
+
+        yield inject
+
+
+def _pair(first: Fault, gap_s: int, second: Fault) -> Fault:
+    apply = partial(_apply_in_turn, first=first, gap_s=gap_s, second=second)
+    return Fault(apply, names=(*first.names, *second.names), hold_s=135, is_pair=True)
+
+
+_SIDE_CRASH = Fault(partial(crash_service, service="files"), names=("files",))
+_SITE_CRASH = Fault(partial(crash_service, service="web"), names=("web",))
+_POWER_CUT = BASIC_FAULTS["power-cut"]
+PAIRS = {
+    ("side-crash-then-site-crash", "leader"): _pair(_SIDE_CRASH, 150, _SITE_CRASH),
+    ("power-cut-then-side-crash", "leader"): _pair(_POWER_CUT, 70, _SIDE_CRASH),
+    ("side-crash-then-power-cut", "database"): _pair(_SIDE_CRASH, 20, _POWER_CUT),
+}
+"""The rounds of two faults, by name and position. In the second, the leader changes in between."""
 _UPLINK = "{net.uplink_interface_name}"
 _HARMLESS = {"hold_s": 45, "is_quiet": True}
 FAULTS = BASIC_FAULTS | {
@@ -266,4 +297,5 @@ FAULTS = BASIC_FAULTS | {
         )
         for service, operation in (("store", "backup"), ("registry", "deploy"))
     },
+    **{name: fault for (name, _), fault in PAIRS.items()},
 }
