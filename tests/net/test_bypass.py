@@ -20,7 +20,7 @@ from reconciler.net import network_namespace_setup
 from reconciler.net.bypass_connections import list_bypass_connections, send_keepalive_probes
 from reconciler.net.netns import read_sysctl, run_network_command, write_sysctl
 from reconciler.net.network_policy import ensure_network_policy
-from reconciler.net.service_nat import ServiceNat, ensure_service_nat
+from reconciler.net.service_nat import NAT_TABLE, ServiceNat, ensure_service_nat
 from tests.edge.states import service_spec, with_alloc, with_live_service
 from tests.net.test_network_policy import (
     DEFAULT_ON_NODE_1,
@@ -271,7 +271,7 @@ async def test_bypass_that_cannot_be_removed_is_an_error_of_the_edge(
 ) -> None:
     controller = scene.start_controller()
     await apply(controller, "healthy")
-    run_nft(scene.layout, "flush", "set", "ip", "services", "proxied")  # fails the small update
+    run_nft(scene.layout, f"flush set {NAT_TABLE} mill_proxied")  # fails the small update
     monkeypatch.setenv("PATH", "/usr/sbin")  # it has nft, but no nsenter for the full load
     await apply(controller, "stopping")
     assert "nsenter" in controller.error

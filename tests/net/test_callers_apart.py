@@ -96,10 +96,14 @@ async def test_upgrade_reaches_running_containers_and_keeps_their_own_sysctls(
     old, customized = (Path(containers.paths[ip]).name for ip in (BACKEND, DEFAULT_ON_NODE_2))
     write_sysctl(old, TIMESTAMPS, 1)
     write_sysctl(customized, TIMESTAMPS, 0)
-    await ensure_network_policy(layout, NETWORKS)
     for family in ("bridge", "ip"):  # the rules of an older version
         chain = f"{family} networks between"
-        run_nft(layout, f"flush chain {chain}; add rule {chain} ip saddr {BACKEND} goto refuse")
+        run_nft(
+            layout,
+            f"add table {family} networks; "
+            f"add chain {chain} {{ type filter hook prerouting priority filter; }}; "
+            f"add rule {chain} ip saddr {BACKEND} drop",
+        )
     await network_namespace_setup.ensure_node_network(layout)
     assert [read_sysctl(name, TIMESTAMPS) for name in (old, customized)] == [2, 0]
     with ExitStack() as stack:
