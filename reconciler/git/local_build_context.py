@@ -6,36 +6,36 @@ from __future__ import annotations
 
 import logging
 import os
+import posixpath
 import stat
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
 from dulwich.errors import NotGitRepository
-from dulwich.ignore import IgnoreFilterManager
+from dulwich.ignore import IgnoreFilter, IgnoreFilterManager, default_user_ignore_filter_path
 from dulwich.repo import Repo
 
 from reconciler.errors import Unprocessable
 from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.oci.build_context import (
-    DOCKERIGNORE,
     MAX_CONTEXT_BYTES,
     MAX_CONTEXT_FILES,
     MAX_LFS_POINTER_BYTES,
     SYMLINK_MODE,
     BuildContextEntry,
-    CombinedDockerignore,
     ContextFileContent,
-    belongs_in_build_context,
     compute_context_hash,
-    dockerfile_ignore_path,
+    is_manifest_path,
     is_outside_context,
-    pack_build_context,
     parse_lfs_pointer,
     read_context_entry,
     read_file_chunks,
 )
+from reconciler.oci.build_context_archive import omit_known_entries, pack_build_context
+from reconciler.oci.dockerignore import DOCKERIGNORE, CombinedDockerignore, dockerfile_ignore_path
 
 MAX_IGNORE_BYTES = 256 << 10
 _MAX_LISTED_ENTRIES = 3
@@ -50,6 +50,9 @@ class BuildContextListing:
         self._dockerfiles = frozenset(dockerfiles)
         self._ignored = CombinedDockerignore(self._dockerfiles, self._read_ignore_file)
         self._gitignore, self._repo_prefix, self._tracked = _load_git_ignore_state(self._root)
+        self._manifests = set[str]()
+        self._directories = set[str]()
+        """With `_manifests`, what `_iter_files` has seen besides the files that it yields."""
 
     def file_change_fingerprints(self) -> list[str]:
         """Return a fingerprint line for each file in the build context, which changes whenever the
@@ -62,12 +65,18 @@ class BuildContextListing:
             for path, info in zip(paths, stats, strict=True)
         ]
 
-    def _read_ignore_file(self, name: str) -> str:
+    def _read_ignore_file(self, name: str) -> str | None:
         try:
             with open(os.path.join(self._root, name), "rb") as file:
-                return transcode_to_utf8(file.read(MAX_IGNORE_BYTES)).decode(errors="replace")
-        except OSError:
-            return ""
+                data = file.read(MAX_IGNORE_BYTES + 1)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        if len(data) > MAX_IGNORE_BYTES:
+            raise Unprocessable(
+                f"{name} is larger than {MAX_IGNORE_BYTES >> 10} KiB",
+                hint="combine rules with wildcards, or exclude whole directories",
+            )
+        return transcode_to_utf8(data).decode(errors="replace")
 
     def _iter_files(self) -> Iterator[tuple[str, int]]:
         """Yield the path and size of each file in the build context."""
@@ -77,20 +86,43 @@ class BuildContextListing:
         while pending:
             directory = pending.pop()
             with os.scandir(os.path.join(self._root, directory)) as scanner:
-                for entry in scanner:
-                    if entry.name == ".git":  # in a submodule, `.git` is a file
-                        continue
-                    path = f"{directory}/{entry.name}" if directory else entry.name
-                    entry_stat = entry.stat(follow_symlinks=False)
-                    if entry.is_dir(follow_symlinks=False):
-                        if not self._can_skip_directory(path):
-                            pending.append(path)
-                    elif (
-                        (stat.S_ISREG(entry_stat.st_mode) or stat.S_ISLNK(entry_stat.st_mode))
-                        and belongs_in_build_context(path, self._ignored)
-                        and (path in self._dockerfiles or not self._is_excluded_by_git(path))
-                    ):
+                # In a submodule, `.git` is a file.
+                entries = {
+                    posixpath.join(directory, entry.name): entry
+                    for entry in scanner
+                    if entry.name != ".git"
+                }
+            if directory and self._has_directory(directory, entries):
+                self._directories.add(directory)
+            for path, entry in entries.items():
+                entry_stat = entry.stat(follow_symlinks=False)
+                if entry.is_dir(follow_symlinks=False):
+                    if not self._can_skip_directory(path):
+                        pending.append(path)
+                elif (
+                    (stat.S_ISREG(entry_stat.st_mode) or stat.S_ISLNK(entry_stat.st_mode))
+                    and not self._ignored(path)
+                    and (path in self._dockerfiles or not self._is_excluded_by_git(path))
+                ):
+                    if is_manifest_path(path):
+                        self._manifests.add(path)
+                    else:
                         yield path, entry_stat.st_size
+
+    def _has_directory(self, directory: str, children: Mapping[str, os.DirEntry[str]]) -> bool:
+        """Return True if the context has a directory even if none of its `children` is sent.
+
+        In a repository, that is so if a commit of the work tree would have the directory.
+        """
+        if self._ignored(directory):
+            return False
+        if not children:
+            return not self._tracked and not self._is_excluded_by_git(directory)
+        return any(
+            (not entry.is_dir(follow_symlinks=False) or self._ignored(path))
+            and not self._is_excluded_by_git(path)
+            for path, entry in children.items()
+        )
 
     def _can_skip_directory(self, directory: str) -> bool:
         """Return True if no file in the directory can be part of the build context."""
@@ -139,7 +171,9 @@ class LocalBuildContext(BuildContextListing):
         self._display_path = str(directory)
         self._on_file_read = on_file_read
         self.entries = self._hash_files()
-        self.content_hash = compute_context_hash(self.entries)
+        paths = self._manifests.union(entry.path for entry in self.entries)
+        self.markers = self._ignored.list_markers(paths, self._directories)
+        self.content_hash = compute_context_hash(self.entries, self.markers)
 
     def find_untracked_paths(self) -> frozenset[str]:
         """Return the paths of the entries that git does not track. Outside a repository, git tracks
@@ -161,9 +195,10 @@ class LocalBuildContext(BuildContextListing):
         paths = {entry.path for entry in self.entries} - self._tracked
         return frozenset(path for path in paths if not is_tracked(path))
 
-    def stream_chunks(self) -> Iterator[bytes]:
-        """Return the whole build context as one stream of chunks."""
-        return pack_build_context(self.entries, self._open_entry)
+    def stream_chunks(self, known: bytes = b"") -> Iterator[bytes]:
+        """Return the packed build context, without the files whose fingerprints are `known`."""
+        entries, omitted = omit_known_entries(self.entries, known)
+        return pack_build_context(entries, self._open_entry, self.markers, omitted)
 
     def _open_entry(self, entry: BuildContextEntry) -> ContextFileContent:
         path = os.path.join(self._root, entry.path)
@@ -256,12 +291,22 @@ def _open_repository(directory: str) -> tuple[Repo, IgnoreFilterManager, str] | 
     top = os.path.realpath(repo.path)
     if not repo.bare and f"{directory}/".startswith(f"{top}/"):
         prefix = "" if directory == top else f"{os.path.relpath(directory, top)}/"
-        ignored = IgnoreFilterManager.from_repo(repo)
+        ignored = _load_ignore_rules(repo)
         # A repository of dot files in the home directory ignores the projects below it.
         if not prefix or not ignored.is_ignored(prefix):
             return repo, ignored, prefix
     repo.close()
     return None
+
+
+def _load_ignore_rules(repo: Repo) -> IgnoreFilterManager:
+    """Return git's ignore rules. dulwich's loader misses `info/exclude` in a second work tree."""
+    config = repo.get_config_stack()
+    filters = []
+    for path in (f"{repo.commondir()}/info/exclude", default_user_ignore_filter_path(config)):
+        with suppress(OSError):
+            filters.append(IgnoreFilter.from_path(os.path.expanduser(path)))
+    return IgnoreFilterManager(repo.path, filters, config.get_boolean("core", "ignorecase", False))
 
 
 def _load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:

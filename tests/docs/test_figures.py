@@ -28,7 +28,7 @@ from reconciler.cli.commands.mcp import MCP_REQUIREMENT
 from reconciler.edge.dns import zone_resolver
 from reconciler.edge.envoy import process
 from reconciler.executor.agent import exec, health_probes, logfile
-from reconciler.executor.builds import builder, sandbox
+from reconciler.executor.builds import builder, kept_files, sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader.admission import deploy_operations, manifest_parser_pool, read_stage
 from reconciler.executor.leader.agent_connections import LeaderTimings
@@ -43,7 +43,7 @@ from reconciler.machine import installation as machine
 from reconciler.net import wireguard
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net.netns import NodeNetworkLayout
-from reconciler.oci import build_context, image, registry
+from reconciler.oci import build_context, dockerignore, image, registry
 from reconciler.pki import certificates
 from reconciler.plan import resource_reservations
 from reconciler.raft.settings_and_members import RaftSettings
@@ -92,6 +92,8 @@ FIGURES = [
     ),
     (LIMITS, f"and {sandbox.MAX_MEMORY_BYTES >> 30} GiB at most |"),
     (LIMITS, f"up to {sandbox.MAX_CACHE_PERCENT}% of it is cache"),
+    (LIMITS, f"| {kept_files.MAX_LISTINGS_BYTES // _MIB} MiB on each node;"),
+    (LIMITS, f"KiB and {dockerignore.MAX_IGNORE_PATTERNS:,} rules |"),
     (LIMITS, f"| a build's duration | {builder.BUILD_TIMEOUT_S / 60:g} minutes |"),
     (LIMITS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),
     (LIMITS, f"wait up to {deploy_operations.QUEUE_TIMEOUT_S / 60:g} min"),

@@ -70,8 +70,100 @@ async def test_context_has_same_hash_on_disk_and_in_commit_and_streams_completel
     unpack_context(stream, out_dir, context_hash)
     assert sorted(
         str(path.relative_to(out_dir)) for path in out_dir.rglob("*") if path.name != "src"
-    ) == [".dockerignore", "Dockerfile", "link", "run", "src/a.py"]
+    ) == [".dockerignore", "link", "run", "src/a.py"]
     assert (out_dir / "link").read_text() == "x"
+
+
+async def stream_context(poller: RepositoryPoller, url: str, context_hash: str) -> bytes:
+    query = SendBuildContext(location=parse_location(url), folder=context_hash)
+    return b"".join([chunk async for chunk in poller.stream_build_context(query)])
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+async def test_emptied_directories_stay_and_an_ignored_dockerfile_does_not(
+    poller: RepositoryPoller, tmp_path: Path, object_format: str
+) -> None:
+    repository = GitWorkTree(tmp_path / "shop", object_format)
+    app = repository.directory / "app"
+    files = {
+        "app/deploy/web.mill": 'service "web" { build { context = ".."; dockerfile = "ci/D" } }',
+        "app/ci/D": "FROM scratch\n",
+        "app/.dockerignore": ".dockerignore\nci/D\n**/.gitkeep\nvar/cache/*\nlogs\n",
+        "app/var/cache/a/b": "",
+        "app/logs/.gitkeep": "",
+        ".gitignore": "*.pyc\n",
+    }
+    repository.commit(files)
+    earlier_hash = (await poll_for_commit(poller, repository.url)).files["app/"].decode()
+    (app / "uploads").mkdir()
+    (app / "uploads/.gitkeep").touch()
+    for leftover in ("empty", "old"):  # no commit has these
+        (app / leftover).mkdir()
+    (app / "old/a.pyc").touch()
+    on_disk = LocalBuildContext(app, ["ci/D"])
+    repository.commit_all()
+    context_hash = (await poll_for_commit(poller, repository.url)).files["app/"].decode()
+    assert context_hash != earlier_hash
+    assert object_format == "sha256" or context_hash == on_disk.content_hash
+    out = tmp_path / "out"
+    unpack_context(
+        await stream_context(poller, repository.url, context_hash), out, context_hash, "ci/D"
+    )
+    paths = sorted(str(path.relative_to(out)) for path in out.rglob("*"))
+    assert paths == ["ci", "uploads", "var", "var/cache"]
+
+
+async def test_hashes_of_0_13_0_stay_valid(
+    poller: RepositoryPoller, repository: GitWorkTree
+) -> None:
+    """Both literals were computed by 0.13.0, which knew no empty directories."""
+    repository.commit(dict(FILES))
+    assert (await poll_for_commit(poller, repository.url)).files["app/"] == (
+        b"c1388c106ebab485cb8462b0188ef03c509c812e042b833b6f783b894fcffc33"
+    )
+    repository.commit({"app/.dockerignore": "**/*.md\n", "app/docs/a.md": ""})
+    without_directory = "188bf670a663c9fb88dbc0a8c9789d89deca608eebef121d12b1f0dc31880589"
+    assert await stream_context(poller, repository.url, without_directory)
+
+
+@pytest.mark.parametrize(
+    ("rules", "message"),
+    [("x\n" * 1001, "has 1,001 rules; the limit is 1,000"), ("#" * 300_000, "larger than 256 KiB")],
+    ids=["count", "size"],
+)
+async def test_ignore_file_beyond_its_limits_is_refused(
+    poller: RepositoryPoller, repository: GitWorkTree, rules: str, message: str
+) -> None:
+    repository.commit(FILES | {"app/.dockerignore": rules})
+    result = await poll_url(poller, repository.url)
+    assert isinstance(result, CommitRejected)
+    assert message in result.reason
+    with pytest.raises(Unprocessable, match=message):
+        LocalBuildContext(repository.directory / "app", ["Dockerfile"])
+
+
+async def test_remembered_references_follow_the_manifest_and_survive_damage(
+    poller: RepositoryPoller, repository: GitWorkTree
+) -> None:
+    repository.commit(FILES | {"apq/Dockerfile": ""})
+    first = await poll_for_commit(poller, repository.url)
+    (remembered,) = poller.caches.root.glob("*/results/*")
+    remembered.write_bytes(remembered.read_bytes().replace(b"app/", b"apq/"))
+    assert await poll_for_commit(poller, repository.url) == first
+    repository.commit({"web.mill": WEB_MANIFEST.replace("app", "apq")})
+    assert "apq/" in (await poll_for_commit(poller, repository.url)).files
+
+
+def test_second_work_tree_sends_no_file_that_the_repository_excludes(
+    repository: GitWorkTree, tmp_path: Path
+) -> None:
+    repository.commit({"Dockerfile": ""})
+    (repository.directory / ".git/info").mkdir(exist_ok=True)
+    (repository.directory / ".git/info/exclude").write_text(".env\n")
+    git(repository.directory, "worktree", "add", "-q", str(tmp_path / "second"))
+    (tmp_path / "second/.env").write_text("PASSWORD=x")
+    context = LocalBuildContext(tmp_path / "second", ["Dockerfile"])
+    assert [entry.path for entry in context.entries] == ["Dockerfile"]
 
 
 def test_local_context_names_untracked_files_also_in_submodules(repository: GitWorkTree) -> None:

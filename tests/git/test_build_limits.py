@@ -10,7 +10,8 @@ from reconciler.errors import Unprocessable
 from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, SendBuildContext
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.oci.build_context import MAX_CONTEXT_BYTES, DockerignoreMatcher, LfsPointer
+from reconciler.oci.build_context import MAX_CONTEXT_BYTES, LfsPointer
+from reconciler.oci.dockerignore import DockerignoreMatcher
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
 MANIFEST = b'service "web" { build { } }\n'

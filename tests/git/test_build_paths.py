@@ -64,12 +64,9 @@ async def test_context_and_dockerfile_above_the_manifest_are_sent(
         DOCKERFILE,
     )
     assert sorted(str(path.relative_to(out)) for path in out.rglob("*")) == [
-        "Dockerfile",
-        "context",
-        "context/.dockerignore",
-        "context/a.py",
+        ".dockerignore",
+        "a.py",
     ]
-    assert (out / "Dockerfile").read_text() == "FROM scratch\n"
 
     repository.commit(
         FILES | make_build_manifest("../app", DOCKERFILE) | {".docker/web.Dockerfile": "new"}

@@ -9,7 +9,7 @@ import pytest
 from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.errors import Malformed
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.oci.build_context import belongs_in_build_context
+from reconciler.oci.build_context import is_manifest_path
 from reconciler.util.jvm_build_files import is_jvm_build_file
 from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, poll_for_commit
 
@@ -62,5 +62,5 @@ async def test_git_source_and_cli_read_the_same_manifests_and_builds_get_the_res
     with pytest.raises(Malformed, match=r"no \.mill file found"):
         read_manifest_files([str(repository.directory / "shop")])
     assert read_manifest_files([str(repository.directory / "build.mill")])
-    assert belongs_in_build_context("shop/package.mill", lambda _path: False)
-    assert not belongs_in_build_context("shop/web.mill", lambda _path: False)
+    assert not is_manifest_path("shop/package.mill")
+    assert is_manifest_path("shop/web.mill")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.oci.build_context import DockerignoreMatcher
+from reconciler.oci.dockerignore import CombinedDockerignore, DockerignoreMatcher
 
 
 @pytest.mark.parametrize(
@@ -20,6 +20,10 @@ from reconciler.oci.build_context import DockerignoreMatcher
         ("a/[bc]?\n[\n", ["a/bx"], ["a/dx", "x"]),
         ("\ufeff# node\r\n  dist/  \r\n\r\n", ["dist/a"], ["# node", "node"]),
         ("**", ["a", "a/b"], []),
+        ("#a\n #b", ["#b"], ["#a"]),
+        ("**/*.log\n!src", ["src/a.log"], ["src/a"]),
+        ("*\n!src\n**/*.log\n!src/keep.log", ["src/a.log"], ["src/a", "src/keep.log"]),
+        ("a\n!a/b\na", ["a/b"], []),
         ("**.md\na**b\n**c?", [".md", "a/x.md", "ab", "a/x/b", "x/cd"], ["a.mdx", "axb", "xcd"]),
     ],
 )
@@ -30,8 +34,8 @@ def test_last_matching_pattern_wins(text: str, excluded: list[str], included: li
     ) | dict.fromkeys(included, False)
 
 
-def test_dockerfile_is_included_even_if_ignored() -> None:
-    ignored = DockerignoreMatcher("**\n", ["docker/Dockerfile"])
+def test_dockerfile_is_sent_even_if_ignored() -> None:
+    ignored = CombinedDockerignore(["docker/Dockerfile"], {".dockerignore": "**\n"}.get)
     assert (
         ignored("docker/Dockerfile"),
         ignored("docker/x"),

@@ -34,7 +34,12 @@ from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.metrics import METRICS_RPC
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.agent.server import UNLEASED_HEARTBEAT_INTERVAL_S
-from reconciler.executor.builds.builder import BUILD_IMAGE_RPC, BuildImageRequest, BuildProgress
+from reconciler.executor.builds.builder import (
+    BUILD_IMAGE_RPC,
+    KEPT_FILES_RPC,
+    BuildImageRequest,
+    BuildProgress,
+)
 from reconciler.executor.leader.builds import BuildCoordinator
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     SimulatedAgentServer,
@@ -144,6 +149,7 @@ class NodeProcess:
         self.node.metrics._read_machine_usage = lambda: None
         self.handlers = {
             LOGS_RPC: self.runtime.read_logs,
+            KEPT_FILES_RPC: self._list_kept_files,
             BUILD_IMAGE_RPC: self._build_image,
             REPLICATE_IMAGE_RPC: _copy_image,
             METRICS_RPC: self.node.metrics.collect,
@@ -154,8 +160,11 @@ class NodeProcess:
         images = ClusterImageRegistry(peer.name, None, self.node.ledger, self.node.credentials)
         self.node.leadership._run_builds = BuildCoordinator(images, self._read_build_context).run
 
-    async def _read_build_context(self, origin: DeployTrigger, _name: str) -> AsyncIterator[bytes]:
+    async def _read_build_context(self, origin: DeployTrigger, *_: object) -> AsyncIterator[bytes]:
         yield self.cluster.forge.find(origin.commit).files.web.encode()
+
+    async def _list_kept_files(self, _request: object) -> bytes:
+        return b""
 
     async def _build_image(self, request: BuildImageRequest) -> AsyncIterator[BuildProgress]:
         """Stand in for BuildKit: the image depends only on the file `app`."""

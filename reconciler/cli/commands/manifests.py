@@ -170,7 +170,7 @@ def _list_linked_ignore_files(
     if not any(map(may_manifest_reference_other_files, files.values())):
         return []
     from reconciler.language.top_level_blocks import find_referenced_files
-    from reconciler.oci.build_context import DOCKERIGNORE, dockerfile_ignore_path
+    from reconciler.oci.dockerignore import DOCKERIGNORE, dockerfile_ignore_path
 
     paths = {
         os.path.normpath(os.path.join(build.path, name))

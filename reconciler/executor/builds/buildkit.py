@@ -16,7 +16,6 @@ import contextlib
 import os
 import re
 import secrets
-import tarfile
 import tempfile
 from collections import defaultdict, deque
 from collections.abc import (
@@ -30,17 +29,20 @@ from collections.abc import (
 )
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import unquote_to_bytes
 
 import grpc
 import msgspec
 
 from reconciler.errors import MillError
+from reconciler.executor.builds.file_transfer import send_context, send_dockerfile
 from reconciler.executor.builds.generated import control_pb2 as pb
 from reconciler.executor.builds.network_error_hints import (
     SERVICE_HINT,
     find_internal_service_hostname,
     has_network_error,
 )
+from reconciler.executor.builds.received_context import FileNotKeptError, ReceivedContext
 from reconciler.executor.builds.sandbox import (
     BuildDiskFullError,
     BuildEnvironmentError,
@@ -61,7 +63,6 @@ from reconciler.fsm.images import (
 )
 from reconciler.language.spec import ImageBuildSpec
 from reconciler.language.value_formatting import format_approximate_size
-from reconciler.oci.build_context import CONTEXT_DIR, OUTSIDE_DOCKERFILE, is_outside_context
 from reconciler.oci.image import (
     INDEX_MEDIA_TYPES,
     MANIFEST_MEDIA_TYPES,
@@ -90,10 +91,11 @@ COMMIT_ARG = "SOURCE_COMMIT"
 """The ARG that passes the commit of a source to its Dockerfile."""
 _CONTROL_SERVICE = "/moby.buildkit.v1.Control"
 _CONTENT_SERVICE = "/containerd.services.content.v1.Content"
-_UPLOAD_SERVICE, _HEALTH_SERVICE = "/moby.upload.v1.Upload", "/grpc.health.v1.Health"
+_FILES_SERVICE = "/moby.filesync.v1.FileSync"
+_HEALTH_SERVICE = "/grpc.health.v1.Health"
 _SECRETS_SERVICE, _SSH_SERVICE = "/moby.buildkit.secrets.v1.Secrets", "/moby.sshforward.v1.SSH"
 _SESSION_METHODS = (
-    f"{_UPLOAD_SERVICE}/Pull",
+    f"{_FILES_SERVICE}/DiffCopy",
     f"{_HEALTH_SERVICE}/Check",
     f"{_SECRETS_SERVICE}/GetSecret",
     f"{_SSH_SERVICE}/CheckAgent",
@@ -108,11 +110,6 @@ _GRPC_OPTIONS = [
     ("grpc.absolute_max_metadata_size", 4 << 20),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-_CONTEXT_RECORD_FILTERS = (
-    'description~="^http url http://buildkit-session/"',  # the archive
-    'description=="copy /context /"',  # its unpacked files
-)
-_PRUNE_TIMEOUT_S = 120.0
 _SSH_AGENT_TIMEOUT_S = 10.0
 _HEALTH_SERVING_RESPONSE = b"\x08\x01"
 _POLICY_DENY, _POLICY_CONVERT = 1, 2
@@ -142,11 +139,11 @@ T = TypeVar("T")
 class BuildJob(msgspec.Struct, frozen=True):
     """The inputs of one build.
 
-    `context_path`: a gzipped tar with the Dockerfile. `secrets`: the values that the build names.
-    The results are written to the content store of `client`, under `lease`.
+    `secrets`: the values that the build names. The results are written to the content store of
+    `client`, under `lease`.
     """
 
-    context_path: Path
+    context: ReceivedContext
     build: ImageBuildSpec
     args: Mapping[str, str]
     secrets: Mapping[str, str]
@@ -161,7 +158,7 @@ async def build_image(
 ) -> tuple[str, BuildInputs]:
     """Build an image, and return its manifest digest and the inputs seen during the build.
 
-    `on_output` receives every line of output. Raises BuildError.
+    `on_output` receives every line of output. Raises BuildError or FileNotKeptError.
     """
     async with contextlib.AsyncExitStack() as stack:
         control = await stack.enter_async_context(
@@ -174,10 +171,12 @@ async def build_image(
                 digest = await _solve(control, session, job, watcher)
                 return digest, BuildInputs(
                     bases=tuple(BaseImage(*base) for base in sorted(job.bases.resolved.items())),
-                    commit=await asyncio.to_thread(_used_commit, job),
+                    commit=_used_commit(job),
                     downloads=watcher.has_downloads,
                 )
             except grpc.aio.AioRpcError as error:
+                if job.context.is_file_missing:
+                    raise FileNotKeptError from error
                 if job.bases.failure is not None:
                     raise job.bases.failure from error
                 denied = _DENIED_IMAGE_RE.search(error.details() or "")
@@ -196,33 +195,12 @@ async def build_image(
                 await job.bases.resolve(denied[1])
 
 
-async def prune_build_contexts(address: str) -> None:
-    """Delete BuildKit's copies of the contexts that no build is using.
-
-    No later commit can reuse them. The steps' cache stays valid, because its keys are the contents
-    of the copied files. After an error, the next call deletes what remains.
-    """
-    request = pb.PruneRequest(filter=_CONTEXT_RECORD_FILTERS, all=True)
-    async with grpc.aio.insecure_channel(address, options=_GRPC_OPTIONS) as control:
-        prune: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = control.unary_stream(
-            f"{_CONTROL_SERVICE}/Prune"
-        )
-        with contextlib.suppress(grpc.aio.AioRpcError):
-            async for _ in prune(request.SerializeToString(), timeout=_PRUNE_TIMEOUT_S):
-                pass
-
-
 def _used_commit(job: BuildJob) -> str:
     """Return the source's commit if the Dockerfile may depend on it; otherwise ""."""
-    commit, path = job.args.get(COMMIT_ARG, ""), job.build.dockerfile
-    if not commit or any(arg.name == COMMIT_ARG for arg in job.build.args):
+    is_mentioned = COMMIT_ARG.encode() in (job.context.dockerfile or b"")
+    if not is_mentioned or any(arg.name == COMMIT_ARG for arg in job.build.args):
         return ""
-    with tarfile.open(job.context_path, "r|gz") as archive:
-        for member in archive:
-            if member.name == (OUTSIDE_DOCKERFILE if is_outside_context(path) else path):
-                file = archive.extractfile(member) if member.isreg() else None
-                return commit if file is None or COMMIT_ARG.encode() in file.read() else ""
-    return ""
+    return job.args.get(COMMIT_ARG, "")
 
 
 async def _solve(
@@ -235,12 +213,6 @@ async def _solve(
         Frontend="dockerfile.v0",
         Internal=True,
         FrontendAttrs={
-            "context": f"http://buildkit-session/{ref}",
-            **(
-                {"filename": OUTSIDE_DOCKERFILE, "contextsubdir": CONTEXT_DIR}
-                if is_outside_context(spec.dockerfile)
-                else {"filename": spec.dockerfile}
-            ),
             # This disables `# syntax=`, so the built-in frontend always reads the file.
             "cmdline": "built in",
             **({"no-cache": ""} if job.no_cache else {}),  # "" stands for all stages
@@ -336,7 +308,7 @@ class _StatusWatcher:
         if step.digest in self._started_steps or not (step.cached or step.HasField("started")):
             return
         self._started_steps.add(step.digest)
-        if not step.name.startswith(("[internal]", "[context ", "exporting ", "http", "copy /")):
+        if not step.name.startswith(("[internal]", "[context ", "exporting ", "http")):
             name = _UNNAMED_STAGE_RE.sub("[", step.name)[:MAX_LINE_CHARS]
             self._on_output(f"{name} (cached)" if step.cached else name)
 
@@ -412,7 +384,9 @@ async def _open_session(
         server.add_insecure_port(f"unix:{path}")
         await server.start()
         reader, writer = await asyncio.open_unix_connection(path)
-        relay_task = asyncio.create_task(_relay_session(control, name, reader, writer))
+        relay_task = asyncio.create_task(
+            _relay_session(control, name, job.context.copy.name, reader, writer)
+        )
         try:
             yield name
         finally:
@@ -423,7 +397,11 @@ async def _open_session(
 
 
 async def _relay_session(
-    control: grpc.aio.Channel, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    control: grpc.aio.Channel,
+    name: str,
+    copy_name: str,
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
 ) -> None:
     async def outgoing() -> AsyncIterator[bytes]:
         while data := await reader.read(CHUNK_BYTES):
@@ -437,7 +415,7 @@ async def _relay_session(
         wait_for_ready=True,
         metadata=[
             ("x-docker-expose-session-uuid", name),
-            ("x-docker-expose-session-sharedkey", ""),
+            ("x-docker-expose-session-sharedkey", copy_name),
             *(("x-docker-expose-session-grpc-method", method) for method in _SESSION_METHODS),
         ],
     )
@@ -468,7 +446,7 @@ class _SessionHandler(grpc.GenericRpcHandler):
         if method not in _SESSION_METHODS:
             return None
         handler = {
-            _UPLOAD_SERVICE: self._serve_upload,
+            _FILES_SERVICE: self._serve_files,
             _HEALTH_SERVICE: self._serve_health,
             _SECRETS_SERVICE: self._serve_secret,
             _SSH_SERVICE: self._serve_ssh,
@@ -486,12 +464,24 @@ class _SessionHandler(grpc.GenericRpcHandler):
     ) -> MessageStream:
         yield _HEALTH_SERVING_RESPONSE  # checked every 5 s; two failures end the build
 
-    async def _serve_upload(
-        self, _method: str, _request: MessageStream, _context: SessionContext
+    async def _serve_files(
+        self, _method: str, request: MessageStream, context: SessionContext
     ) -> MessageStream:
-        with self._job.context_path.open("rb") as file:
-            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
-                yield pb.BytesMessage(data=chunk).SerializeToString()
+        metadata = list(context.invocation_metadata())
+        if ("dir-name", "dockerfile") in metadata:
+            packets = send_dockerfile(self._job.context, request)
+        else:
+            sources = [value for key, value in metadata if key == "followpaths"]
+            if ("followpaths-encoded", "1") in metadata:
+                sources = [
+                    os.fsdecode(unquote_to_bytes(path.replace("+", " "))) for path in sources
+                ]
+            packets = send_context(self._job.context, sources, request)
+        try:
+            async for packet in packets:
+                yield packet
+        except FileNotKeptError as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.what)
 
     async def _serve_secret(
         self, _method: str, request: MessageStream, context: SessionContext

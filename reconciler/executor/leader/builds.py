@@ -8,9 +8,10 @@ that was built before skips this module.
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
+from contextlib import aclosing, contextmanager, suppress
 
 import msgspec
 import structlog
@@ -19,10 +20,13 @@ from msgspec.structs import replace
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.builds.builder import (
     BUILD_IMAGE_RPC,
+    KEPT_FILES_RPC,
     WATCH_BUILD_RPC,
     BuildImageRequest,
     BuildProgress,
+    KeptFilesRequest,
     WatchBuildRequest,
+    is_build_context_stored,
     store_build_context,
 )
 from reconciler.executor.leader.admission.authorization import (
@@ -34,7 +38,6 @@ from reconciler.executor.leader.container_start_request import encrypted_registr
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.requests import PreDeployBuildFailedError
 from reconciler.executor.rpc.peer_client import PeerClient
-from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_images import images_still_to_build
@@ -45,7 +48,7 @@ from reconciler.fsm.image_build_inputs import (
     current_build_secret_versions,
     secrets_newer_than_build_cache,
 )
-from reconciler.fsm.images import find_build_context, strip_cluster_registry_prefix
+from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -78,8 +81,9 @@ has it.
 REVISE_FORMAT = 6
 """The first format with `ReviseDeploy`. With an older node, a deploy keeps its original plan."""
 
-FetchBuildContext = Callable[[DeployTrigger, str], AsyncGenerator[bytes, None]]
-"""Streams the named build context from the commit that is being deployed."""
+FetchBuildContext = Callable[[DeployTrigger, str, bytes], AsyncGenerator[bytes, None]]
+"""Streams the named build context from the commit that is being deployed, without the files that
+have these fingerprints."""
 
 
 class BuildCoordinator(msgspec.Struct, frozen=True):
@@ -208,6 +212,13 @@ class _FinishedBuild(msgspec.Struct, frozen=True):
     elapsed_ms: int
 
 
+class _SentContext(msgspec.Struct, frozen=True):
+    """The fields `folder` and `changes` of a build request."""
+
+    inline: bytes = b""
+    changes: str = ""
+
+
 def _discard_line(_line: str) -> None:
     """Discard a line of build output.
 
@@ -241,9 +252,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         assert self.spec.build is not None, "that is why it is unbuilt"
         errors: list[str] = []
         for node in rank_build_nodes(self.ledger.state, owner, self.node_offset):
-            inline_context = await self._prepare_context(
-                self.spec.build, node, is_retry=bool(errors)
-            )
+            context = await self._prepare_context(self.spec.build, node, is_retry=bool(errors))
             started_at = asyncio.get_running_loop().time()
             if not await self.on_start(node):
                 return None
@@ -253,7 +262,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             )
             try:
                 last_step = await self._run_on_node(
-                    node, self._build_request(self.spec.build, node, inline_context), lines
+                    node, self._build_request(self.spec.build, node, context), lines
                 )
             except Unavailable as error:
                 last_step = BuildProgress(error=error.what, outside=True, unable=True)
@@ -294,7 +303,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         return state_with_deploys_secret_versions(self.ledger.state, self.name)
 
     def _build_request(
-        self, build: ImageBuildSpec, node: Node, inline_context: bytes
+        self, build: ImageBuildSpec, node: Node, context: _SentContext
     ) -> BuildImageRequest:
         """Return the build request for a node, with the current secrets."""
         state = self._state_with_deploy_secrets()
@@ -307,7 +316,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             service=self.spec.name,
             image=self.spec.image,
             build=build,
-            folder=inline_context,
+            folder=context.inline,
+            changes=context.changes,
+            stack=self._identify_stack(),
             runs=self._will_run_on(node),
             auth=encrypted_registry_credentials(state, auth),
             secrets=tuple(filter(None, needed)),
@@ -380,42 +391,71 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         if new and all(node.format >= SECRET_REGISTRIES_FORMAT for node in state.nodes.values()):
             await self.ledger.propose_command(c.BindSecretToRegistries(name, tuple(sorted(new))))
 
-    async def _prepare_context(self, build: ImageBuildSpec, node: Node, *, is_retry: bool) -> bytes:
+    def _identify_stack(self) -> str:
+        """Return the name under which a node keeps the files of this source or preview, or "".
+
+        It has the URL, because a new source of the same name must not read the old one's files.
+        """
+        source = self.ledger.state.sources.get(self.origin.source)
+        return f"{source.name} {source.url}" if source and self.origin.kind == "git" else ""
+
+    async def _prepare_context(
+        self, build: ImageBuildSpec, node: Node, *, is_retry: bool
+    ) -> _SentContext:
         """Make the build context (source files) available to the building node.
 
-        Returns the packed context if it is sent inside the build request, or b"" if the cluster
-        stores it. It is fetched from git if it was not uploaded or its nodes are down. It is also
-        fetched if `is_retry` is set, because the previous node may have failed on a lost context.
+        A commit's context is fetched without the files that the node keeps. If there are none, a
+        stored context is used, unless `is_retry` is set: the previous node may have failed on it.
         """
-        state = self.ledger.state
-        stored = find_build_context(state.images, build.content)
-        from_git = self.origin.kind == "git"
-        if (
-            stored is not None
-            and live_replica_nodes(state, stored.nodes)
-            and not (is_retry and from_git)
-        ):
-            return b""
-        try:
-            if not from_git:
+        is_stored = is_build_context_stored(self.ledger.state, build.content)
+        with self._explain_context_errors():
+            if self.origin.kind != "git":
+                if is_stored:
+                    return _SentContext()
                 raise NotFound(
                     "cannot build the image: the uploaded build context is no longer stored",
                     hint="deploy again",
                 )
-            async with aclosing(self.builds.fetch(self.origin, build.content)) as chunks:
+            known = await self._list_kept_files(node)
+            if is_stored and not is_retry and not known:
+                return _SentContext()
+            changes = secrets.token_hex(32) if known else ""
+            async with aclosing(self.builds.fetch(self.origin, build.content, known)) as chunks:
                 head = bytearray()
                 async for chunk in chunks:
                     head += chunk
                     if len(head) > MAX_INLINE_CONTEXT_BYTES or node.format < INLINE_CONTEXT_FORMAT:
                         break
                 else:
-                    return bytes(head)
+                    return _SentContext(bytes(head), changes)
                 await store_build_context(
                     self.builds.images,
-                    build.content,
+                    changes or build.content,
                     _prepend_chunk(bytes(head), chunks),
                     self.origin.source,
                 )
+            return _SentContext(changes=changes)
+
+    async def _list_kept_files(self, node: Node) -> bytes:
+        """Return the fingerprints of the files that a node keeps for this build."""
+        if not self.origin.no_cache:
+            request = KeptFilesRequest(self._identify_stack(), self.spec.name)
+            with suppress(MillError):  # an older node keeps none
+                return await self.builds.images.rpc_client.call(node.name, KEPT_FILES_RPC, request)
+        return b""
+
+    async def _store_whole_context(self, content_id: str) -> None:
+        if not is_build_context_stored(self.ledger.state, content_id):
+            with self._explain_context_errors():
+                async with aclosing(self.builds.fetch(self.origin, content_id, b"")) as chunks:
+                    await store_build_context(
+                        self.builds.images, content_id, chunks, self.origin.source
+                    )
+
+    @contextmanager
+    def _explain_context_errors(self) -> Iterator[None]:
+        try:
+            yield
         except MillError as error:
             raise DeployFailedError(
                 DeployFailure(
@@ -424,7 +464,6 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                     has_external_cause=error.status >= Unavailable.status,
                 )
             ) from error
-        return b""
 
     async def _run_on_node(
         self, node: Node, request: BuildImageRequest, lines: deque[str]
@@ -432,6 +471,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         last_step = BuildProgress(
             error=f"{node.name} did not report a build result", outside=True, unable=True
         )
+        has_all_files = False
         async with aclosing(
             self.builds.images.rpc_client.call_streaming(node.name, BUILD_IMAGE_RPC, request)
         ) as steps:
@@ -439,6 +479,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                 lines.extend(last_step.lines)
                 for line in last_step.lines:
                     self.on_output(line)
+                if last_step.needs_all_files and not has_all_files:
+                    await self._store_whole_context(request.build.content)
+                    has_all_files = True
         return last_step
 
 

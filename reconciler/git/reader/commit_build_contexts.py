@@ -16,10 +16,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from dulwich.objects import S_ISGITLINK, Blob, Commit, ObjectID, ShaFile, Tree
 
 from reconciler.errors import Unprocessable
@@ -38,21 +38,24 @@ from reconciler.git.reader.commit_tree_reader import (
 from reconciler.git.reader.reader_messages import GitReadLimits
 from reconciler.git.reader.repositories import ObjectLookup, expect_file
 from reconciler.language.env_file import describe_missing_file
-from reconciler.language.source_text_and_errors import transcode_to_utf8
+from reconciler.language.source_text_and_errors import (
+    may_manifest_reference_other_files,
+    transcode_to_utf8,
+)
 from reconciler.language.top_level_blocks import ReferencedFile, find_referenced_files
 from reconciler.oci.build_context import (
-    DOCKERIGNORE,
     MAX_CONTEXT_BYTES,
     MAX_CONTEXT_FILES,
     SYMLINK_MODE,
     BuildContextEntry,
-    CombinedDockerignore,
     ContextFileContent,
-    belongs_in_build_context,
     compute_context_hash,
+    is_manifest_path,
     is_outside_context,
-    pack_build_context,
 )
+from reconciler.oci.build_context_archive import omit_known_entries, pack_build_context
+from reconciler.oci.dockerignore import DOCKERIGNORE, CombinedDockerignore
+from reconciler.version import VERSION
 
 MAX_SYMLINK_DEPTH = 8
 
@@ -66,7 +69,7 @@ def add_referenced_files(
     A symlink is followed as long as it stays in its manifest's directory. Raises TreeRejectedError,
     with the position of the reference, if a file cannot be read.
     """
-    references = find_referenced_files(files, variables)
+    references = _find_references(checkout, files, variables)
     lookup, commit, limits = checkout.lookup, checkout.commit, checkout.cache.limits
     for reference in references:
         path = posixpath.normpath(reference.path + (DOCKERIGNORE if reference.dockerfile else ""))
@@ -93,6 +96,21 @@ def add_referenced_files(
         all_files[reference.path] = checkout.read_file(path.encode(), *entry, limits)
         check_manifest_totals(path, len(all_files), sum(map(len, all_files.values())), limits)
     return dict(sorted(all_files.items()))
+
+
+def _find_references(
+    checkout: CommitCheckout, manifests: Mapping[str, bytes], variables: Mapping[str, str]
+) -> tuple[ReferencedFile, ...]:
+    """Return what the manifests reference. They are parsed only if they have changed, because
+    loading the grammar takes longer than the rest of reading a small commit.
+    """
+    if not any(map(may_manifest_reference_other_files, manifests.values())):
+        return ()
+    result = checkout.cache.remember_result(
+        msgspec.msgpack.encode((VERSION, manifests, variables), order="sorted"),
+        lambda: msgspec.msgpack.encode(find_referenced_files(manifests, variables)),
+    )
+    return msgspec.msgpack.decode(result, type=tuple[ReferencedFile, ...])
 
 
 def _find_tree_entry(
@@ -190,10 +208,14 @@ class _TreeEntry(NamedTuple):
 
 
 class FoundBuildContext(NamedTuple):
-    """The files of a build context, and a function that fetches and packs them."""
+    """The files and markers of a build context.
+
+    `stream_chunks` fetches and packs them, except the files whose fingerprints it is given.
+    """
 
     entries: list[BuildContextEntry]
-    stream_chunks: Callable[[], Iterator[bytes]]
+    markers: list[str]
+    stream_chunks: Callable[[bytes], Iterator[bytes]]
 
 
 class CommitBuildContexts:
@@ -217,39 +239,45 @@ class CommitBuildContexts:
         """Return the content hash of each build context, by path. Raises TreeRejectedError if a
         Dockerfile is missing.
         """
-        return {
-            path: self._hash_context(path, builds).encode()
-            for path, builds in _group_builds_by_context(references).items()
-        }
+        hashes = {}
+        for path, builds in _group_builds_by_context(references).items():
+            context = self._read_context(path, builds)
+            hashes[path] = compute_context_hash(context.entries, context.markers).encode()
+        return hashes
 
     def find_context(
         self, files: Mapping[str, bytes], variables: Mapping[str, str], context_hash: str
     ) -> FoundBuildContext | None:
         """Return the build context with this hash, or None if the commit has no such context."""
-        for path, builds in _group_builds_by_context(
-            find_referenced_files(files, variables)
-        ).items():
-            if self._source_dir is not None:
-                disk_context = self._load_disk_context(path, builds)
-                if disk_context.content_hash == context_hash:
-                    return FoundBuildContext(disk_context.entries, disk_context.stream_chunks)
-            elif (
-                compute_context_hash(entries := self._list_context_entries(path, builds))
-                == context_hash
-            ):
-                return FoundBuildContext(entries, partial(self._stream_context, path, entries))
+        references = _find_references(self._checkout, files, variables)
+        for path, builds in _group_builds_by_context(references).items():
+            context = self._read_context(path, builds)
+            if compute_context_hash(context.entries, context.markers) == context_hash:
+                return context
+            if context.markers and compute_context_hash(context.entries) == context_hash:
+                context.markers.clear()  # an older version has computed the hash
+                return context
         return None
 
-    def _stream_context(self, path: str, entries: list[BuildContextEntry]) -> Iterator[bytes]:
+    def _read_context(self, path: str, builds: Sequence[ReferencedFile]) -> FoundBuildContext:
+        try:
+            if self._source_dir is not None:
+                on_disk = self._load_disk_context(path, builds)
+                return FoundBuildContext(on_disk.entries, on_disk.markers, on_disk.stream_chunks)
+            entries, markers = self._list_context(path, builds)
+        except Unprocessable as error:
+            position = f"{builds[0].file}:{builds[0].line}:{builds[0].column}"
+            raise TreeRejectedError(f"{position}: {error}; {error.hint}") from error
+        return FoundBuildContext(entries, markers, partial(self._pack, path, entries, markers))
+
+    def _pack(
+        self, path: str, entries: list[BuildContextEntry], markers: list[str], known: bytes
+    ) -> Iterator[bytes]:
+        entries, omitted = omit_known_entries(entries, known)
         for entry in sorted(entries):
             lookup = self._checkout_by_path[entry.path].lookup
             expect_file(lookup, ObjectID(entry.blob.encode()), _format_path(path, entry.path))
-        return pack_build_context(entries, partial(self._open_within_limit, path))
-
-    def _hash_context(self, path: str, builds: Sequence[ReferencedFile]) -> str:
-        if self._source_dir is not None:
-            return self._load_disk_context(path, builds).content_hash
-        return compute_context_hash(self._list_context_entries(path, builds))
+        return pack_build_context(entries, partial(self._open_within_limit, path), markers, omitted)
 
     def _load_disk_context(self, path: str, builds: Sequence[ReferencedFile]) -> LocalBuildContext:
         assert self._source_dir is not None
@@ -267,9 +295,10 @@ class CommitBuildContexts:
                 )
         return LocalBuildContext(directory, [reference.dockerfile for reference in builds])
 
-    def _list_context_entries(
+    def _list_context(
         self, path: str, builds: Sequence[ReferencedFile]
-    ) -> list[BuildContextEntry]:
+    ) -> tuple[list[BuildContextEntry], list[str]]:
+        """Return the files and the markers of the build context in the directory `path`."""
         for reference in builds:
             for name in (path, posixpath.normpath(path + reference.dockerfile)):
                 if is_outside_context(name):
@@ -284,12 +313,21 @@ class CommitBuildContexts:
             [reference.dockerfile for reference in builds],
             lambda name: self._read_text(path + name),
         )
-        entries = list(islice(self._walk(tree_dir, ignored, path), MAX_CONTEXT_FILES + 1))
-        if len(entries) > MAX_CONTEXT_FILES:
-            counts = Counter("".join(entry.path.split("/")[:-1][:1]) for entry in entries)
-            raise _context_limit_error(
-                path, f"{MAX_CONTEXT_FILES:,} files", counts.most_common(1)[0][0]
-            )
+        entries = list[BuildContextEntry]()
+        files = list[str]()
+        directories = list[str]()
+        for entry in self._walk(tree_dir, ignored, path):
+            if stat.S_ISDIR(entry.mode):
+                directories.append(entry.path)
+                continue
+            files.append(entry.path)
+            if not is_manifest_path(entry.path):
+                entries.append(entry)
+            if len(entries) > MAX_CONTEXT_FILES:
+                counts = Counter("".join(entry.path.split("/")[:-1][:1]) for entry in entries)
+                raise _context_limit_error(
+                    path, f"{MAX_CONTEXT_FILES:,} files", counts.most_common(1)[0][0]
+                )
         for name in ignored.outside_files:
             file = self._find_file(path + name)
             if file is not None and stat.S_ISREG(file.mode):
@@ -301,7 +339,7 @@ class CommitBuildContexts:
         for reference in builds:
             if reference.dockerfile not in paths:
                 raise _missing_build_input_error(reference, "Dockerfile")
-        return entries
+        return entries, ignored.list_markers(files, directories)
 
     def _find_directory(self, path: str) -> _TreeDirectory | None:
         """Return the directory at a path, which may be inside a submodule, or None."""
@@ -329,23 +367,19 @@ class CommitBuildContexts:
         except KeyError:
             return None
 
-    def _read_text(self, path: str) -> str:
-        """Return the text of a file of the repository, or "" if there is none."""
+    def _read_text(self, path: str) -> str | None:
+        """Return the text of a file of the repository, or None if there is none."""
         file = self._find_file(path)
         if file is None:
-            return ""
-        try:
-            text = file.checkout.read_file(
-                posixpath.normpath(path).encode(), file.mode, file.sha, self._limits
-            )
-        except KeyError:
-            return ""
+            return None
+        name = posixpath.normpath(path).encode()
+        text = file.checkout.read_file(name, file.mode, file.sha, self._limits)
         return transcode_to_utf8(text).decode(errors="replace")
 
     def _walk(
         self, root: _TreeDirectory, ignored: CombinedDockerignore, context: str
     ) -> Iterator[BuildContextEntry]:
-        """Yield the files and symlinks below `root` that belong in the build context."""
+        """Yield the files, symlinks and directories below `root` that are not ignored."""
         pending, seen = [(root, "")], 0
         while pending:
             tree_dir, prefix = pending.pop()
@@ -358,13 +392,15 @@ class CommitBuildContexts:
                     raise _context_limit_error(context, limit, prefix)
                 path = prefix + name.decode("utf-8", "surrogateescape")
                 if stat.S_ISREG(mode) or stat.S_ISLNK(mode):
-                    if belongs_in_build_context(path, ignored):
+                    if not ignored(path):
                         self._checkout_by_path[path] = tree_dir.checkout
                         yield BuildContextEntry(path, _normalize_file_mode(mode), sha.decode())
                 elif not ignored.can_skip_directory(path) and (
                     inner := tree_dir.enter_directory(name, mode, sha)
                 ):
                     pending.append((inner, f"{path}/"))
+                    if not ignored(path):
+                        yield BuildContextEntry(path, stat.S_IFDIR, "")
 
     def _open_within_limit(self, context: str, entry: BuildContextEntry) -> ContextFileContent:
         content = self._open_entry(entry)

@@ -70,7 +70,7 @@ class GitObjectCache(ExitStack):
 
     @cached_property
     def directory(self) -> Path:
-        """The cache's directory, created on first use: most local repositories need none."""
+        """The cache's directory, created on first use."""
         assert self._settings.directory, "the poller assigns a cache to each query that may fetch"
         directory = Path(self._settings.directory)
         try:
@@ -187,6 +187,22 @@ class GitObjectCache(ExitStack):
         """Record the size of a file that a build uses."""
         if size > self.read_largest_file_size():
             self._write_hint("largest", b"%d" % size)
+
+    def remember_result(self, inputs: bytes, compute: Callable[[], bytes]) -> bytes:
+        """Return the result of `compute`, which depends only on `inputs`, from the cache if it is
+        there and undamaged. Results replace each other in 256 files.
+        """
+        key = hashlib.sha256(inputs).digest()
+        name = f"results/{key[0]:02x}"
+        try:
+            stored = self._read_hint(name)
+        except ContentUnavailableError:  # a local repository stays readable on a full disk
+            return compute()
+        result = stored[len(key) :]
+        if not stored.startswith(hashlib.sha256(key + result).digest()):
+            result = compute()
+            self._write_hint(name, hashlib.sha256(key + result).digest() + result)
+        return result
 
     def _clean_up_if_last_reader(self, descriptor: int) -> None:
         with suppress(OSError):  # another reader has the lock, or the cache was deleted

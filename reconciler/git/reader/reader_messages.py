@@ -310,9 +310,13 @@ class ListBuildContext(
 class SendBuildContext(
     GitQuery[BranchHead | BranchOrPathMissing | CommitRejected], frozen=True, kw_only=True
 ):
-    """Send the files of the build context with the content hash `folder`, before the result."""
+    """Send the files of the build context with the content hash `folder`, before the result.
+
+    Files whose fingerprints are in `known` are omitted.
+    """
 
     folder: str
+    known: bytes = b""
     path: str = "/"
     variables: dict[str, str] = {}
 

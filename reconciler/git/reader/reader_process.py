@@ -220,7 +220,7 @@ def _read_build_context(
                 return BuildContextFiles(
                     [(os.fsencode(path), mode, blob) for path, mode, blob in context.entries]
                 )
-            for chunk in context.stream_chunks():
+            for chunk in context.stream_chunks(target.known):
                 send(chunk)
             return BranchHead(sha.decode())
     except (TreeRejectedError, PathMissingError, BuildContextChangedError) as error:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -20,11 +21,14 @@ from reconciler.executor.builds.builder import (
     BuildImageRequest,
     BuildProgress,
     ImageBuilder,
+    KeptFilesRequest,
     WatchBuildRequest,
     store_build_context,
 )
 from reconciler.executor.builds.buildkit import BaseImageResolver, BuildJob
 from reconciler.executor.builds.buildkit import build_image as run_build
+from reconciler.executor.builds.kept_files import KeptCopy
+from reconciler.executor.builds.received_context import ReceivedContext
 from reconciler.executor.builds.sandbox import (
     LINK_LOCAL,
     MAX_MEMORY_BYTES,
@@ -61,10 +65,10 @@ from tests.images.build import (
 )
 from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
+from tests.images.listing import list_archives
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
 from tests.support.ports import free_base_port
-from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers
 module_event_loop = pytest.mark.asyncio(loop_scope="module")
@@ -706,7 +710,8 @@ async def test_stage_named_after_its_base_image_is_built(
         "FROM images.mill/base:v1\nCOPY --from=nginx /made /\nRUN echo from $(cat /made)\n"
     )
     context = LocalBuildContext(tmp_path, ["Dockerfile"])
-    (tmp_path / "context").write_bytes(b"".join(context.stream_chunks()))
+    packed = io.BytesIO(b"".join(context.stream_chunks()))
+    spec = ImageBuildSpec(content=context.content_hash)
     builder.directory.mkdir(exist_ok=True)
     client, output = builder.images.store.client, list[str]()
 
@@ -724,11 +729,10 @@ async def test_stage_named_after_its_base_image_is_built(
     ):
         await bases.resolve("images.mill/base:v1")
         bases.digests_by_reference["docker.io/library/nginx:latest"] = digest
-        await run_build(
-            address,
-            BuildJob(tmp_path / "context", ImageBuildSpec(), {}, {}, bases, client, lease),
-            output.append,
-        )
+        with (tmp_path / "spool").open("w+b") as spool:
+            received = ReceivedContext(packed, spool, spec, KeptCopy())
+            job = BuildJob(received, spec, {}, {}, bases, client, lease)
+            await run_build(address, job, output.append)
     assert "from stage" in output
 
 
@@ -906,7 +910,7 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
 
 
 @module_event_loop
-async def test_context_leaves_the_build_disk_and_steps_stay_cached(
+async def test_unused_files_take_no_build_disk_and_steps_stay_cached(
     builder: ImageBuilder, tmp_path: Path
 ) -> None:
     def measure_used_bytes() -> int:
@@ -924,7 +928,7 @@ async def test_context_leaves_the_build_disk_and_steps_stay_cached(
             builder, tmp_path, dockerfile, unused=letter * (8 << 20)
         )
         assert (step.error, "RUN cat /kept (cached)" in output) == ("", True), output
-        await wait_until(lambda: measure_used_bytes() < limit, "the context is deleted", 30)
+        assert measure_used_bytes() < limit
 
 
 @module_event_loop
@@ -939,3 +943,196 @@ async def test_secret_with_a_nul_is_readable_as_a_file_and_in_no_error(
     failed, output = await build_dockerfile(builder, tmp_path / "a", dockerfile, build, "nobody\0x")
     assert "env=TOKEN" in failed.error
     assert "nobody" not in failed.error + output
+
+
+# -- the files that a builder keeps ----------------------------------------------------------------
+
+COPY_ALL = "FROM scratch\nCOPY . /\n"
+
+
+class Stack:
+    """Builds a directory as the leader does: without the kept files, or with all on request."""
+
+    def __init__(self, builder: ImageBuilder, directory: Path, dockerfile: str = COPY_ALL) -> None:
+        self.builder = builder
+        self.directory = directory
+        self.marker = os.urandom(8).hex()
+        directory.mkdir(exist_ok=True)
+        self.write(Dockerfile=dockerfile, same=self.marker, line="0")
+
+    def write(self, **files: str) -> None:
+        for name, text in files.items():
+            (self.directory / name).write_text(text)
+
+    async def make_request(self) -> BuildImageRequest:
+        known = await self.builder.list_kept_files(KeptFilesRequest(self.marker, "web"))
+        context = LocalBuildContext(self.directory, ["Dockerfile"])
+        spec = ImageBuildSpec(content=context.content_hash)
+        return BuildImageRequest(
+            term=1,
+            deploy=os.urandom(4).hex(),
+            service="web",
+            image=built_image_name(spec),
+            build=spec,
+            stack=self.marker,
+            folder=b"".join(context.stream_chunks(known)),
+            changes="inline" if known else "",
+        )
+
+    async def build(self, request: BuildImageRequest | None = None) -> str:
+        """Build and check the image. Return which files were sent: changed, all or all again."""
+        request = request or await self.make_request()
+        sent = "changed" if request.changes else "all"
+        async for step in self.builder.run_build(request):
+            if step.needs_all_files and sent != "all again":
+                sent = "all again"
+                await make_build_request(self.builder, self.directory, {}, ImageBuildSpec())
+        assert step.digest, step.error
+        store = self.builder.images.store
+        manifest = await store.get_manifest(step.digest)
+        layer = parse_image_or_artifact_manifest(manifest.body).layers[-1]
+        image = list_archives([await read_blob(store.client, layer.digest)])
+        assert {name: file.data for name, file in image.items() if file.kind == "file"} == {
+            str(path.relative_to(self.directory)): path.read_bytes()
+            for path in self.directory.rglob("*")
+            if path.is_file()
+        }
+        return sent
+
+    def find_kept_file(self) -> Path:
+        """Return BuildKit's oldest copy of the file `same`, which is the one that it received."""
+        for pid in pids_in_cgroup(self.builder.sandbox.cgroup):
+            copies = Path(f"/proc/{pid}/root/build/mnt/buildkit").glob("*/snapshots/*/*/fs/same")
+            if own := [path for path in copies if path.read_text() == self.marker]:
+                return min(own, key=lambda path: int(path.parts[-3]))
+        raise AssertionError("BuildKit has no copy")
+
+
+@module_event_loop
+async def test_only_changed_files_are_sent_also_after_buildkit_restarts(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    stack = Stack(builder, tmp_path)
+    stack.write(large=os.urandom(100_000).hex(), old="x", kind="file")
+    assert await stack.build() == "all"
+    stack.write(line="1")
+    assert len((await stack.make_request()).folder) < 1_000
+    assert await stack.build() == "changed"
+    await builder.sandbox.close()
+    (tmp_path / "kind").unlink()
+    (tmp_path / "kind").mkdir()
+    (tmp_path / "old").rename(tmp_path / "kind" / "né")
+    stack.write(line="0")
+    assert await stack.build() == "changed"
+    (tmp_path / "large").unlink()
+    assert await stack.build() == "changed"
+
+
+async def damage_listings(stack: Stack) -> None:
+    for path in (stack.builder.directory / "listings").iterdir():
+        path.write_bytes(path.read_bytes().replace(b"same", b"sane"))
+
+
+async def edit_kept_file(stack: Stack) -> None:
+    stack.find_kept_file().write_text("x" * len(stack.marker))
+
+
+async def remove_kept_files(stack: Stack) -> None:
+    stack.find_kept_file().unlink()
+
+
+async def build_other_commit(stack: Stack) -> None:
+    stack.write(same="other")
+    await stack.build()
+    stack.write(same=stack.marker)
+
+
+@pytest.mark.parametrize(
+    "disturb", [damage_listings, edit_kept_file, remove_kept_files, build_other_commit]
+)
+@module_event_loop
+async def test_kept_files_that_changed_before_the_build_are_sent_again(
+    builder: ImageBuilder, tmp_path: Path, disturb: Callable[[Stack], Awaitable[None]]
+) -> None:
+    stack = Stack(builder, tmp_path)
+    await stack.build()
+    stack.write(line="1")
+    request = await stack.make_request()
+    await disturb(stack)
+    assert await stack.build(request) == "all again"
+    stack.write(line="2")
+    assert await stack.build() == "changed"
+
+
+@module_event_loop
+async def test_files_are_sent_again_if_the_build_disk_is_corrupt_or_deleted(
+    fresh_builder: ImageBuilder, tmp_path: Path
+) -> None:
+    stack = Stack(fresh_builder, tmp_path / "app")
+    await stack.build()
+    await fresh_builder.sandbox.close()
+    with fresh_builder.sandbox.disk.file.open("r+b") as disk:
+        disk.write(bytes(1 << 20))
+    stack.write(line="1")
+    assert await stack.build() == "all again"
+    assert await fresh_builder.delete_build_cache()
+    assert not list(fresh_builder.directory.glob("listings/*"))
+
+
+@module_event_loop
+async def test_overlapping_and_cancelled_builds_share_no_files(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    stack = Stack(builder, tmp_path)
+    await stack.build()
+    stack.write(line="2")
+    overlapping = await stack.make_request()
+    waits = "FROM images.mill/base:v1\nCOPY . /\nRUN busybox sleep 300000\n"
+    stack.write(line="1", Dockerfile=waits)
+    async with aclosing(builder.run_build(await stack.make_request())) as steps:
+        while not any("sleep" in line for line in (await anext(steps)).lines):
+            pass
+        stack.write(line="2", Dockerfile=COPY_ALL)
+        assert await stack.build(overlapping) == "all again"
+    stack.write(line="1")
+    assert await stack.build() == "changed"
+
+
+@module_event_loop
+async def test_kept_files_serve_no_other_stack_and_no_upload(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    """The requests name the kept files correctly, but do not have their contents."""
+    stack = Stack(builder, tmp_path)
+    await stack.build()
+    stack.write(line="1")
+    request = await stack.make_request()
+    for other in (replace(request, stack="preview"), replace(request, service="api")):
+        async with aclosing(builder.run_build(other)) as steps:
+            assert (await anext(steps)).needs_all_files
+    upload = [step async for step in builder.run_build(replace(request, changes=""))]
+    assert "does not match its digest" in upload[-1].error
+    assert await stack.build(request) == "changed"
+
+
+@module_event_loop
+async def test_files_are_sent_again_without_the_cache_or_after_another_used_the_cache_mounts(
+    builder: ImageBuilder, tmp_path: Path
+) -> None:
+    """Tools such as make would take the other build's results for those of older files."""
+    dockerfile = (
+        "FROM images.mill/base:v1\n"
+        "RUN --mount=target=/src --mount=type=cache,target=/made cat /src/line\nCOPY . /\n"
+    )
+    production = Stack(builder, tmp_path / "production", dockerfile)
+    await production.build()
+    first_ns = production.find_kept_file().stat().st_mtime_ns
+    production.write(line="1")
+    assert await production.build() == "changed"
+    assert production.find_kept_file().stat().st_mtime_ns == first_ns
+    await Stack(builder, tmp_path / "preview", dockerfile).build()
+    production.write(line="2")
+    assert await production.build() == "all again"
+    assert production.find_kept_file().stat().st_mtime_ns > first_ns
+    request = replace(await production.make_request(), no_cache_reason="a test")
+    assert await production.build(request) == "all again"

@@ -164,10 +164,28 @@ class GetSecretRequest(_message.Message):
     ID: str
     def __init__(self, ID: _Optional[str] = ...) -> None: ...
 
-class PruneRequest(_message.Message):
-    __slots__ = ("filter", "all")
-    FILTER_FIELD_NUMBER: _ClassVar[int]
-    ALL_FIELD_NUMBER: _ClassVar[int]
-    filter: _containers.RepeatedScalarFieldContainer[str]
-    all: bool
-    def __init__(self, filter: _Optional[_Iterable[str]] = ..., all: _Optional[bool] = ...) -> None: ...
+class Packet(_message.Message):
+    __slots__ = ("type", "stat", "ID", "data")
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    STAT_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    type: int
+    stat: Stat
+    ID: int
+    data: bytes
+    def __init__(self, type: _Optional[int] = ..., stat: _Optional[_Union[Stat, _Mapping]] = ..., ID: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
+
+class Stat(_message.Message):
+    __slots__ = ("path", "mode", "size", "modTime", "linkname")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    MODTIME_FIELD_NUMBER: _ClassVar[int]
+    LINKNAME_FIELD_NUMBER: _ClassVar[int]
+    path: bytes
+    mode: int
+    size: int
+    modTime: int
+    linkname: bytes
+    def __init__(self, path: _Optional[bytes] = ..., mode: _Optional[int] = ..., size: _Optional[int] = ..., modTime: _Optional[int] = ..., linkname: _Optional[bytes] = ...) -> None: ...
