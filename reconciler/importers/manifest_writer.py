@@ -549,13 +549,14 @@ class SecretCollector:
         """Register a Compose variable `${NAME}` as a secret, and return a placeholder that refers
         to it.
 
-        `value` is None if it is unknown. It is from `.env`, unless `is_default` is set.
+        `value` is None if it is unknown. It is from `.env`, unless `is_default` is set. All uses
+        of a variable share one secret, which has the value of the first.
         """
         if value is not None and PLACEHOLDER_RE.search(value):
             return value
         origin = f"${{{name}}}" if value is None or is_default else f"{name} in .env"
         secret = ImportedSecret(name, value, origin, variable=name)
-        return secret_placeholder(self._register(owner, secret, (name, value)))
+        return secret_placeholder(self._register(owner, secret, (name,)))
 
     def placeholder_for_random_variable(self, owner: str, name: str, chars: int, hint: str) -> str:
         """Register a variable that needs a random value as a secret, and return its placeholder.
@@ -563,7 +564,7 @@ class SecretCollector:
         The cluster generates `chars` characters. If that is 0, `hint` says how to create the value.
         """
         secret = ImportedSecret(name, None, f"${{{name}}}: {hint}", generated_chars=chars)
-        return secret_placeholder(self._register(owner, secret, (name, None)))
+        return secret_placeholder(self._register(owner, secret, (name,)))
 
     def placeholder_for_value(
         self, owner: str, variable: str, value: str | None, origin: SecretOrigin

@@ -52,6 +52,12 @@ def normalize_schedule(raw: str, offset: int = 0) -> str:
             f"uses an unknown cron macro: {quote_for_message(raw)}",
             f'use one of {", ".join(_CRON_MACROS)}; to run with each deploy, write run = "after"',
         )
+    if normalized.startswith(("cron_tz=", "tz=")):
+        raise InvalidValueError(
+            offset,
+            f"begins with a time zone: {quote_for_message(raw)}",
+            'remove it, and set the attribute instead, such as timezone = "Europe/Rome"',
+        )
     fields = _CRON_MACROS.get(normalized, normalized).split()
     if len(fields) == len(_CRON_FIELDS) + 1 and len(raw) <= 200:
         raise InvalidValueError(

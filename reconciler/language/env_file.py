@@ -154,6 +154,12 @@ class _EnvFileParser:
                 "`$$` is ambiguous: some tools read it as one `$`, others as two",
                 _LITERAL_VALUE_HINT,
             )
+        if re.match(r"\$\{\w+:?[-+?]", token):
+            raise DiagnosticError(
+                offset,
+                "a default or a condition in `${…}` is not supported",
+                "write the value itself, or `${NAME}` for a variable that is set above",
+            )
         # Without braces, this is often the rest of a password.
         subject = (
             quote_for_message(token)

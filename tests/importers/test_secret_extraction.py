@@ -134,3 +134,9 @@ def test_compose_secrets_become_files_backed_by_secrets() -> None:
             "/run/secrets/pw",
             ["db.pw"],
         )
+
+
+def test_variable_with_and_without_a_default_is_one_secret() -> None:
+    environment = '{SIGN_KEY: "${JWT_SECRET:-change-this}", VERIFY_KEY: "${JWT_SECRET}"}'
+    result = run_import(f"services:\n  web: {{image: web, environment: {environment}}}\n")
+    assert len(result.secrets) == 1
