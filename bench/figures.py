@@ -65,7 +65,7 @@ class Figure(msgspec.Struct, frozen=True):
     limit: float | None = None
     """The target for mill's own value, as a maximum."""
     is_headline: bool = False
-    """True for the ten figures that begin the page. The README repeats some of them."""
+    """True for the few figures that begin the page. The README repeats some of them."""
 
     def record(self, measured: float, *baselines: float | None) -> None:
         """Store mill's value of one round, and each baseline's, or None if it did not run."""

@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
+
+
+class Cost(NamedTuple):
+    elapsed_s: float
+    cpu_s: float
 
 
 def cpu_s(pid: int) -> float:
@@ -16,6 +25,35 @@ def cpu_s(pid: int) -> float:
 
 def list_children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
+def read_total_cpu_s() -> float:
+    """Return the processor time of everything that the benchmark has started, including daemons."""
+    runner = os.getppid()  # `bench.runs` adopts the daemons.
+    if Path(f"/proc/{runner}/comm").read_text() == "timeout\n":
+        runner = int(_read_stat(runner)[1])
+    ticks = sum(
+        sum(map(int, fields[13 if pid == os.getpid() else 11 : 15]))
+        for pid, fields in read_process_tree(runner).items()
+    )
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def read_process_tree(root: int) -> dict[int, list[str]]:
+    """Map a process and its descendants to their fields in /proc/PID/stat, from the state on."""
+    children, stats = defaultdict(list), {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError):
+            stats[pid] = _read_stat(pid)
+            children[int(stats[pid][1])].append(pid)
+    tree = [root]
+    for pid in tree:
+        tree.extend(children[pid])
+    return {pid: stats[pid] for pid in tree}
+
+
+def _read_stat(pid: int) -> list[str]:
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 async def measure_extra_core_percent(

@@ -33,6 +33,7 @@ BENCHMARKS = (
     "reverts",
     "false_reverts",
     "sources",
+    "whole_repository",
     "large_repository",
     "service_names",
     "forward",

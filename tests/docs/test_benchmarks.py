@@ -61,10 +61,10 @@ def test_readme_repeats_figures_of_the_benchmark_page():
         assert f"| {row['compared with']} | {row['ratio']} " in page
 
 
-def test_benchmarks_import_and_have_ten_headlines_without_mills_own_terms():
+def test_benchmarks_import_and_have_eleven_headlines_without_mills_own_terms():
     # In another process, because a benchmark may change the product's constants.
     output = subprocess.check_output([sys.executable, "-c", LIST_HEADLINES], cwd=ROOT, text=True)
-    assert len(set(output.splitlines())) == 10
+    assert len(set(output.splitlines())) == 11
     assert not re.findall(r"\b(?:bake|watch|alloc\w*|edge|ledger|source)\b", output)
 
 
