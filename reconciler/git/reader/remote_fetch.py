@@ -258,8 +258,12 @@ def download_pack(
 
 
 def sanitize_first_line(text: bytes) -> str:
-    """Return the first line of untrusted text, truncated and with control characters replaced."""
+    """Return the first line of untrusted text, truncated and with control characters replaced.
+
+    The invisible joiners of emoji and of some scripts are dropped.
+    """
     first = text[: 4 * MAX_LINE_CHARS].decode(errors="replace").partition("\n")[0].rstrip("\r")
+    first = first.replace("\N{ZERO WIDTH JOINER}", "").replace("\N{ZERO WIDTH NON-JOINER}", "")
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in first)[
         :MAX_LINE_CHARS
     ]
