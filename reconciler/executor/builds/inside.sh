@@ -34,13 +34,16 @@ mount --bind /dev dev
 mount --rbind /sys sys
 mount -t proc proc proc
 mount --bind "$work" build
-mount -o loop,nobarrier "$disk" build/mnt
+mount -o loop,nobarrier,discard "$disk" build/mnt
 touch build/buildkitd
 mount --bind "$(readlink -f "$program")" build/buildkitd
 cp build/resolv.conf etc/
 pivot_root . old
 umount -l /old
 cd /build
+
+# `discard` returns space to the host as files are deleted. This returns what older versions freed.
+(sleep 5 && /sbin/fstrim mnt) >/dev/null 2>&1 &
 
 mkdir -p mnt/tmp
 chmod 1777 mnt/tmp

@@ -12,6 +12,7 @@ import contextlib
 import os
 import shutil
 import socket
+import struct
 import sys
 from collections.abc import AsyncGenerator, Iterable
 from ipaddress import IPv4Network
@@ -63,6 +64,8 @@ IDLE_TIMEOUT_S = 180.0
 """How long BuildKit waits for the next build. It starts garbage collection after a minute."""
 MAX_CACHE_PERCENT = 70
 """The share of the build disk that the cache of earlier builds may keep."""
+CACHE_EXPIRY_DAYS = 14
+"""BuildKit removes a layer that no build has used for this long, unless a layer above it stays."""
 _ENTER_CGROUPS_SCRIPT = (
     "echo 1000 >/proc/$$/oom_score_adj; "
     'while [ "$1" != -- ]; do echo $$ >"$1"; shift; done; shift; exec "$@"'
@@ -86,9 +89,15 @@ apparmor-profile = "{apparmor}"
 defaultCgroupParent = "{group}"
 [[worker.oci.gcpolicy]]
 all = true
+keepDuration = "{expiry_h}h"
+[[worker.oci.gcpolicy]]
+all = true
 maxUsedSpace = "{kept}"
 """
-"""`host` networking refers to buildkitd's own namespace, which is the build network."""
+"""`host` networking refers to buildkitd's own namespace, which is the build network.
+
+The two policies are separate, because one with both settings removes only what exceeds both.
+"""
 
 
 class BuildError(MillError):
@@ -342,7 +351,9 @@ class BuildSandbox:
         (self._work_dir / "resolv.conf").write_text(f"nameserver {DNS_SERVER}\n")
         cache_bytes = self.disk.file.stat().st_size * MAX_CACHE_PERCENT // 100
         (self._work_dir / "buildkitd.toml").write_text(
-            _CONFIG_TEMPLATE.format(group=group, kept=cache_bytes, apparmor=apparmor)
+            _CONFIG_TEMPLATE.format(
+                group=group, expiry_h=CACHE_EXPIRY_DAYS * 24, kept=cache_bytes, apparmor=apparmor
+            )
         )
 
     def _last_output_line(self) -> str:
@@ -380,6 +391,10 @@ MIN_DISK_BYTES = 128 << 20
 """A node with less space than this does not build."""
 SMALL_DISK_BYTES = 2 << 30
 """A build that fills a smaller disk is tried on another node, which may have more space."""
+BYTES_PER_INODE = 4096
+"""A file takes at least a block of this size, so the disk's inodes last as long as its space."""
+_SUPERBLOCK = struct.Struct("<1024xI12xI")
+"""The start of an ext4 file system, with its numbers of all inodes and of free ones."""
 UNMOUNT_TIMEOUT_S = 30.0
 RECLAIM_TIMEOUT_S = 5.0
 """How long to wait for the space of a dropped disk; others may have taken it meanwhile."""
@@ -478,7 +493,7 @@ class BuildDisk:
         """Whether lack of space on the machine made the last disk smaller than `SMALL_BYTES`."""
 
     async def ensure_exists(self) -> None:
-        """Ensure that the disk exists, recreating it if the machine lacks space for it to grow.
+        """Ensure that the disk exists, recreating it if it lacks the space or the inodes to grow.
 
         Raises `Declined` if there is not enough space for a new disk either.
         """
@@ -504,7 +519,8 @@ class BuildDisk:
         if self.file.exists():
             stat = self.file.stat()
             unallocated_bytes = stat.st_size - stat.st_blocks * 512
-            if _available_bytes(self.file.parent) >= unallocated_bytes:
+            has_space = _available_bytes(self.file.parent) >= unallocated_bytes
+            if has_space and not self._is_short_of_inodes():
                 return
             self.delete()
         await self.wait_until_space_reclaimed()
@@ -523,6 +539,7 @@ class BuildDisk:
             "-q",
             "-F",
             "-m0",
+            f"-i{BYTES_PER_INODE}",
             "-E",
             "lazy_itable_init=1,lazy_journal_init=1",
             str(temp_path),
@@ -537,6 +554,17 @@ class BuildDisk:
                 f"{stderr.decode(errors='replace').strip()[:200]}"
             )
         temp_path.replace(self.file)
+
+    def _is_short_of_inodes(self) -> bool:
+        """Return True if an older version made the disk with few inodes, and half are in use.
+
+        Inodes cannot be added. Until then, the cache on such a disk is worth keeping.
+        """
+        with self.file.open("rb") as file:
+            header = file.read(_SUPERBLOCK.size).ljust(_SUPERBLOCK.size, b"\0")
+        inodes, free_inodes = _SUPERBLOCK.unpack(header)
+        has_few_inodes = inodes * BYTES_PER_INODE < self.file.stat().st_size // 2
+        return bool(has_few_inodes and free_inodes < inodes // 2)
 
     async def wait_until_unmounted(self) -> None:
         """Wait until the disk is unmounted, shortly after the last process exits.
