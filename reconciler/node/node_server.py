@@ -81,6 +81,11 @@ from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.builds import BuildOutputReader
 from reconciler.executor.leader.clock_correction import MajorityClock
 from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
+from reconciler.executor.leader.deploy_warm_up import (
+    START_BUILDKIT_RPC,
+    DeployWarmUp,
+    start_buildkit,
+)
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
 from reconciler.executor.leader.nodes.address_change import CHANGE_ADDRESS_RPC, change_node_address
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
@@ -221,8 +226,13 @@ class NodeServer:
             self.ledger,
             RepositoryRpcClient(self.ledger, self.credentials),
         )
+        self.warm_up = DeployWarmUp(
+            self.ledger, self.parser, PeerClient(self.ledger, self.credentials)
+        )
         self.poller = RepositoryPoller(
-            hosted=HostedRepositoryAccess(self.repositories), cache_root=self.data / "git-cache"
+            hosted=HostedRepositoryAccess(self.repositories),
+            cache_root=self.data / "git-cache",
+            on_new_commit=self.warm_up.start_for_commit,
         )
         self.image_catalog = ImageCatalog(self.ledger, resolve_image_digest, list_tags)
         self.deploys = DeployOperations(
@@ -441,6 +451,7 @@ class NodeServer:
                 for task in (*tasks, *supervisor.asyncio_tasks()):
                     task.cancel()
         finally:
+            await self.warm_up.close()
             await self.parser.close()
 
     def _start_loops(
@@ -813,6 +824,7 @@ class NodeServer:
                 lease_path_for(self.data / "allocs"), Path(self.config.run) / "lease"
             ),
         )
+        builder = await self._create_builder()
         handlers: RpcHandlers = {
             HEALTHY_ALLOCS_RPC: supervisor.list_healthy_allocs,
             **self.ca.rpc_handlers,
@@ -826,7 +838,8 @@ class NodeServer:
             AUDIT_QUERY_RPC: self.audit.query,
             **self.volumes.rpc_handlers,
             **self._create_image_endpoint().handlers,
-            **(await self._create_builder()).rpc_handlers,
+            **builder.rpc_handlers,
+            START_BUILDKIT_RPC: partial(start_buildkit, builder.sandbox),
             **self._create_disk_cleanup().rpc_handlers,
             **RepositoryRpcHandlers(
                 self.repositories, GitPushManifestValidator(self.deploys)
@@ -1022,6 +1035,7 @@ class NodeServer:
             build_lines=BuildOutputReader(self.ledger, peers),
             repositories=self.repositories,
             read_commit=self.poller.read_commit,
+            warm_up_deploy=self.warm_up.start,
             notifier=lambda: self.leadership.notifier,
             peers=peers,
             audit=self.audit,

@@ -310,6 +310,16 @@ class ParsedImageManifest(msgspec.Struct, frozen=True):
     layers: list[OciDescriptor]
 
 
+class ImageHealthCheck(msgspec.Struct, frozen=True, rename="pascal"):
+    """An image's `HEALTHCHECK`, which is Docker's extension of the config. Times are in ns."""
+
+    test: tuple[str, ...] = ()
+    interval: int = 0
+    timeout: int = 0
+    start_period: int = 0
+    retries: int = 0
+
+
 class ImageConfig(msgspec.Struct, frozen=True):
     """The image's defaults for running a container. Unset values are empty."""
 
@@ -320,6 +330,8 @@ class ImageConfig(msgspec.Struct, frozen=True):
     user: str = ""
     stop_signal: str = ""
     volumes: tuple[str, ...] = ()
+    health_check: ImageHealthCheck = ImageHealthCheck()
+    shell: tuple[str, ...] = ()
 
 
 class ParsedImageConfig(msgspec.Struct, frozen=True):
@@ -377,6 +389,8 @@ class _RunConfigJson(msgspec.Struct, frozen=True, rename="pascal"):
     user: str | None = None
     stop_signal: str | None = None
     volumes: dict[str, Any] | None = None
+    healthcheck: Any = None
+    shell: Any = None
 
 
 class _RootFsJson(msgspec.Struct, frozen=True):
@@ -470,9 +484,19 @@ def parse_image_config(body: bytes) -> ParsedImageConfig:
             user=run.user or "",
             stop_signal=run.stop_signal or "",
             volumes=tuple(run.volumes or ()),
+            health_check=_convert_or_default(run.healthcheck, ImageHealthCheck),
+            shell=_convert_or_default(run.shell, tuple[str, ...]),
         ),
         diff_ids=tuple(parsed.rootfs.diff_ids or ()),
     )
+
+
+def _convert_or_default(value: object, kind: type[T]) -> T:
+    """Convert a setting that only a warning uses, so an invalid one does not reject the image."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        return kind()
 
 
 def _as_argv(value: list[str] | str | None) -> tuple[str, ...]:

@@ -54,6 +54,19 @@ async def test_unchanged_files_are_served_from_cache(reader):
         os.kill(pid, signal.SIGCONT)
 
 
+async def test_early_start_is_shared_with_a_read_and_ends_when_idle():
+    reader = ParserPool(idle_s=0.2)
+    try:
+        starting = asyncio.create_task(reader.start())
+        await reader.parse_manifest(SMALL_MANIFEST)
+        await starting
+        await wait_until(lambda: reader.child_pid is None, "the parser stops", 30)
+        await reader.start()
+        await wait_until(lambda: reader.child_pid is None, "the unused parser stops", 30)
+    finally:
+        await reader.close()
+
+
 async def test_killed_child_process_is_replaced(reader):
     await reader.start()
     pid = reader.child_pid

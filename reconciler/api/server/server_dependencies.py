@@ -26,6 +26,7 @@ from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.fsm.state_records import Source
 from reconciler.git.sources.source_repositories import ReadCommitCallback
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
@@ -44,7 +45,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     `backups`, `notifier`: volume backups and alarm notifications, only while this node is the
     leader.
     `images`, `repositories`: the images and git repositories that the cluster stores; `read_commit`
-    reads a commit from the latter.
+    reads a commit from the latter. `warm_up_deploy` prepares for a source's next deploy.
     `peers`: RPC access to the nodes, for their metrics. `audit`: this node's audit log.
     `failures`: receives the failures of rows that a response has to leave out.
     """
@@ -74,6 +75,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     build_lines: BuildOutputReader | None = None
     repositories: HostedRepositories | None = None
     read_commit: ReadCommitCallback | None = None
+    warm_up_deploy: Callable[[Source], None] = lambda _: None
     notifier: Callable[[], AlarmNotifier | None] = lambda: None
     incidents: IncidentMemory = msgspec.field(default_factory=IncidentMemory)
     get_http_failed_ms: Callable[[], Mapping[str, int] | None] = lambda: None

@@ -119,7 +119,8 @@ class RepositoryPoller:
 
     Use it as an async context manager; exiting kills the children. A `fork_server` that is passed
     in can be shared by several pollers, and the caller closes it. Without `cache_root`, the
-    caches are temporary.
+    caches are temporary. `on_new_commit` receives the location, branch and id of a commit that a
+    poll has found, before it is fetched.
     """
 
     def __init__(
@@ -128,7 +129,9 @@ class RepositoryPoller:
         hosted: HostedRepositoryProvider | None = None,
         fork_server: GitForkServer | None = None,
         cache_root: Path | None = None,
+        on_new_commit: Callable[[GitLocation, str, str], None] = lambda *_: None,
     ) -> None:
+        self.on_new_commit = on_new_commit
         self._cleanup = contextlib.ExitStack()
         if cache_root is None:
             temporary = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
@@ -191,6 +194,7 @@ class RepositoryPoller:
             return head
         if head.sha == last:
             return BranchUnchanged(last)
+        self.on_new_commit(location, branch, head.sha)
         query = ReadCommit(
             location=location,
             credentials=credentials,

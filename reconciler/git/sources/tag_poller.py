@@ -69,6 +69,7 @@ class TagPoller:
             return BranchUnchanged(last)
         if tag != highest and tag.commit != last and last:
             return BranchUnchanged(tag.commit)  # deployed; the repository may no longer have it
+        self._poller.on_new_commit(location, TAG_REF_PREFIX + tag.name, tag.commit)
         result = await self._poller.read_commit(
             location,
             TAG_REF_PREFIX + tag.name,

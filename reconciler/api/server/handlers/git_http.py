@@ -196,7 +196,7 @@ class GitServer:
         )
 
     def _warm_up_commit_reader(self, name: str) -> None:
-        """Read the previous commit while the client packs its push.
+        """Read the previous commit, and warm up for a build, while the client packs its push.
 
         The reader process stays alive briefly (`git/reader/repository_poller.py`), so it is ready
         for the new commit.
@@ -212,6 +212,7 @@ class GitServer:
             None,
         )
         if source is not None and backend.read_commit is not None:
+            backend.warm_up_deploy(source)
             reading = asyncio.ensure_future(
                 backend.read_commit(
                     parse_location(source.url),

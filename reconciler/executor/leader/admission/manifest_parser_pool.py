@@ -74,8 +74,12 @@ class ParserPool:
         return self._parsers[MAX_MANIFEST_BYTES].pid
 
     async def start(self) -> None:
-        """Start a parser process and load its grammar now, instead of on the first read."""
-        async with self._scheduler.reserve_parser_process("", MAX_MANIFEST_BYTES):
+        """Start a parser process and load its grammar now, instead of on the first read.
+
+        Its lane stays free, so that a read waits for this process instead of starting the other.
+        """
+        if not self._closed:
+            self._reset_idle_timer(MAX_MANIFEST_BYTES)
             await self._parsers[MAX_MANIFEST_BYTES].start()
 
     async def parse_manifest(
@@ -320,6 +324,7 @@ class ParserProcess:
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
         self._child: Process | None = None
+        self._start_lock = asyncio.Lock()
 
     @property
     def pid(self) -> int | None:
@@ -402,8 +407,12 @@ class ParserProcess:
                 child.kill()  # asyncio's child watcher reaps it
 
     async def _ensure_running(self) -> Process:
-        if self._child is not None and self._child.returncode is None:
-            return self._child
+        async with self._start_lock:
+            if self._child is not None and self._child.returncode is None:
+                return self._child
+            return await self._start_child()
+
+    async def _start_child(self) -> Process:
         await self.stop()
         path = os.pathsep.join(filter(None, [IMPORT_ROOT, os.environ.get("PYTHONPATH", "")]))
         child = self._child = await start_disposable_process(
@@ -419,10 +428,13 @@ class ParserProcess:
             async with asyncio.timeout(START_TIMEOUT_S):
                 await _receive(child)
         except (TimeoutError, asyncio.IncompleteReadError, OSError) as error:
-            await self.stop()
-            raise Unavailable(
-                "cannot start the manifest parser", hint="check the node's log for the cause"
-            ) from error
+            code = await self.stop()
+            cause = f"it exited with {code}"
+            hint = "check the leader's log and its free memory"
+            if isinstance(error, TimeoutError):
+                cause = f"it was not ready within {START_TIMEOUT_S:g} s"
+                hint = "check the load on the leader, then try again"
+            raise Unavailable(f"cannot start the manifest parser: {cause}", hint=hint) from error
         except BaseException:
             self._kill()
             raise
