@@ -41,6 +41,7 @@ from reconciler.executor.builds.builder import (
     BuildProgress,
 )
 from reconciler.executor.leader.builds import BuildCoordinator
+from reconciler.executor.leader.deploy_warm_up import START_BUILDKIT_RPC
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     SimulatedAgentServer,
     SimulatedGrpcCall,
@@ -121,6 +122,10 @@ async def _return_nothing(*_: object) -> tuple[()]:
     return ()
 
 
+async def _start_buildkit(_request: bool) -> bool:
+    return True
+
+
 async def _copy_image(_request: object) -> AsyncIterator[ReplicationProgress]:
     yield ReplicationProgress(done=True)
 
@@ -152,6 +157,7 @@ class NodeProcess:
             KEPT_FILES_RPC: self._list_kept_files,
             BUILD_IMAGE_RPC: self._build_image,
             REPLICATE_IMAGE_RPC: _copy_image,
+            START_BUILDKIT_RPC: _start_buildkit,
             METRICS_RPC: self.node.metrics.collect,
             COUNT_RESPONSES: self.node.metrics.count_responses,
             BACKUP_JOB_RPC: partial(self.runtime.run_backup_job, self.node.clock.wall_ms),
