@@ -122,6 +122,10 @@ async def _return_nothing(*_: object) -> tuple[()]:
     return ()
 
 
+async def _skip_start(_pool: object) -> None:
+    """Start no process, because manifests are parsed in this one."""
+
+
 async def _start_buildkit(_request: bool) -> bool:
     return True
 
@@ -451,6 +455,7 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "reconciler.executor.leader.admission.manifest_parser_pool.ParserProcess.parse": (
             _parse_in_process
         ),
+        "reconciler.executor.leader.admission.manifest_parser_pool.ParserPool.start": _skip_start,
         "reconciler.executor.leader.admission.manifest_parser_pool.ParserPool.parse_cluster_file": (
             _parse_cluster_file_in_process
         ),
