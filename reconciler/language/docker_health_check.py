@@ -14,6 +14,8 @@ MAX_RETRIES = 100
 """The largest value of `unhealthy`."""
 _DOCKER_INTERVAL_S, _DOCKER_TIMEOUT_S, _DOCKER_RETRIES = 30.0, 30.0, 3
 _DEFAULT_DEADLINE_S, _MAX_DEADLINE_S = 60, 3600
+_MAX_SHOWN_CHARS = 2_000
+"""A block goes into a warning, which the cluster stores."""
 
 
 class DockerHealthCheck(NamedTuple):
@@ -42,7 +44,7 @@ class DockerHealthCheck(NamedTuple):
 
     def inherit(self, parent: DockerHealthCheck) -> DockerHealthCheck:
         """Take each setting that is not given from `parent`, as a container does from its image."""
-        return self._make(own or inherited for own, inherited in zip(self, parent, strict=True))
+        return parent._replace(**{name: value for name, value in self._asdict().items() if value})
 
     def convert_timings(self) -> dict[str, str | int]:
         """Return the attributes besides `command`. Docker's default times are longer than mill's,
@@ -64,7 +66,8 @@ class DockerHealthCheck(NamedTuple):
         """Return the `health` block on one line, or "" if there is no check."""
         if not self.command:
             return ""
-        attributes = {"command": self.command, **self.convert_timings()}
+        is_long = sum(len(argument) + 1 for argument in self.command) > _MAX_SHOWN_CHARS
+        attributes = {"command": ["…"] if is_long else self.command, **self.convert_timings()}
         text = "; ".join(
             f"{name} = {json.dumps(value, ensure_ascii=False)}"
             for name, value in attributes.items()

@@ -10,7 +10,7 @@ import platform
 import re
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -310,14 +310,17 @@ class ParsedImageManifest(msgspec.Struct, frozen=True):
     layers: list[OciDescriptor]
 
 
+_GoCount = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
 class ImageHealthCheck(msgspec.Struct, frozen=True, rename="pascal"):
     """An image's `HEALTHCHECK`, which is Docker's extension of the config. Times are in ns."""
 
     test: tuple[str, ...] = ()
-    interval: int = 0
-    timeout: int = 0
-    start_period: int = 0
-    retries: int = 0
+    interval: _GoCount = 0
+    timeout: _GoCount = 0
+    start_period: _GoCount = 0
+    retries: _GoCount = 0
 
 
 class ImageConfig(msgspec.Struct, frozen=True):

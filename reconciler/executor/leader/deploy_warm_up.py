@@ -62,7 +62,7 @@ class DeployWarmUp:
         if workloads and self._ledger.is_leader:
             self._run_in_background(self._parser.start())
         for node in {node.name for name in workloads for node in rank_build_nodes(state, name)[:1]}:
-            self._run_in_background(self._peers.call(node, START_BUILDKIT_RPC, True))
+            self._run_in_background(self._start_buildkit_on(node))
 
     async def close(self) -> None:
         """Cancel what has not started yet."""
@@ -70,7 +70,10 @@ class DeployWarmUp:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _run_in_background(self, work: Coroutine[None, None, object]) -> None:
+    async def _start_buildkit_on(self, node: str) -> None:
+        await self._peers.call(node, START_BUILDKIT_RPC, True)
+
+    def _run_in_background(self, work: Coroutine[None, None, None]) -> None:
         async def run() -> None:
             with suppress(MillError, OSError):  # the deploy tries again, and reports the error
                 await work
