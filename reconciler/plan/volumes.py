@@ -543,10 +543,10 @@ def _choose_node_for_group(group: list[ServiceSpec], state: State) -> frozenset[
 
 def volume_not_found_error(state: State, name: str) -> NotFound:
     """Return the error for an unknown volume. For a service's name, it lists that one's volumes."""
-    volumes = ", ".join(volume.name for volume in persistent_volumes(state.live_spec(name)))
-    return NotFound(
-        f"volume {name[:64]} not found",
-        hint=f"{name} is a service; name one of its volumes: {volumes}"
-        if volumes
-        else "list them with: mill volume list",
-    )
+    volumes = [volume.name for volume in persistent_volumes(state.live_spec(name))]
+    hint = "list them with: mill volume list"
+    if name in volumes:
+        hint = f"service {name} declares it, but has not created it; see why with: mill ps {name}"
+    elif volumes:
+        hint = f"{name} is a service; name one of its volumes: {', '.join(volumes)}"
+    return NotFound(f"volume {name[:64]} not found", hint=hint)

@@ -176,3 +176,12 @@ def test_service_given_as_a_volume_is_answered_with_its_volumes(cluster: Plannin
         "db is a service; name one of its volumes: data",
         "list them with: mill volume list",
     ]
+
+
+def test_missing_volume_named_like_its_service_is_not_suggested(cluster: PlanningCluster) -> None:
+    specs = {
+        key: replace(spec, volumes=tuple(replace(v, name=spec.name) for v in spec.volumes))
+        for key, spec in cluster.state.specs.items()
+    }
+    error = volume_not_found_error(replace(cluster.state, specs=specs), "db")
+    assert error.hint == "service db declares it, but has not created it; see why with: mill ps db"
