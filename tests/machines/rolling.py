@@ -49,11 +49,20 @@ service "other" {
   health { path = "/health" }
 }
 """
+BUILT_MANIFEST = """
+service "built" {
+  build { context = "." }
+  port = 3000; cpu = 0.1; memory = "64M"; watch = "2s"
+  health { path = "/health" }
+  route "built.example.com" { }
+}
+"""
 EXPECTED_WARNINGS = (
     "the nodes run different versions of mill",
     "what containers of different nodes send each other is not encrypted",  # before 0.6.0
     "container traffic between nodes is not encrypted",
     "source held is held after a rollback",
+    "the images of built exist only in this cluster",
 )
 """Prefixes of the warnings that docs/reference/machines.md says to expect around an upgrade."""
 
@@ -184,6 +193,30 @@ def deploy_concurrently(machines: LabCluster, number: int, round_: int) -> None:
     print(f"  two deploys at once ended with {codes}", flush=True)
 
 
+def release_with_watch_and_build(machines: LabCluster, via: int, round_: int) -> None:
+    """Deploy a built service from git, and wait until its watch has passed."""
+    directory = machines.directory / "source-built"
+    is_new = not directory.exists()
+    directory.mkdir(exist_ok=True)
+    (directory / "app.mill").write_text(BUILT_MANIFEST.replace("REG", machines.registry))
+    (directory / "Dockerfile").write_text(f"FROM {machines.registry}/web:v1\nENV ROUND={round_}\n")
+    commit = commit_directory(directory, round_)
+    if is_new:
+        machines.mill(via, "git", "add", "built", f"file://{directory}", "--poll", "1s")
+    machines.mill(via, "git", "wait", "built", "--commit", commit, timeout_s=300)
+    machines.wait_until(
+        lambda: sum(row["service"] == "built" for row in machines.allocations(via).values()) == 1
+    )
+
+
+def commit_directory(directory: Path, round_: int) -> str:
+    """Commit all files of a directory to its repository, and return the commit."""
+    git = ["git", "-C", str(directory), "-c", "user.name=Ada", "-c", "user.email=a@example.com"]
+    for words in ("-c init.defaultBranch=main init -q", "add .", f"commit -q -m round-{round_}"):
+        subprocess.run([*git, *words.split()], check=True)
+    return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+
+
 @dataclass
 class PausedSources:
     """The sources `suspended` and `held`, each with a commit that it must not deploy."""
@@ -196,14 +229,7 @@ class PausedSources:
         directory.mkdir(exist_ok=True)
         text = OTHER_MANIFEST.replace("REG", self.machines.registry).replace("other", name)
         (directory / "app.mill").write_text(text.replace('ROUND = "0"', f'ROUND = "{round_}"'))
-        git = ["git", "-C", str(directory), "-c", "user.name=Ada", "-c", "user.email=a@example.com"]
-        for words in (
-            "-c init.defaultBranch=main init -q",
-            "add .",
-            f"commit -q -m round-{round_}",
-        ):
-            subprocess.run([*git, *words.split()], check=True)
-        return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+        return commit_directory(directory, round_)
 
     def pause(self) -> None:
         """Add and pause the sources, unless the release is too old to hold one."""

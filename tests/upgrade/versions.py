@@ -18,6 +18,9 @@ FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Upgrading from it must work without downtime."""
 LAST_RELEASE_COMMIT = "922c2356"
 """The version from which most users upgrade. Change it whenever a release is recorded."""
+WAY_BACK_COMMITS = {"0.12.0": "edd86a29", "0.13.0": "922c2356"}
+"""The releases to which a cluster can go back, unless it has used one of their missing features."""
+WAY_BACK_FORMAT = 12
 needs_first_release_node = pytest.mark.skipif(
     sys.version_info >= (3, 13),
     reason="the DNS process of release 0.1.0 does not start on Python 3.13 or newer",

@@ -13,6 +13,7 @@ from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS, must_dump_gi
 from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.world import service, task
 from tests.support.wait import wait_until
+from tests.upgrade.versions import WAY_BACK_FORMAT
 
 __all__ = ["backup_harness"]
 
@@ -101,6 +102,7 @@ async def test_scheduled_dump_gives_way_once_and_is_repeated_after_the_migration
     assert (await cluster.has_ended(second)).outcome == "deployed"
     backups = cluster.ledger.state.backups["db"]
     assert (backups.last.id, backups.failure, len(backups.snapshots)) == (job.id, "", 1)
+    assert cluster.ledger.state.format <= WAY_BACK_FORMAT
 
 
 async def test_manual_run_of_migration_that_names_no_database_waits_too(

@@ -1,0 +1,75 @@
+"""Ordinary work writes nothing that keeps a cluster from going back to an earlier release."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
+from reconciler.fsm.state import State
+from tests.side_effects.world import World
+from tests.upgrade.versions import (
+    ROOT,
+    WAY_BACK_COMMITS,
+    WAY_BACK_FORMAT,
+    env_for_version,
+    extract_release,
+)
+
+IGNORED_FACTS = ("watch_passed_ms", "kept_tasks", "task_specs")
+"""The parts of the state that follow from fields which an older release ignores."""
+
+
+def do_ordinary_work(world: World) -> State:
+    """Release, hotfix, roll back and discard, with builds, migrations and notifications."""
+    world.edit("shop/app.mill", 'WEB = "1" }', 'WEB = "2" }\n  watch = "2s"')
+    world.write({"shop/site/index.html": "second page"})
+    world.release()
+    world.cluster.wait(3.0)
+    for old, new in (("2", "3"), ("3", "4")):
+        world.edit("shop/app.mill", f'WEB = "{old}"', f'WEB = "{new}"')
+        world.edit("shop/app.mill", f'SCHEMA = "{int(old) - 1}"', f'SCHEMA = "{old}"')
+        world.deploy("hotfix")
+        world.cluster.wait(3.0)
+    world.run("mill git rollback prod", "mill git resume prod")
+    world.deploy("hotfix")
+    world.run("mill hotfix discard web")
+    world.run("mill volume backup data")
+    world.cluster.wait(60.0)
+    return world.cluster.processes[world.cluster.log.leader].node.ledger.state
+
+
+def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
+    if isinstance(first, dict) and isinstance(second, dict):
+        for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
+            yield from list_differences(first.get(key), second.get(key), f"{path}.{key}")
+    elif first != second:
+        yield f"{path}: {first!s:.200} != {second!s:.200}"
+
+
+def test_ordinary_work_needs_no_new_format(world: World) -> None:
+    state = do_ordinary_work(world)
+    commands = [decode_log_entry(entry).command for entry in world.cluster.log.entries]
+    assert [command for command in commands if command.needs > WAY_BACK_FORMAT] == []
+    assert state.sent_notifications
+    assert any(deploy.watch_passed_ms for deploy in state.deploys.values())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("version", WAY_BACK_COMMITS)
+def test_earlier_release_computes_the_same_state(
+    world: World, tmp_path: Path, version: str
+) -> None:
+    snapshot = encode_state_snapshot(do_ordinary_work(world))
+    output = subprocess.check_output(
+        [sys.executable, ROOT / "tests/upgrade/go_back.py"],
+        input=msgspec.msgpack.encode((world.cluster.log.entries, snapshot)),
+        env=env_for_version(extract_release(tmp_path, WAY_BACK_COMMITS[version])),
+    )
+    assert list(list_differences(*json.loads(output))) == []
