@@ -4,7 +4,7 @@ of the cluster that previews use.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -133,12 +133,10 @@ def find_node_for_replica(
 
 
 def find_node_for_task_run(
-    state: State, spec: TaskSpec, digest: str, excluded_node: str = ""
+    state: State, spec: TaskSpec, digest: str, excluded_nodes: Collection[str] = ()
 ) -> str | CapacityShortage:
-    """Return a node other than `excluded_node` for a run of `spec`, or the shortage that prevents
-    its placement.
-    """
-    nodes = [node for node in state.nodes.values() if node.name != excluded_node]
+    """Return a node for a run of `spec`, or the shortage that prevents its placement."""
+    nodes = [node for node in state.nodes.values() if node.name not in excluded_nodes]
     demand = PlacementRequest(
         service=spec.name,
         cpu_milli=spec.cpu_milli,

@@ -7,7 +7,7 @@ import contextlib
 import re
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -115,6 +115,7 @@ class ContainerdClient:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.shared_waits: dict[str, asyncio.Future[Any]] = {}
         """Pending Wait calls that several callers share, by container id."""
+        self.on_image_removed: Callable[[str], None] = lambda _digest: None
         self.image_configs: dict[str, ImageConfig] = {}
         """The most recently read image configs, by the digest of their blob."""
         self._shielded_tasks: set[asyncio.Task[Any]] = set()

@@ -205,6 +205,7 @@ async def remove_image(client: ContainerdClient, image: str, digest: str) -> Non
         response = await client.call(grpc_methods.IMAGE_GET, images.GetImageRequest(name=name))
     except RuntimeNotFoundError:
         return
+    client.on_image_removed(digest)  # first, because the image is unusable even if a step fails
     await _release_unpacked_layers(client, response.image)
     request = images.DeleteImageRequest(name=name, sync=True)
     with contextlib.suppress(RuntimeNotFoundError):

@@ -29,6 +29,7 @@ from reconciler.executor.rpc.messages import (
     HeartbeatAck,
     NodeInventory,
     PullReport,
+    PullRequest,
     SessionHello,
     StartPermit,
     StartPermitQuery,
@@ -37,6 +38,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.clock import Clock
@@ -69,6 +71,18 @@ class LeaderTimings(msgspec.Struct, frozen=True):
     transfer_retry_delay_s: float = 1.0
     clock_check_interval_s: float = 30.0
 
+    @property
+    def silence_timeout_s(self) -> float:
+        """How long a node may be silent before runs avoid it. Heartbeats are more frequent."""
+        return self.node_down_timeout_s / 2
+
+
+class RequestedPull(msgspec.Struct):
+    """A request for an image. It gets a final `result`, or `is_lost` with its stream."""
+
+    result: PullReport | None = None
+    is_lost: bool = False
+
 
 class AgentConnection(msgspec.Struct):
     """The connection to one agent, and the agent's latest reports.
@@ -98,7 +112,9 @@ class AgentConnection(msgspec.Struct):
     awaiting_permit: set[str] = msgspec.field(default_factory=set)
     """The runs that were refused a permit to start."""
     pulls: dict[tuple[str, str], PullReport] = msgspec.field(default_factory=dict)
+    """The progress of the pulls that have not ended, by image and digest."""
     images: set[tuple[str, str]] = msgspec.field(default_factory=set)
+    """The images that the node has reported, and not removed since. A start never relies on it."""
     edge_index: int = 0
     heartbeat: Heartbeat = Heartbeat(at_ms=0)
     progress_at: float = 0.0
@@ -111,6 +127,12 @@ class AgentConnection(msgspec.Struct):
         default_factory=lambda: asyncio.Queue(MAX_QUEUED_REQUESTS)
     )
     _sent_starts: dict[str, int] = msgspec.field(default_factory=dict)
+    _requested_pulls: dict[tuple[str, str], RequestedPull] = msgspec.field(default_factory=dict)
+
+    @property
+    def silence_s(self) -> float:
+        """The time since the agent's last report, or since this leader's election."""
+        return self.clock.monotonic() - self.seen_at
 
     def send(self, request: AgentRequest) -> None:
         """Queue a request for the agent.
@@ -137,10 +159,31 @@ class AgentConnection(msgspec.Struct):
                 self.removed_allocs.discard(alloc)
                 self.send(request)
 
+    def request_pull(self, request: PullRequest) -> RequestedPull:
+        """Ask the agent to ensure that it has an image. Concurrent callers share one request."""
+        key = (request.image, request.digest)
+        if key not in self._requested_pulls:
+            if self.requests.full():
+                return RequestedPull(is_lost=True)
+            self._requested_pulls[key] = RequestedPull()
+            self.send(request)
+        return self._requested_pulls[key]
+
     def reset_session(self) -> None:
-        """Discard the queued requests and the record of sent starts, for a new stream."""
+        """Discard the queued requests and the record of sent ones, for a new stream."""
         self.requests = asyncio.Queue(MAX_QUEUED_REQUESTS)
         self._sent_starts.clear()
+        for pull in self._requested_pulls.values():
+            pull.is_lost = True
+        self._requested_pulls.clear()
+
+    def forget_ended_allocs(self, state: State) -> None:
+        """Forget the removals that no loop will record, such as those of finished runs."""
+        for alloc_id in tuple(self.removed_allocs):
+            record = state.find_alloc_or_run(alloc_id)
+            if record is None or record.status in ENDED_STATUSES:
+                self.removed_allocs.discard(alloc_id)
+                self.killed_allocs.discard(alloc_id)
 
     def handle_report(self, report: AgentReport) -> str | None:
         """Store a report from the agent, and return the allocation id or image that it concerns.
@@ -181,13 +224,13 @@ class AgentConnection(msgspec.Struct):
                     self.removed_allocs.discard(report.alloc)
             case PullReport():
                 subject = report.image
-                self.pulls[report.image, report.digest] = report
-                if report.state == "done":
-                    self.images.add((report.image, report.digest))
+                self._handle_pull_report(report)
             case Heartbeat():
                 self.clock_offset_ms = report.at_ms - self.seen_at * 1000
                 self.edge_index = max(self.edge_index, report.edge_index)
                 self.heartbeat = report
+                if report.removed_digest:
+                    self.images = {key for key in self.images if key[1] != report.removed_digest}
             case StartPermitQuery():
                 subject = report.alloc
                 self.awaiting_permit.add(report.alloc)
@@ -196,6 +239,17 @@ class AgentConnection(msgspec.Struct):
         if subject != "" or self._watched_fields() != before:
             self.wake()  # an unchanged heartbeat wakes no waiters
         return subject
+
+    def _handle_pull_report(self, report: PullReport) -> None:
+        key = (report.image, report.digest)
+        if report.state == "pulling":
+            self.pulls[key] = report
+            return
+        self.pulls.pop(key, None)
+        if pull := self._requested_pulls.pop(key, None):
+            pull.result = report
+        if report.state == "done":
+            self.images.add(key)
 
     def _watched_fields(self) -> tuple[object, ...]:
         """Return the heartbeat fields whose changes must wake waiters."""
@@ -256,6 +310,14 @@ class AgentPool:
 
     def all_connections(self) -> list[AgentConnection]:
         return [self._agents[name] for name in sorted(self._agents)]
+
+    def list_silent_nodes(self) -> set[str]:
+        """Return the nodes that do not answer now, whether or not they are marked down yet."""
+        return {
+            agent.node
+            for agent in self._agents.values()
+            if not agent.connected or agent.silence_s > self.timings.silence_timeout_s
+        }
 
     def agents_serving_traffic(self, seen_within_s: float = 0.0) -> list[AgentConnection]:
         """Return the agents whose edge proxies a route change waits for: those on nodes that are
@@ -452,8 +514,10 @@ class AgentPool:
         try:
             async for report in call:
                 self.wake_alloc_watchers(agent.handle_report(report))
-                if isinstance(report, Heartbeat) and report.number:
-                    agent.send(HeartbeatAck(term, report.number))
+                if isinstance(report, Heartbeat):
+                    agent.forget_ended_allocs(self._ledger.state)
+                    if report.number:
+                        agent.send(HeartbeatAck(term, report.number))
                 elif isinstance(report, StartPermitQuery):
                     self._answer_permit_query(agent, report, term)
         finally:

@@ -300,6 +300,8 @@ class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     error: str = ""
     final: bool = False
     wait_s: float = added_in_format(2, 0.0)
+    node_fault: bool = added_in_format(1, False)
+    """The node's runtime or disk has failed, and not the image's source."""
 
 
 class OccupiedPort(VersionedStruct, frozen=True):
@@ -497,6 +499,8 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     """The allocations that the agent has paused, as for a backup."""
     log_index: int | None = added_in_format(1, None)
     links: LinkReport | None = added_in_format(1, None)
+    removed_digest: str = added_in_format(1, "")
+    """The image that the node has just removed."""
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

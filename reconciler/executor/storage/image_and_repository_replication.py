@@ -246,10 +246,11 @@ class ReplicationLoopBase(msgspec.Struct):
                     with contain(self.item_kind, name.partition(" ")[0]):
                         item = self.get_replication_status(current, name)
                         if previous_names is not None and name not in previous_names:
-                            # New, so its replicas are fresh.
-                            self._verified_until |= {
-                                (name, node): started_at + VERIFY_INTERVAL_S for node in item.nodes
-                            }
+                            # New, so its replicas are fresh. An item that was only left out
+                            # during a deploy keeps its time.
+                            for node in item.nodes:
+                                due_at = started_at + VERIFY_INTERVAL_S
+                                self._verified_until.setdefault((name, node), due_at)
                         await self._run_logging_errors(
                             name, self._reconcile_item(current, name, item)
                         )

@@ -225,6 +225,12 @@ def test_schedule_skips_an_unknown_run_until_its_timeout() -> None:
     stories.run_story(skip_until_the_timeout)
 
 
+def has_confirmed_an_image(leader: SimClusterNode, node: str, name: str) -> bool:
+    assert leader.process is not None
+    assert leader.process.leadership.agents is not None
+    return any(name in image for image, _ in leader.process.leadership.agents[node].images)
+
+
 def order_reaches_a_frozen_agent(recorder: stories.StoryRecorder) -> None:
     story, leader = SourceStory(recorder), recorder.wait_for_leader()
     node = next(node for node in story.world.present if node is not leader)
@@ -246,15 +252,14 @@ def order_reaches_a_frozen_agent(recorder: stories.StoryRecorder) -> None:
 
         assert send(recorder, request) is None
 
-    start_run("report-first")  # which pulls the image
-    recorder.until(lambda: story.state.runs["report-first"].has_ended)
-    node.freeze(20.0, 0.0)
     start_run("report-late")
+    recorder.until(lambda: has_confirmed_an_image(leader, node.name, "report"))
+    node.freeze(20.0, 0.0)  # the start is sent next
     recorder.until(lambda: story.state.runs["report-late"].is_unknown)
     recorder.until(lambda: not story.state.runs["report-late"].is_unknown)
     story.wait(3)
     assert story.state.runs["report-late"].reason == f"was not started: {node.name} was down"
-    assert story.world.cluster_invariants.runs == 1
+    assert story.world.cluster_invariants.runs == 0
     assert not (node.directory / "report-late").exists()
 
 

@@ -239,7 +239,7 @@ def _newest_first_key(run: TaskRun) -> tuple[int, str]:
 
 def _task_operations(ctx: RequestContext) -> TaskOperations:
     deploys = ctx.server_dependencies.deploys
-    return TaskOperations(deploys.ledger, deploys.admission)
+    return TaskOperations(deploys.ledger, deploys.admission, deploys.agents())
 
 
 CALLS = bind(

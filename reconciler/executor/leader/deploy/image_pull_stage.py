@@ -6,6 +6,7 @@ import asyncio
 
 import msgspec
 
+from reconciler.executor.leader.agent_connections import RequestedPull
 from reconciler.executor.leader.container_start_request import image_pull_request_for
 from reconciler.executor.leader.deploy.stage_context import (
     MAX_PULL_ATTEMPTS,
@@ -19,7 +20,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, DeployFailure
 from reconciler.util.asyncio_helpers import completes_within
 
-# The pull stage: pull each image once on every node that needs it, in parallel.
+# The pull stage: pull each image once on every node that needs it, in parallel. Only a node
+# knows which images it still has, so each one is asked.
 
 
 class ImagePullStage(msgspec.Struct, frozen=True):
@@ -33,54 +35,39 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         for alloc in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id):
             if alloc.status not in ENDED_STATUSES:
                 pulls.setdefault((alloc.image, alloc.node, alloc.digest), alloc)
-        pulled, retained_digests = (
-            set(self.ctx.current_deploy_record.pulled),
-            self._find_retained_digests(),
-        )
-        remaining = [alloc for key, alloc in sorted(pulls.items()) if key[:2] not in pulled]
-        commands: list[c.AnyCommand] = []
-        if all(self._is_cached(alloc, retained_digests) for alloc in remaining):
-            commands += map(self._cached_pull_command, remaining)
-        else:
-            async with asyncio.TaskGroup() as group:
-                for alloc in remaining:
-                    group.create_task(self._pull(alloc, retained_digests))
+        pulled = set(self.ctx.current_deploy_record.pulled)
+        remaining = {key: alloc for key, alloc in sorted(pulls.items()) if key[:2] not in pulled}
+        last_records: list[c.AnyCommand] = []
+
+        async def pull(key: tuple[str, str, str]) -> None:
+            records = await self._pull(remaining[key])
+            del remaining[key]
+            if remaining:
+                await self.ctx.try_propose_commands(*records)
+            else:
+                last_records.extend(records)  # they share a commit with FinishPulls
+
+        async with asyncio.TaskGroup() as group:
+            for key in tuple(remaining):
+                group.create_task(pull(key))
         if not self.ctx.current_deploy_record.pulls_done:
-            commands.append(c.FinishPulls(self.ctx.deploy_id))
-        await self.ctx.try_propose_commands(*commands)
+            last_records.append(c.FinishPulls(self.ctx.deploy_id))
+        await self.ctx.try_propose_commands(*last_records)
 
     async def pull_for_alloc(self, alloc: Allocation) -> None:
+        """Pull the image of an allocation that was placed after this stage."""
+        await self.ctx.try_propose_commands(*await self._pull(alloc))
+
+    async def _pull(self, alloc: Allocation) -> list[c.RecordPull]:
         """Pull an allocation's image onto its node, retrying unless the registry rejects the
-        request.
+        request. Return the command that records the pull, unless the node was lost.
         """
-        await self._pull(alloc, self._find_retained_digests())
-
-    def _is_cached(self, alloc: Allocation, retained_digests: set[str]) -> bool:
-        """Return True if the allocation's node is known to have its image."""
-        agent = self.ctx.agents.get_if_connected(alloc.node)
-        return (
-            agent is not None
-            and (alloc.image, alloc.digest) in agent.images
-            and alloc.digest in retained_digests
-        )
-
-    def _cached_pull_command(self, alloc: Allocation) -> c.RecordPull:
-        return c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, cached=True)
-
-    async def _pull(self, alloc: Allocation, retained_digests: set[str]) -> None:
-        if self._is_cached(alloc, retained_digests):
-            await self.ctx.try_propose_command(self._cached_pull_command(alloc))
-            return
         for attempt in range(MAX_PULL_ATTEMPTS):
             report = await self._request_pull(alloc)
             if report is None:
-                # the node is lost: its allocations are rescheduled and pull on their new nodes
-                return
+                break  # its allocations are rescheduled, and pull on their new nodes
             if report.state == "done":
-                await self.ctx.try_propose_command(
-                    c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, report.cached)
-                )
-                return
+                return [c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, report.cached)]
             if report.final or report.wait_s or attempt == MAX_PULL_ATTEMPTS - 1:
                 raise DeployFailedError(
                     DeployFailure(
@@ -92,42 +79,21 @@ class ImagePullStage(msgspec.Struct, frozen=True):
                     )
                 )
             await asyncio.sleep(PULL_BACKOFF_S[attempt])
-
-    def _find_retained_digests(self) -> set[str]:
-        """Return the digests of the images that were in use before this deploy.
-
-        No node has pruned those since reporting its list of images.
-        """
-        state = self.ctx.ledger.state
-        return {
-            revision.digest for service in state.services.values() for revision in service.revisions
-        } | {
-            alloc.digest
-            for alloc in state.allocations.values()
-            if alloc.deploy != self.ctx.deploy_id
-        }
+        return []
 
     async def _request_pull(self, alloc: Allocation) -> PullReport | None:
         """Request a pull and return its final report, or None if the node is lost meanwhile."""
-        key = (alloc.image, alloc.digest)
-        sent_to: object = None
+        pull = RequestedPull(is_lost=True)
         while True:
             next_report = self.ctx.agents.event_for_next_report_about(alloc.image)
             if self.ctx.get_allocation(alloc.id).status in ENDED_STATUSES:
                 return None
-            agent = self.ctx.agents.get_if_connected(alloc.node)
-            if agent is not None:
-                report = agent.pulls.get(key)
-                if sent_to is agent.requests and report and report.state != "pulling":
-                    return report
-                if sent_to is not agent.requests:
-                    sent_to = agent.requests  # a new stream: requests sent on the old one are lost
-                    agent.pulls.pop(key, None)
-                    agent.send(
-                        image_pull_request_for(
-                            self.ctx.ledger.state, alloc, self.ctx.ledger.raft_term
-                        )
-                    )
+            if pull.result is not None:
+                return pull.result
+            if pull.is_lost and (agent := self.ctx.agents.get_if_connected(alloc.node)):
+                ledger = self.ctx.ledger
+                request = image_pull_request_for(ledger.state, alloc, ledger.raft_term)
+                pull = agent.request_pull(request)
             await completes_within(
                 POLL_INTERVAL_S, next_report.wait()
             )  # a lost node sends no report

@@ -130,6 +130,10 @@ class SimulatedRaftLog:
         self._scenario.ledger.notify_state_changed(index)
         return index, result
 
+    async def read_index(self) -> int:
+        """Return the newest index, since all simulated nodes share one state."""
+        return self._machine.state.index
+
 
 class SimulatedNode(SimulatedContainerRuntime):
     """A simulated node that runs the real agent. `agent` is None while it is powered off."""

@@ -16,8 +16,8 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError
-from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.errors import MillError, Unavailable
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool, RequestedPull
 from reconciler.executor.leader.alloc_status import UNOBSERVED_EXIT_REASON, describe_container_exit
 from reconciler.executor.leader.container_start_request import (
     image_pull_request_for,
@@ -29,6 +29,7 @@ from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
 )
+from reconciler.executor.leader.tasks.placement import choose_node_for_run, find_answering_node
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import runs_of_workload
@@ -49,7 +50,6 @@ from reconciler.fsm.unknown_runs import UNKNOWN_CONTAINERS_FORMAT, find_late_res
 from reconciler.language.spec import TaskSpec
 from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.diff import latest_secret_versions
 from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
 from reconciler.plan.needed_services import iter_needed_services
@@ -69,40 +69,54 @@ MAX_LOG_LINE_CHARS = 500
 _RUN_ID_ALPHABET = string.digits + string.ascii_lowercase
 
 
-class _RunPullState(msgspec.Struct):
-    """The state of a run's image pull: the stream that carried the request, and the failed
-    attempts.
+class _RunStart(msgspec.Struct):
+    """What this leader knows about the start of an unfinished run.
+
+    `is_unsent`: no leader has sent its start request. `failure`: the run is being given up. That
+    entry may be committed even if its proposal times out, so the start must never follow.
     """
 
-    requested_on: object = None
-    failure_count: int = 0
-    retry_at: float = 0.0
+    is_unsent: bool
+    failure: c.SetRunStatus | None = None
+    pull: RequestedPull | None = None
+    failed_pulls: int = 0
+    retry_pull_at: float = 0.0
 
 
 class TaskRunController(msgspec.Struct):
-    """The leader's loop that starts and tracks all unfinished runs."""
+    """The leader's loop that starts and tracks all unfinished runs. No other code starts a run."""
 
     ledger: Ledger
     agents: AgentPool
-    _pulls: dict[str, _RunPullState] = msgspec.field(default_factory=dict)
+    _starts: dict[str, _RunStart] = msgspec.field(default_factory=dict)
+    _term: int = 0
 
     async def run(self) -> None:
+        self._term = self.ledger.raft_term
+        # An earlier leader, or this loop before it failed, may have started the existing runs.
+        seen_runs = self.ledger.state.runs
         while True:
             next_report, state = self.agents.event_for_next_report, self.ledger.state
-            active = [
-                run
+            self._starts = {
+                run.id: self._starts.get(run.id) or _RunStart(run.id not in seen_runs)
                 for run in state.runs.values()
-                if (not run.has_ended and run.status != "stopping") or _can_resolve(state, run)
-            ]
+                if not run.has_ended or run.is_unknown
+            }
+            seen_runs = state.runs
+            active = [run for run in state.runs.values() if self._needs_attention(state, run)]
             await asyncio.gather(
                 *(await_contained("run", run.id, self._reconcile_run(run)) for run in active)
             )
-            self._pulls = {run.id: self._pulls[run.id] for run in active if run.id in self._pulls}
             if not active:
                 await self._wait_for_runs_change(state)
                 continue
             await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
             await asyncio.sleep(DEBOUNCE_S)
+
+    def _needs_attention(self, state: State, run: TaskRun) -> bool:
+        if run.is_unknown:
+            return self._starts[run.id].is_unsent or _can_resolve(state, run)
+        return not run.has_ended and run.status != "stopping"
 
     async def _wait_for_runs_change(self, state: State) -> None:
         """Wait until the runs differ from those in `state`, or an unknown one can be resolved."""
@@ -114,29 +128,71 @@ class TaskRunController(msgspec.Struct):
         )
 
     async def _reconcile_run(self, run: TaskRun) -> None:
-        agent = self.agents.get_if_connected(run.node)
-        if agent is None:
-            return  # an unreachable node eventually becomes `down`, and its runs unknown
-        report = agent.allocs.get(run.id)
+        start = self._starts[run.id]
         try:
-            if run.is_unknown:
-                await self._resolve_unknown_run(run, agent)
-            elif report is not None:
-                await self._apply_report(run, report)
-            elif run.status == "running":
-                await self._finish_run(run, "lost", "its container disappeared", ran_ms=0)
-            elif describe_run_wait_for_dump(self.ledger.state, run):
-                return
-            elif await self._ensure_image(run, agent):
-                agent.send_start_request_once(
-                    run.id,
-                    0,
-                    lambda: task_run_start_request(self.ledger.state, run, self.ledger.raft_term),
-                )
+            if start.is_unsent and start.failure is None and self._must_leave_node(run):
+                await self._confirm_term()
+                cause = "was down" if run.is_unknown else "did not answer"
+                reason = f"was not started: {run.node} {cause}"
+                start.failure = _make_start_failure(run, reason, node_fault=True)
+            if start.failure is not None and (start.is_unsent or run.status == "pending"):
+                await self._give_up_start(run, start.failure)
+            elif agent := self.agents.get_if_connected(run.node):
+                await self._follow_run(run, start, agent)
+            # Otherwise the node eventually becomes `down`, and the run unknown.
         except ProposalRejectedError as rejection:
             log.info("command_refused", run=run.id, reason=rejection.what)
         except MillError as error:
             log.warning("run_waits", run=run.id, reason=error.what)
+
+    async def _follow_run(self, run: TaskRun, start: _RunStart, agent: AgentConnection) -> None:
+        report = agent.allocs.get(run.id)
+        if report is not None:
+            start.is_unsent = False
+        if run.is_unknown:
+            await self._resolve_unknown_run(run, agent)
+        elif report is not None:
+            await self._apply_report(run, report)
+        elif run.status == "running":
+            await self._finish_run(run, "lost", "its container disappeared", ran_ms=0)
+        elif describe_run_wait_for_dump(self.ledger.state, run):
+            return
+        elif self._ensure_image(run, start, agent):
+            start.is_unsent = False
+            agent.send_start_request_once(
+                run.id,
+                0,
+                lambda: task_run_start_request(self.ledger.state, run, self.ledger.raft_term),
+            )
+        elif start.failure is not None:
+            await self._give_up_start(run, start.failure)
+
+    def _must_leave_node(self, run: TaskRun) -> bool:
+        """Return True if a run's node is down, or is silent while another could take the run."""
+        if run.is_unknown:
+            return True
+        agent = self.agents.get(run.node)
+        if agent is None or agent.silence_s <= self.agents.timings.silence_timeout_s:
+            return False
+        state = self.ledger.state
+        spec = state.task_specs.get(run.spec_hash)
+        return bool(spec and find_answering_node(state, self.agents, spec, run.digest))
+
+    async def _confirm_term(self) -> None:
+        """Raise Unavailable if another node may have led since this loop began."""
+        await self.ledger.read_linearizable()
+        if self.ledger.raft_term != self._term:
+            raise Unavailable("cannot move the run: the leader has changed")
+
+    async def _give_up_start(self, run: TaskRun, failure: c.SetRunStatus) -> None:
+        """Record that a run has not started, and place a scheduled one again if its node is why.
+
+        A deploy, or the request for an on-demand run, places its own run again.
+        """
+        await self.ledger.propose_command(replace(failure, was=run.status))
+        log.info("run_ended", run=run.id, task=run.name, node=run.node, reason=failure.reason)
+        if failure.node_fault and run.due_ms and run.last_known_status != "stopping":
+            await self._retry_on_other_node(run)
 
     async def _resolve_unknown_run(self, run: TaskRun, agent: AgentConnection) -> None:
         """Record what became of a run whose node has returned."""
@@ -187,13 +243,13 @@ class TaskRunController(msgspec.Struct):
         """
         state = self.ledger.state
         spec = state.task_specs.get(run.spec_hash)
-        target = (
-            find_node_for_task_run(state, spec, run.digest, excluded_node=run.node)
-            if spec
-            else None
-        )
         task = state.tasks.get(run.name)
-        if isinstance(target, str) and not (task and task.pause):
+        if spec is None or (task and task.pause):
+            return
+        if spec.overlap != "allow" and _describe_overlap(state, run.name):
+            return  # the next run has already taken its place
+        target = choose_node_for_run(state, self.agents, spec, run.digest, run.node)
+        if isinstance(target, str):
             await self.ledger.propose_command(
                 c.StartRun(
                     run=deterministic_run_id(run.name, run.id),
@@ -259,33 +315,43 @@ class TaskRunController(msgspec.Struct):
 
     # -- image pulls -------------------------------------------------------------------------------
 
-    async def _ensure_image(self, run: TaskRun, agent: AgentConnection) -> bool:
-        """Request the run's image if needed, and return True once the node has it.
+    def _ensure_image(self, run: TaskRun, start: _RunStart, agent: AgentConnection) -> bool:
+        """Ask the node for the run's image, and return True once it has confirmed it. Sets
+        `start.failure` if the pull has failed for good.
 
         The pull comes first because, once a start request is sent, the run must be assumed to have
-        started.
+        started. Its answer also shows that the node is alive.
         """
-        key = (run.image, run.digest)
-        if key in agent.images:
-            return True
-        if is_image_awaiting_restore(self.ledger.state, run.digest):
+        state = self.ledger.state
+        is_reported = (run.image, run.digest) in agent.images
+        if is_image_awaiting_restore(state, run.digest) and not is_reported:
             return False
-        pull = self._pulls.setdefault(run.id, _RunPullState())
         now = self.ledger.clock.monotonic()
-        report = agent.pulls.get(key)
-        if pull.requested_on is agent.requests and report is not None and report.state == "failed":
-            if report.final or report.wait_s or pull.failure_count == MAX_PULL_ATTEMPTS - 1:
-                await self._finish_run(run, "failed", f"cannot pull {run.image}: {report.error}")
-                return False
-            pull.retry_at = now + PULL_BACKOFF_S[pull.failure_count]
-            pull.failure_count, pull.requested_on = pull.failure_count + 1, None
-        if pull.requested_on is not agent.requests and now >= pull.retry_at:
-            pull.requested_on = agent.requests
-            if report is None or report.state != "pulling":
-                # Otherwise a pull is already in progress.
-                agent.pulls.pop(key, None)
-                agent.send(image_pull_request_for(self.ledger.state, run, self.ledger.raft_term))
+        if start.pull is None or start.pull.is_lost:
+            if now >= start.retry_pull_at:
+                request = image_pull_request_for(state, run, self.ledger.raft_term)
+                start.pull = agent.request_pull(request)
+            return False
+        report = start.pull.result
+        if report is None:
+            return False
+        if report.state == "done":
+            return True
+        if report.final or report.wait_s or start.failed_pulls == MAX_PULL_ATTEMPTS - 1:
+            reason = f"cannot pull {run.image}: {report.error}"
+            node_fault = report.node_fault and start.is_unsent
+            start.failure = _make_start_failure(run, reason, node_fault=node_fault)
+        else:
+            start.retry_pull_at = now + PULL_BACKOFF_S[start.failed_pulls]
+            start.failed_pulls += 1
+            start.pull = None
         return False
+
+
+def _make_start_failure(run: TaskRun, reason: str, *, node_fault: bool) -> c.SetRunStatus:
+    return c.SetRunStatus(
+        run=run.id, status="failed", was=run.status, reason=reason, node_fault=node_fault
+    )
 
 
 def _can_resolve(state: State, run: TaskRun) -> bool:
@@ -418,7 +484,7 @@ class TaskScheduleController(msgspec.Struct):
         if overlap and spec.overlap == "queue":
             self._blocked_reasons[task.name] = overlap
             return
-        node = find_node_for_task_run(state, spec, task.digest)
+        node = choose_node_for_run(state, self.agents, spec, task.digest)
         if not isinstance(node, str):
             self._blocked_reasons[task.name] = node.text
             return
@@ -588,17 +654,18 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
         return state.runs[run_id]
 
     def _choose_node(self, change: TaskChange, failed_node: str) -> str | None:
-        """Return the planned node if it is still usable, or else another node with capacity, or
-        None.
+        """Return the planned node if it is still usable and answers, or else another node with
+        capacity, or None.
         """
         state = self.ctx.ledger.state
+        agents = self.ctx.agents
+        spec = state.task_specs[change.spec_hash]
         planned = state.nodes.get(change.node)
         if not failed_node and planned is not None and planned.is_schedulable:
-            return planned.name
-        spec = state.task_specs[change.spec_hash]
-        target = find_node_for_task_run(
-            state, spec, change.digest, excluded_node=failed_node or change.node
-        )
+            if planned.name not in agents.list_silent_nodes():
+                return planned.name
+            return find_answering_node(state, agents, spec, change.digest) or planned.name
+        target = choose_node_for_run(state, agents, spec, change.digest, failed_node or change.node)
         return target if isinstance(target, str) else None
 
 

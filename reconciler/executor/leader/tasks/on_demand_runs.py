@@ -16,7 +16,9 @@ from reconciler.executor.leader.admission.authorize_stage import TASKS_FORMAT
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_commands import build_store_spec_commands
 from reconciler.executor.leader.admission.image_resolver import resolve_images
-from reconciler.executor.leader.tasks.controller import deterministic_run_id
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.tasks.controller import POLL_INTERVAL_S, deterministic_run_id
+from reconciler.executor.leader.tasks.placement import choose_node_for_run
 from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.node_versions import check_all_nodes_support_format
@@ -32,7 +34,6 @@ from reconciler.language.spec import (
     spec_hash,
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.cpu_origin import with_supported_cpu_origin
 from reconciler.plan.deploy_plan import InsufficientCapacityError, find_dangling_references
 from reconciler.plan.diff import latest_secret_versions, with_default_seccomp_profile
@@ -67,6 +68,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
 
     ledger: Ledger
     admission: DeployAdmission
+    agents: AgentPool | None = None
 
     async def start_on_demand_run(
         self, body: StartTaskRunRequest, token: str, key: str, request: str = ""
@@ -77,6 +79,44 @@ class TaskOperations(msgspec.Struct, frozen=True):
         Raft log. Raises NotFound, Unprocessable (422) or InsufficientCapacityError (409).
         """
         overrides = await self._parse_overrides(body)
+        run = await self._place_run(body, overrides, token, key, request)
+        run = await self._wait_for_node(run)
+        if not run.node_fault:
+            return run
+        try:
+            return await self._place_run(body, overrides, token, run.id, "", failed_node=run.node)
+        except InsufficientCapacityError:
+            return run
+
+    async def _wait_for_node(self, run: TaskRun) -> TaskRun:
+        """Return a new run's record once its node has sent a report, or the run has ended.
+
+        The caller follows the run that it is given, so only this request can replace it.
+        """
+        agents = self.agents
+        agent = agents.get(run.node) if agents else None
+        if agents is None or agent is None:
+            return run
+        placed_at = self.ledger.clock.monotonic()
+        deadline = placed_at + agents.timings.node_down_timeout_s
+        while True:
+            next_report = agents.event_for_next_report
+            state = self.ledger.state
+            run = state.runs.get(run.id, run)
+            is_late = self.ledger.clock.monotonic() > deadline
+            if run.status != "pending" or agent.seen_at > placed_at or is_late:
+                return run
+            await agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
+
+    async def _place_run(
+        self,
+        body: StartTaskRunRequest,
+        overrides: TaskSpec,
+        token: str,
+        key: str,
+        request: str,
+        failed_node: str = "",
+    ) -> TaskRun:
         for attempt in range(MAX_PROPOSAL_ATTEMPTS):
             state = await self.ledger.read_linearizable()
             template = await self._resolve_template(body, overrides, state)
@@ -84,7 +124,9 @@ class TaskOperations(msgspec.Struct, frozen=True):
             if run in state.runs:
                 return state.runs[run]
             try:
-                return await self._start_run(template, run, token, state, body, request)
+                return await self._start_run(
+                    template, run, token, state, body, request, failed_node
+                )
             except ProposalRejectedError as rejection:
                 if attempt == MAX_PROPOSAL_ATTEMPTS - 1:
                     raise Conflict(rejection.what, hint=rejection.hint) from rejection
@@ -141,9 +183,10 @@ class TaskOperations(msgspec.Struct, frozen=True):
         state: State,
         body: StartTaskRunRequest,
         request: str,
+        failed_node: str,
     ) -> TaskRun:
         spec = template.spec
-        node = find_node_for_task_run(state, spec, template.digest)
+        node = choose_node_for_run(state, self.agents, spec, template.digest, failed_node)
         if not isinstance(node, str):
             raise InsufficientCapacityError(
                 (node,),
