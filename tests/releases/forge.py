@@ -206,8 +206,8 @@ class Forge:
 
     async def read_commit(self, query: AnyGitQuery, _deadline_s: float) -> GitQueryResult:
         """Run the query of a reader process in this process, on the local repository."""
-        query = msgspec.structs.replace(query, cache=GitCacheSettings())
-        key = self.head.sha, msgspec.msgpack.encode(query)
+        without_cache = msgspec.structs.replace(query, cache=GitCacheSettings())
+        key = self.head.sha, msgspec.msgpack.encode(without_cache)
         if key not in _query_results:
             query = msgspec.structs.replace(query, location=self._location, credentials=None)
             _query_results[key] = run_query(query, GitReadLimits(), print)
