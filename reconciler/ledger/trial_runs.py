@@ -18,9 +18,9 @@ from reconciler.fsm.apply import CommandRejectedError, DuplicateRequest, apply
 from reconciler.fsm.codec import decode_log_entry
 from reconciler.fsm.state import State
 
-MAX_KEPT_RESULTS = 64
-"""Each result holds copies of the tables that its command changed. The commands of a longer queue
-are applied a second time.
+MAX_KEPT_ROWS = 500_000
+"""Each result may hold its own copy of the large tables. This limits those to about 20 MB; the
+commands of a longer queue are applied a second time.
 """
 
 
@@ -103,7 +103,8 @@ class TrialQueue:
 
     def _run(self, trial: Trial, before: State) -> State:
         after, outcome = apply(before, before.index + 1, decode_log_entry(trial.data))
-        is_kept = len(self._trials) < MAX_KEPT_RESULTS
+        rows = len(after.allocations) + len(after.runs) + len(after.requests) + len(after.secrets)
+        is_kept = rows * len(self._trials) <= MAX_KEPT_ROWS
         trial.index = after.index
         trial.result = TrialResult(before, after, outcome) if is_kept else None
         return after

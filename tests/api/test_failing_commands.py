@@ -12,9 +12,9 @@ from reconciler.fsm import apply_secrets
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import LogEntry, encode_log_entry
 from reconciler.fsm.state import State
+from reconciler.ledger import trial_runs
 from reconciler.ledger.draft_ledger import DraftLedger
 from reconciler.ledger.replicated_state import CommandFailedError, Ledger, StateMachine
-from reconciler.ledger.trial_runs import MAX_KEPT_RESULTS
 from reconciler.raft.errors import CommandTooLargeError, LogFailedError
 from tests.api.cluster import ApiTestCluster
 from tests.executor.raft_cluster import raft_cluster
@@ -75,7 +75,8 @@ async def test_command_is_tried_after_those_that_are_not_committed_yet(
 ) -> None:
     """Also in a long queue, and when Raft's own entries have taken indexes after an election."""
     plant_bug(monkeypatch, lambda state: "last" in state.secrets)
-    many = [make_command(f"s{number}") for number in range(2 * MAX_KEPT_RESULTS)]
+    monkeypatch.setattr(trial_runs, "MAX_KEPT_ROWS", 100)
+    many = [make_command(f"s{number}") for number in range(50)]
     commands = [make_command(name) for name in ("planted", "last", "planted", "after")]
     async with raft_cluster(tmp_path, 3, founders=3) as cluster:
         first = await cluster.leader()

@@ -59,6 +59,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.ledger.trial_runs import Trial, TrialQueue
 from reconciler.raft import messages
 from reconciler.raft.async_replica import MAX_PENDING_PROPOSALS
 from reconciler.raft.consensus import RaftNode, RaftNodeDependencies
@@ -95,19 +96,31 @@ class UncheckedInvariants:
         return lambda *_args: None
 
 
+class MeteredTrialQueue(TrialQueue):
+    """Charges the leader's trial of an entry as the `apply` that every node does once."""
+
+    def __init__(self, world: LargeSimCluster, get_state: Callable[[], State]) -> None:
+        super().__init__(get_state)
+        self._world = world
+
+    def try_entry(self, data: bytes, term: int) -> Trial:
+        return self._world.meter.charge("apply", partial(super().try_entry, data, term))
+
+
 class SharedStateMachine(StateMachine):
     """The real state machine, on the leader. A follower takes the leader's latest state."""
 
     def __init__(self, world: LargeSimCluster) -> None:
         super().__init__()
         self._world = world
+        self.trials = MeteredTrialQueue(world, lambda: self._newest)
 
     def apply(self, index: int, command: bytes) -> object:
         world = self._world
         if self is not world.leader.machine:
             self.state = world.leader.machine.state
             return None
-        result = world.meter.charge("apply", partial(super().apply, index, command))
+        result = super().apply(index, command)
         world.largest_entry_bytes = max(world.largest_entry_bytes, len(command))
         return result
 
