@@ -94,6 +94,7 @@ nav:
       - Releases:
           - Deploys: reference/deploys.md
           - Git sources: reference/gitops.md
+          - Hotfixes: reference/hotfixes.md
           - Release gates: reference/gates.md
           - Environments: reference/environments.md
           - Previews: reference/previews.md

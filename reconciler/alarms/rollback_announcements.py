@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from reconciler.alarms.alarm import Alarm, Severity, format_name_list
+from reconciler.alarms.hotfix_rules import describe_undone_hotfixes
 from reconciler.fsm.deploy_ids import is_from_before_restore
 from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
@@ -56,7 +57,10 @@ class RollbackAnnouncement(msgspec.Struct, frozen=True):
 def list_rollback_announcements(
     state: State, receiver: str, now_ms: int
 ) -> Iterator[RollbackAnnouncement]:
-    """Yield the recent rollbacks of all sources since the `alarm` block `receiver` was created."""
+    """Yield the recent rollbacks of all sources since the `alarm` block `receiver` was created.
+
+    A commit that undoes a hotfix counts as one.
+    """
     created_ms = (
         deploy.started_ms
         for deploy in state.deploys.values()
@@ -71,6 +75,8 @@ def list_rollback_announcements(
             with contain("deploy", deploy.id):
                 if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):
                     yield RollbackAnnouncement(deploy.id, alarm, deploy.origin.kind != "rollback")
+                elif alarm := describe_undone_hotfixes(state, state.sources[name], deploy):
+                    yield RollbackAnnouncement(deploy.id, alarm, is_automatic=True)
 
 
 def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int) -> Alarm | None:

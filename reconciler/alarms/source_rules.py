@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.hotfix_rules import evaluate_hotfix_alarms
 from reconciler.alarms.rollback_announcements import describe_impact_of_failure, describe_rollback
 from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -18,7 +19,13 @@ from reconciler.fsm.state_records import Deploy, Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
+from reconciler.plan.releases.hotfixes import group_by_hotfix, list_hotfixed_workloads
+from reconciler.plan.releases.next_step import (
+    NextStep,
+    find_next_step_for_hotfix,
+    find_next_step_for_source,
+    find_undone_hold,
+)
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
@@ -66,9 +73,10 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         with contain("source", name):
             if source.status == "gated" and not source.is_suspended:
                 yield from _forge_alarms(state, source, now_ms)
-                yield from _approval_alarms(source)
+                yield from _approval_alarms(state, source)
             if alarm := _find_source_alarm(state, source, now_ms):
                 yield alarm
+            yield from evaluate_hotfix_alarms(state, source)
 
 
 def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | None:
@@ -91,6 +99,8 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     ):
         return None
     step = step if source.hold is None else None
+    if source.status == "held":
+        step = _find_step_of_holding_hotfix(state, source)
     if (revert := _find_revert_of_head(state, source)) and (
         alarm := describe_rollback(state, source, revert, now_ms)
     ):
@@ -118,6 +128,14 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         line=step.command if step else _suggest_command(state, source),
         hint=step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target),
     )
+
+
+def _find_step_of_holding_hotfix(state: State, source: Source) -> NextStep | None:
+    """Return the advice for the hotfix that a held source's reason names, if it names one."""
+    for hotfixes in group_by_hotfix(list_hotfixed_workloads(state, source.name)):
+        if f"hotfix {hotfixes[0].deploy.id} " in source.reason:
+            return find_next_step_for_hotfix(state, source, hotfixes)
+    return None
 
 
 def _suggest_command(state: State, source: Source) -> str:
@@ -167,14 +185,15 @@ def _forge_alarms(state: State, source: Source, now_ms: int) -> Iterator[Alarm]:
         )
 
 
-def _approval_alarms(source: Source) -> Iterator[Alarm]:
+def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
     """Yield a notice once a commit waits only for its approval, and perhaps for the window."""
     verdict = find_gate_verdict_of_waiting_commit(source)
     if verdict is None or source.gates is None or find_approval(source, verdict.commit):
         return
-    if {state.gate for state in verdict.states if not state.is_open} - {"window"} != {"approval"}:
+    if {gate.gate for gate in verdict.states if not gate.is_open} - {"window"} != {"approval"}:
         return
     commit, approvers = verdict.commit[:7], " or ".join(source.gates.approvers)
+    hotfixed = format_name_list([h.workload for h in list_hotfixed_workloads(state, source.name)])
     yield Alarm(
         kind=AlarmKind.APPROVAL,
         subject=source.name,
@@ -184,6 +203,7 @@ def _approval_alarms(source: Source) -> Iterator[Alarm]:
         what=f"{commit} is waiting for approval to deploy to {source.name}"
         + (f": {verdict.subject}" if verdict.subject else ""),
         told=(),  # the source's own line says so
+        who=hotfixed and f"a hotfix of {hotfixed} is running; the plan says what happens to it",
         line=f"mill plan --source {source.name} --commit {verdict.commit}",
         hint=f"review the release, then {f'have {approvers} ' if approvers else ''}run: "
         f"mill git approve {source.name} --commit {commit}",

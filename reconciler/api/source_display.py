@@ -51,4 +51,7 @@ def _list_names(names: list[str]) -> str:
 
 def format_release_name(release: ReleaseRow) -> str:
     """Return a release's short commit, or a name such as `hotfix d-12`."""
-    return f"hotfix {release.id}" if release.hotfix else release.commit[:7]
+    if release.hotfix:
+        return f"hotfix {release.id}"
+    kept = f" with hotfix {', '.join(release.kept_hotfixes)}" if release.kept_hotfixes else ""
+    return release.commit[:7] + kept

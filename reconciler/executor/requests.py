@@ -106,6 +106,9 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `key`: the idempotency key.
     `retry`: let a source deploy a version that was rolled back before.
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
+    `rollbacks`: the services whose rollback a resume has ended. That discards no hotfix.
+    `hold`: only a commit that has the changes of this hotfix may replace it.
+    `listings`: the packed `CheckoutListing` of each build context, by its content hash.
     `is_untrusted`: the caller may not read secrets (such as the author of an unmerged branch), so
     the request is only planned and no credentials are sent.
     `may_decrypt`: the commit is on its source's branch, so even that plan may use the source's key.
@@ -136,6 +139,14 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     directory: str = ""
     allowed_project: str = ""
     checkouts: tuple[CheckoutComparison, ...] = ()
+    rollbacks: tuple[str, ...] = ()
+    hold: bool = False
+    listings: dict[str, bytes] = {}
+
+    @property
+    def replaced_changes(self) -> tuple[str, ...]:
+        """The workloads that get the commit's version, even if the commit does not change them."""
+        return (*self.discards, *self.rollbacks)
 
 
 class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"):

@@ -552,6 +552,8 @@ class DeployFailure(
     has_external_cause: bool = False
     has_cluster_fault: bool = added_in_format(12, False)
     """A container failed while a link, node or daemon that it needed was failing."""
+    is_held_by_hotfix: bool = added_in_format(1, False)
+    """The commit was cancelled after its builds, because it would have undone a hotfix."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):
@@ -670,6 +672,51 @@ class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
     """The services and tasks whose hotfix a user has asked this deploy to discard."""
 
 
+class HotfixFile(ImmutableRecord, frozen=True):
+    """A file of a hotfix's build that differs from the live commit's, with its git mode and id.
+
+    `path` is relative to the build context. `blob` is "" if the hotfix removes the file.
+    """
+
+    path: str
+    mode: int
+    blob: str
+    is_untracked: bool = False
+
+
+class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
+    """How a hotfix makes some services and tasks of a source differ from its live `commit`.
+
+    - `head`: the head of the source's branch when the hotfix started.
+    - `directory`: the path of the build context in the repository.
+    - `unknown_reason`: why `attributes` and `files` are incomplete, or "".
+    - `hold`: only a commit that has these changes may replace the hotfix.
+    """
+
+    source: str
+    commit: str
+    head: str
+    workloads: tuple[str, ...]
+    attributes: tuple[FieldChange, ...] = ()
+    directory: str = ""
+    files: tuple[HotfixFile, ...] = ()
+    unknown_reason: str = ""
+    hold: bool = added_in_format(14, False)
+
+
+class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
+    """The changes of the deploy `hotfix` to a workload, which a commit lacks.
+
+    The commit has them after all if its build produces `unless_digest`. Otherwise, with `is_held`,
+    its deploy is cancelled after the builds.
+    """
+
+    workload: str
+    hotfix: str
+    unless_digest: str = ""
+    is_held: bool = False
+
+
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """One attempt to move the cluster from one set of revisions to another.
 
@@ -730,6 +777,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """When the watch passed; 0 if it did not, or an older format could not record it."""
     migrations_run: tuple[str, ...] = added_in_format(1, ())
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
+    hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
+    missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
 
     @property
     def watch_period_ms(self) -> int:

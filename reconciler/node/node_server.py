@@ -117,6 +117,7 @@ from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_sec
 from reconciler.fsm.state_records import Secret
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.cache_retention import retain_git_caches
+from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.drill_gate import supervise_as_drill_allows
@@ -637,6 +638,7 @@ class NodeServer:
                 is_dev_cluster=self.config.overlay == "hub",
             ),
             sealer=SecretEncryptor(self.cluster_key, os.urandom),
+            repositories=HotfixRepositories(self.ledger, self.poller, self._read_secret),
             image_volumes=ImageVolumeCache(
                 self.image_catalog.declared_volumes,
                 lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),

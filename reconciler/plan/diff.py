@@ -42,6 +42,7 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.commit_deploys import list_released_changes
+from reconciler.plan.releases.hotfixes import has_recorded_hotfix
 from reconciler.plan.same_version import without_build_inputs
 
 MANUAL_OWNER = "manual"
@@ -83,7 +84,8 @@ class DesiredService(msgspec.Struct, frozen=True):
     """The desired spec and image of a service.
 
     If `secrets` is None, containers that are kept retain their versions, and new ones get the
-    latest. `restart` forces new containers even if nothing else changed.
+    latest. `restart` forces new containers even if nothing else changed, and `is_renewed` a new
+    revision.
     """
 
     spec: ServiceSpec
@@ -91,6 +93,7 @@ class DesiredService(msgspec.Struct, frozen=True):
     secrets: tuple[PinnedSecretVersion, ...] | None = None
     restart: bool = False
     restores_to: str = ""
+    is_renewed: bool = False
 
 
 class ServiceDiff(msgspec.Struct, frozen=True, kw_only=True):
@@ -333,7 +336,7 @@ def _diff_service(
     )
     pins = _choose_secret_pins(desired, live, state, same_run)
     keeps_containers = same_run and pins == live.secrets and not desired.restart
-    if same_spec and keeps_containers:
+    if same_spec and keeps_containers and not desired.is_renewed:
         return _diff_for_unchanged(desired, service, live, state, owner=owner)
     # A deploy by the owning source ends a hotfix; a manual change starts one.
     new_owner = service.owner if owner == MANUAL_OWNER else owner
@@ -393,6 +396,8 @@ def _replaced_manual_change_warnings(
     """Return a warning if a commit is about to replace a user's change of the service."""
     if not service.diverged or owner == MANUAL_OWNER:
         return ()
+    if has_recorded_hotfix(state, service.name):
+        return ()  # admission compares the commit with that record
     origin = origin_of_last_service_change(state, service)
     kind = origin.kind if origin else "manual"
     # Ending a hold discards the rollback. The user has not asked to lose a later hotfix.

@@ -42,6 +42,7 @@ from reconciler.plan.diff import (
 )
 from reconciler.plan.placement import PlacementRequest
 from reconciler.plan.plan_json import TaskPlan, format_pinned_image
+from reconciler.plan.releases.hotfixes import has_recorded_hotfix
 from reconciler.plan.same_version import without_build_inputs
 from reconciler.plan.volumes import allowed_nodes_for_workload
 from reconciler.util.optional_imports import stub_module
@@ -62,12 +63,14 @@ class DesiredTask(msgspec.Struct, frozen=True):
 
     `restores_to` is the source whose rollback asks for it. A rollback runs no task.
     `replaces_hotfix`: the commit changes the task's image, although its spec may be the same.
+    `is_renewed`: the task gets a new revision even if nothing changed.
     """
 
     spec: TaskSpec
     digest: str
     restores_to: str = ""
     replaces_hotfix: bool = False
+    is_renewed: bool = False
 
 
 class TaskDiff(msgspec.Struct, frozen=True, kw_only=True):
@@ -261,7 +264,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     )
     new_owner = task.owner if owner == MANUAL_OWNER else owner
     diverged = keeps_hotfix or (owner == MANUAL_OWNER != task.owner and (task.diverged or not same))
-    if same or keeps_hotfix:
+    if (same and not desired.is_renewed) or keeps_hotfix:
         return TaskDiff(
             task=task.name,
             action="unchanged",
@@ -285,7 +288,10 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     )
     image = [FieldChange("image", before, after)] if before != after else []
     replaces_hotfix = (
-        task.diverged and not (diverged or discard_hotfix) and not is_same_declared_spec(spec, old)
+        task.diverged
+        and not (diverged or discard_hotfix)
+        and not is_same_declared_spec(spec, old)
+        and not has_recorded_hotfix(state, task.name)  # admission compares the commit with that
     )
     pending = (
         committed

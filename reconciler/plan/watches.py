@@ -34,6 +34,7 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.language.spec import Workload
+from reconciler.plan.releases.hotfix_changes import find_hotfix_hold
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.rolled_back import find_rolled_back_build
@@ -268,8 +269,8 @@ def make_revert_commands(
 def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     """Return the commands that must precede a deploy's first container, once its images are built.
 
-    They cancel a commit that has built a version which was rolled back, or that its source's hold
-    keeps out. Otherwise, they end that hold, and the watches that conflict with the deploy.
+    They cancel a commit that has built a version which was rolled back, or that a hotfix or its
+    source's hold keeps out. Otherwise, they end that hold, and the watches that are in the way.
     """
     source = state.sources.get(deploy.origin.source) if deploy.origin.commit else None
     hold = source.hold if source and deploy.origin.kind == "git" else None
@@ -277,6 +278,8 @@ def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     if hold is not None and is_held and _changes_any_of(state, deploy, hold.services):
         reason = f"source {hold.source} is held, and this commit does not build what is running"
         return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, has_external_cause=True))]
+    if failure := find_hotfix_hold(state, deploy):
+        return [RollBackDeploy(deploy.id, failure)]
     if deploy.checks_builds and (part := find_rolled_back_build(state, deploy)):
         reason = (
             f"{part.description}; commit a fix, or retry with: mill git sync "

@@ -71,6 +71,8 @@ def _build_alarm_card(
 ) -> AlarmCard:
     traits, deploy = get_alarm_traits(root.kind), _find_related_deploy(state, root)
     link = traits.page.format(root.subject), "View details"
+    if root.kind == AlarmKind.HOTFIX and any(task.name == root.subject for task in state.tasks):
+        link = f"/tasks/{root.subject}", "View details"
     effects = " ".join(_as_sentence(alarm.what, alarm) for alarm in symptoms[:MAX_SYMPTOMS])
     if len(symptoms) > MAX_SYMPTOMS:
         effects += f" And {len(symptoms) - MAX_SYMPTOMS} more."

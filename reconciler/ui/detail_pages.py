@@ -12,6 +12,7 @@ from reconciler.api.calls.metrics import ShowResourceUsage, ShowTimeSeries
 from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.services import ShowManifest, ShowService
 from reconciler.api.calls.tasks import ShowTaskOrRun
+from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
 from reconciler.api.plan_display import list_visible_changes
 from reconciler.api.server.handlers.logs import MAX_NAMES
 from reconciler.api.types.alarms import AllocResourceUsage, NodeResourceUsage, TimeSeriesResponse
@@ -53,6 +54,7 @@ class ServicePage(Page, frozen=True, kw_only=True):
     buttons: list[ActionButton]
     can_exec: bool
     log: list[LogRow]
+    service_hotfixes: list[HotfixSummary]
     related_alarms: list[AlarmCard]
     service_routes: list[RouteView]
     service_volumes: list[VolumeRow]
@@ -79,6 +81,9 @@ async def load_service(
         buttons=action_buttons.build_service_action_buttons(state, service),
         can_exec=any(state.may_make(OpenExecSession(alloc.id)) for alloc in service.allocations),
         log=log,
+        service_hotfixes=[
+            fix for fix in summarize_hotfixes(state.hotfixes) if name in fix.workloads
+        ],
         related_alarms=[
             card for card in cards if name in card.subjects and card.icon != "intentional"
         ],

@@ -12,7 +12,7 @@ from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.action_buttons import ActionButton
-from reconciler.ui.formatting import join_names
+from reconciler.ui.formatting import capitalize_and_add_period, join_names
 from reconciler.ui.waiting_commit_plans import PlanResult
 
 MAX_PLAN_ROWS = 60
@@ -146,6 +146,8 @@ def _approval_actions(
         )
     elif plan and any(part.needs_retry for part in plan.rolled_back or ()):
         outcome = "The commit contains a version that was rolled back, so it also needs a retry."
+    elif plan and plan.hotfix_warnings:
+        outcome = " ".join(map(capitalize_and_add_period, plan.hotfix_warnings))
     elif others:
         outcome = f"The deploy starts once the other gates are open: {join_names(others)}."
     else:

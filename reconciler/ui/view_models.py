@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
 from reconciler.api.source_display import describe_drift
-from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import (
     HostCertificateRow,
@@ -186,7 +186,7 @@ class SourceView(msgspec.Struct, frozen=True, kw_only=True):
     commits: list[SourceDeploy]
     gate_phrases: list[str]
     waiting: release_gates.WaitingCommit | None
-    hotfixes: list[HotfixRow]
+    hotfixes: list[HotfixSummary]
     buttons: list[ActionButton]
 
 
@@ -227,11 +227,12 @@ def build_source_view(
         commits=commits,
         gate_phrases=release_gates.summarize_gates(source),
         waiting=release_gates.build_waiting_commit(source, plan),
-        hotfixes=[
+        hotfixes=summarize_hotfixes(
             fix
             for fix in state.hotfixes
-            if fix.source == source.name and not (source.hold and fix.service in rolled_back)
-        ],
+            if fix.source == source.name
+            if fix.record or not (source.hold and fix.service in rolled_back)
+        ),
         buttons=action_buttons.build_source_action_buttons(source, stage),
     )
 

@@ -9,24 +9,36 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
+from reconciler.alarms.rollback_announcements import list_rollback_announcements
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.admission.change_requests import RestartRequest
+from reconciler.executor.checkout_listings import CheckoutListing, index_files, pack_listing
+from reconciler.executor.leader.admission.change_requests import (
+    RestartRequest,
+    SourceRollbackRequest,
+)
 from reconciler.executor.leader.cluster_backup import DecryptedBackup, restore_backup
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests, ListBuildContext
+from reconciler.git.sources.hotfix_repositories import HotfixRepositories
+from reconciler.git.sources.source_sync import SourceSync
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.node.leadership import LeaderLoopSupervisor
+from reconciler.oci.build_context import FILE_MODE, BuildContextEntry
 from reconciler.plan import watches
 from reconciler.plan.releases import running, source_removal
 from tests.plan.cluster import PlanningCluster
 from tests.releases.model import (
+    ADA,
     HOTFIX,
     KEY,
     MANIFEST,
@@ -289,11 +301,170 @@ class HotfixWorld(BugWorld):
         )
 
 
+class Tree(NamedTuple):
+    """The files of a commit. `cart` is `bug`, the hotfix's `fix`, or a `rewrite` without bugs."""
+
+    cart: str = "bug"
+    feature: int = 0
+    has_task: bool = True
+
+    def list_entries(self) -> list[BuildContextEntry]:
+        files = {"cart.py": self.cart, "feature.py": str(self.feature)}
+        return [
+            BuildContextEntry(path, FILE_MODE, text.encode().hex()) for path, text in files.items()
+        ]
+
+
+class Hotfix(NamedTuple):
+    """A hotfix of the commit `base`, which began when the branch was at `head`."""
+
+    deploy: str
+    base: int
+    head: int
+    hold: bool
+
+
+class HotfixTableWorld(World):
+    """A world whose first commit has a bug, which a hotfix repairs while others push.
+
+    It checks the ninth promise, and each row of the table in docs/reference/hotfixes.md. Commits
+    wait while the source is suspended. `is_hotfixed` is what the oracle expects.
+    """
+
+    trees: tuple[Tree, ...] = (Tree(),)
+    last_hotfix: Hotfix | None = None
+    is_hotfixed = is_restored = False
+
+    def open_repositories(self) -> HotfixRepositories:
+        return HotfixRepositories(self, self, lambda _: None)
+
+    async def read_commit(
+        self, location: Any, branch: str, path: str, sha: str, **_: object
+    ) -> CommitManifests:
+        commit = await super().read_commit(location, branch, path, sha)
+        if self.trees[self.find_commit(sha).number].has_task:
+            return commit
+        text = commit.files["app.mill"].partition(b"task")[0]
+        return msgspec.structs.replace(commit, files=commit.files | {"app.mill": text})
+
+    async def list_build_context(self, query: ListBuildContext) -> list[BuildContextEntry]:
+        return self.trees[self.find_commit(query.commit).number].list_entries()
+
+    async def list_commits_between(
+        self, _location: Any, _branch: str, old: str, new: str, _credentials: Any
+    ) -> CommitHistory:
+        return CommitHistory(tuple(c.sha for c in reversed(self.commits) if old < c.sha <= new))
+
+    def describe(self) -> object:
+        hotfix = self.last_hotfix and self.last_hotfix[1:]
+        oracle = self.trees, hotfix, self.is_hotfixed, self.is_restored
+        if "report" not in self.state.tasks:
+            return oracle, self.facts["prod"]
+        return oracle, super().describe()
+
+    def list_events(self, max_commits: int) -> Iterator[str]:
+        prod, head = self.facts["prod"], self.trees[-1]
+        if len(self.commits) < max_commits and head.has_task:
+            yield from ("push feature", "push readme", "push rewrite", "push removal")
+            if head.cart == "bug":
+                yield "push fix"
+        yield "resume prod" if prod.is_suspended else "suspend prod"
+        if self.last_hotfix is None and self._has_bug():
+            yield from ("hotfix plain", "hotfix hold")
+        elif self.last_hotfix and not prod.is_suspended:
+            if self.is_hotfixed:
+                yield "discard prod"
+            elif not self.is_restored:
+                yield "restore-hotfix prod"
+
+    def _has_bug(self) -> bool:
+        version = self.find_running("prod")
+        return version != HOTFIX and self.trees[version].cart == "bug"
+
+    async def push(self, kind: str) -> None:
+        number, tree = len(self.commits), self.trees[-1]
+        changes = {"feature": {"feature": number}, "removal": {"has_task": False}, "readme": {}}
+        self.trees += (tree._replace(**changes.get(kind, {"cart": kind})),)
+        self.commits += (Commit(number, self.commits[-1].version if kind == "readme" else number),)
+
+    async def hotfix(self, kind: str) -> None:
+        """Deploy the live commit with the fix and an untracked file. Its image is built already."""
+        base = self.find_commit(self.state.sources["prod"].applied)
+        files = (await self.read_commit(None, "", "prod", base.sha)).files | {"./": b"f" * 64}
+        entries = self.trees[base.number]._replace(cart="fix").list_entries()
+        entries.append(BuildContextEntry("notes.txt", FILE_MODE, "ff"))
+        listing = pack_listing(CheckoutListing(index_files(entries), ("notes.txt",)))
+        image = (await self.parse_manifest(files)).manifest.services[0].image
+        repository, _, tag = strip_cluster_registry_prefix(image).partition(":")
+        digest = make_digest(HOTFIX)
+        self.submit(
+            c.PushImage(
+                repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=("node-1",)
+            )
+        )
+        request = DeployRequest(files=files, listings={"f" * 64: listing}, hold=kind == "hold")
+        deploy = await self.start(request)
+        self.last_hotfix = Hotfix(deploy, base.number, self.commits[-1].number, request.hold)
+        self.is_hotfixed = True
+
+    async def discard(self, source: str) -> None:
+        sync = SourceSync(source, self.make_controller()._dependencies)
+        names = running.list_workloads_of_same_hotfix(self.state, source, "web")
+        sync.request_sync(SyncOptions(discards=tuple(names)))
+        await sync.poll()
+        self.is_hotfixed = False
+
+    async def restore_hotfix(self, source: str) -> None:
+        """Roll back to the hotfix, and resume the source at once."""
+        await self.start(SourceRollbackRequest(source, self.last_hotfix.deploy, ADA))
+        require(self.find_running(source) == HOTFIX, 9, "a rollback was held")
+        await self.make_controller().requests.resume(source, "ada")
+        self.is_hotfixed = self.is_restored = True
+
+    def check_deploy(self, source: str, deploy: Deploy, before: int | None) -> None:
+        """Do nothing, because `check_state` follows each poll."""
+
+    def _find_row(self, hotfix: Hotfix) -> int:
+        """Return the number of the row for the head, or 0 if the head would replace nothing."""
+        head = self.commits[-1]
+        if self.trees[hotfix.base].has_task and not self.trees[-1].has_task:
+            return 1
+        if head.version == self.commits[hotfix.base].version and not self.is_restored:
+            return 0
+        if any(tree.cart == "fix" for tree in self.trees[hotfix.base + 1 :]):
+            return 2
+        if head.number <= hotfix.head:
+            return 3
+        return 4 if hotfix.hold else 5
+
+    def check_state(self) -> None:
+        source, head = self.state.sources["prod"], self.commits[-1]
+        is_polled = not self.facts["prod"].is_suspended
+        row = self._find_row(self.last_hotfix) if self.is_hotfixed and is_polled else 0
+        if self.is_hotfixed and row != 5:
+            require(not self._has_bug(), 9, "the bug is back")
+        if row in (2, 5):
+            self.is_hotfixed = False
+            newest = max(self.state.deploys.values(), key=deploy_order)
+            announced = list_rollback_announcements(self.state, "team", self.state.time_ms)
+            is_announced = any(item.deploy == newest.id for item in announced)
+            require(is_announced == (row == 5), 9, f"the notification of row {row} is wrong")
+        require(not source.quarantined, 9, "a commit counts as rolled back")
+        if is_polled:
+            status = "held" if row in (1, 3, 4) else "synced"
+            require(source.status == status, 9, f"row {row} is {source.status}: {source.reason}")
+        if is_polled or self.is_hotfixed:
+            version = HOTFIX if self.is_hotfixed else head.version
+            require(self.find_running("prod") == version, 9, f"row {row} runs another version")
+
+
 async def run_events(events: str, *, is_gated: bool = False) -> World:
     """Return the world after some events. It has bugs if they push one."""
     kind = BugWorld if "bug" in events else World
     if kind is BugWorld and "hotfix" in events:
         kind = HotfixWorld
+    if "hotfix plain" in events or "hotfix hold" in events:
+        kind = HotfixTableWorld
     world = await create_world(is_gated=is_gated or "staging" in events, kind=kind)
     for event in events.split("; "):
         await world.run_event(event)

@@ -16,7 +16,13 @@ from functools import partial
 import pytest
 import structlog
 
-from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, HotfixWorld, run_events
+from tests.releases.bug_model import (
+    HELD_BEHIND_GATES,
+    BugWorld,
+    HotfixTableWorld,
+    HotfixWorld,
+    run_events,
+)
 from tests.releases.model import Exploration, World, create_world, explore
 from tests.releases.mutants import MUTANTS
 
@@ -33,10 +39,13 @@ STARTS: dict[str, Callable[[], Awaitable[World]]] = {
     "bugs without gates": partial(create_world, is_gated=False, kind=BugWorld),
     "bugs with gates": partial(run_events, HELD_BEHIND_GATES),
     "bugs with hotfixes": partial(create_world, is_gated=False, kind=HotfixWorld),
+    "the table for hotfixes": partial(create_world, is_gated=False, kind=HotfixTableWorld),
 }
 
 
 def _choose_start(mutant: str) -> str:
+    if mutant.startswith("table"):
+        return "the table for hotfixes"
     if mutant.startswith("forget"):
         return "bugs with hotfixes"
     if mutant.startswith(("release", "restore_without_watches")):

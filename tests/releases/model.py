@@ -195,12 +195,19 @@ class World:
     ) -> bool:
         return old <= new
 
+    def open_repositories(self) -> Any:
+        """Return the reader with which admission compares hotfixes, if the commits have files."""
+        return None
+
     def find_commit(self, sha: str) -> Commit:
         return self.commits[int(sha[0], 16) - 1]
 
     async def start(self, request: Any) -> str:
         """Admit a deploy and run it to its end, as the pipeline does."""
-        admission = DeployAdmission(self.read_state, self, None, None, now_ms=self.wall_ms)
+        repositories = self.open_repositories()
+        admission = DeployAdmission(
+            self.read_state, self, None, None, now_ms=self.wall_ms, repositories=repositories
+        )
         admitted = await admission.admit(self.state, request)
         for command in admitted.store_commands:
             self.submit(command)
@@ -328,7 +335,9 @@ class World:
             source, version = self.state.sources[name], self.find_running(name)
             shown = {item.status for item in status.list_source_conditions(self.state, source)}
             require(("suspended" in shown) == facts.is_suspended, 2, "the suspension is wrong")
-            require(("held" in shown) == facts.is_held, 2, "the hold is wrong")
+            require((source.hold is not None) == facts.is_held, 2, "the hold is wrong")
+            if version < HOTFIX or facts.is_held:  # a hotfix may hold a commit too
+                require(("held" in shown) == facts.is_held, 2, "the status is wrong")
             approved = {self.find_commit(a.commit).number for a in source.gate_progress.approvals}
             require(facts.approved - {facts.commit} <= approved, 2, "an approval is lost")
             live = self.find_commit(status.find_live_commit(self.state, source))

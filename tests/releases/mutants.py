@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm import apply_deploys, deploys_in_backups
 from reconciler.fsm.successfully_deployed_commits import find_unmasked_commits
+from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from reconciler.plan import watches
 from reconciler.plan.releases import history, rollback_targets, source_removal
 
@@ -154,6 +155,24 @@ def forget_discards(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(history._Replay, "_discard_hotfixes", lambda *_: None)
 
 
+def table_without_head(patch: pytest.MonkeyPatch) -> None:
+    async def get_polled_head(_repositories: Any, source: Any) -> str:
+        return str(source.head)
+
+    patch.setattr(HotfixRepositories, "find_head", get_polled_head)
+
+
+def table_without_history(patch: pytest.MonkeyPatch) -> None:
+    async def list_nothing(*_: object) -> tuple[()]:
+        return ()
+
+    patch.setattr(HotfixRepositories, "list_commits_between", list_nothing)
+
+
+def table_without_review_of_builds(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(watches, "find_hotfix_hold", lambda *_: None)
+
+
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -178,5 +197,8 @@ MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         revert_rotated_secret,
         forget_hotfixes,
         forget_discards,
+        table_without_head,
+        table_without_history,
+        table_without_review_of_builds,
     )
 }

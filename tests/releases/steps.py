@@ -193,7 +193,7 @@ def hotfix(world: StoryWorld, role: str, fault: str = "") -> None:
     world.transcript.append(f"# work/{role}.mill has the image {tag}")
     result = world.run(world.bob, f"mill deploy work --var mode={running['web'].mode}")
     source.actions |= {(name, "hotfix", "bob") for name in world.list_services("prod")}
-    if result.code == 0 and not re.search(r"\b(gates?|hold|held)\b", result.text):
+    if result.code == 0 and not re.search(r" (gates?|hold|held)\b", result.text):
         world.report("4-silent-bypass", f"a manual deploy of {service} does not mention the gates")
 
 

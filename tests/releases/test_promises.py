@@ -9,7 +9,13 @@ import pytest
 import structlog
 
 from reconciler.errors import Conflict
-from tests.releases.bug_model import HELD_BEHIND_GATES, BugWorld, HotfixWorld, run_events
+from tests.releases.bug_model import (
+    HELD_BEHIND_GATES,
+    BugWorld,
+    HotfixTableWorld,
+    HotfixWorld,
+    run_events,
+)
 from tests.releases.exhaust import drop_event
 from tests.releases.model import BrokenPromiseError, create_world, explore
 from tests.releases.mutants import MUTANTS
@@ -46,6 +52,9 @@ FAULTS = {
     "revert_rotated_secret": (1, "push loud-bug; rotate-and-restart prod; fail-watch prod"),
     "forget_hotfixes": (8, "push bug; hotfix fix; push fix; rollback prod"),
     "forget_discards": (8, "push bug; push fix; hotfix bug; discard prod; rollback prod"),
+    "table_without_head": (9, "suspend prod; push feature; hotfix plain; resume prod"),
+    "table_without_history": (9, "hotfix hold; suspend prod; push fix; push rewrite; resume prod"),
+    "table_without_review_of_builds": (9, "hotfix hold; push feature"),
 }
 """For each mutant, the promise that it breaks, and events that the search finds for it."""
 
@@ -78,6 +87,13 @@ async def test_bug_stays_out_after_its_rollback_in_any_order_of_events() -> None
 
 async def test_rollback_reaches_the_last_good_release_in_any_order_with_hotfixes() -> None:
     result = await explore(await create_world(is_gated=False, kind=HotfixWorld), 4, max_commits=4)
+    assert not result.failure
+    assert result.worlds > 150
+
+
+async def test_every_commit_follows_the_table_for_hotfixes_in_any_order() -> None:
+    start = await create_world(is_gated=False, kind=HotfixTableWorld)
+    result = await explore(start, 4, max_commits=3)
     assert not result.failure
     assert result.worlds > 150
 

@@ -59,8 +59,8 @@ class Script:
                 self._head |= versions
                 if shop.state.sources["shop"].hold:
                     harness.cluster.submit(c.ReleaseSourceHold("shop"))
-                discards = (*shop.state.sources["shop"].resumed, *names)
-                await shop.push(render(self._head), discards=discards)
+                resumed = shop.state.sources["shop"].resumed
+                await shop.push(render(self._head), discards=tuple(names), rollbacks=resumed)
             case "hotfix", []:
                 await harness.deploy(render(versions))
             case "rollback", []:

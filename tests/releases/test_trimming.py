@@ -19,6 +19,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger
 from reconciler.plan.releases import next_step, rollback_targets, rolled_back, running
 from reconciler.plan.releases.history import Release, find_release_history
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.retention import RETAINED_RELEASES
 from reconciler.plan.watches import make_early_watch_end
@@ -87,8 +88,13 @@ class RandomHistory:
             case "commit" | "retry" | "discard":
                 if shop.state.sources["shop"].hold:
                     harness.cluster.submit(c.ReleaseSourceHold("shop"))
-                discards = shop.state.sources["shop"].resumed + (name,) * (step == "discard")
-                await shop.push(text, file, retry=step == "retry", discards=discards)
+                await shop.push(
+                    text,
+                    file,
+                    retry=step == "retry",
+                    discards=(name,) * (step == "discard"),
+                    rollbacks=shop.state.sources["shop"].resumed,
+                )
             case "fail":
                 shop.fail(await shop.start(text, file))
             case "hotfix" if name == "web":
@@ -134,6 +140,7 @@ def list_decisions(state: State) -> dict[str, object]:
         "watch": watch and watch.result,
         "promotable": source.applied in promotable,
         "differences": [(d.name, d.kind) for d in running.list_differences_from_git(state, source)],
+        "hotfixes": [(h.workload, h.record) for h in list_hotfixed_workloads(state, "shop")],
         "discards": [running.list_workloads_of_same_hotfix(state, "shop", n) for n in services],
         "advice": next_step.find_next_step_for_source(state, source),
     }

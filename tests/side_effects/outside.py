@@ -22,7 +22,7 @@ from reconciler.executor.storage.image_pruning import PRUNE_NODE_RPC, PruneNodeI
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm.commands import PushImage
 from reconciler.fsm.images import strip_cluster_registry_prefix
-from reconciler.git.reader.reader_messages import GitReadLimits
+from reconciler.git.reader.reader_messages import GitReadLimits, RepositoryUnreachable
 from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
 from reconciler.oci.registry_session import ImagePullError
@@ -51,6 +51,8 @@ class Registry:
     def __init__(self) -> None:
         self.moves = 0
         self.fault = ""
+        self.built_digest = ""
+        """If set, every build produces this image, as if its changed files were not copied."""
 
     def move_tags(self) -> None:
         self.moves += 1
@@ -74,9 +76,15 @@ class Registry:
 
 
 class _GitForge(Forge):
-    """Serves whatever git has pushed to the repository."""
+    """Serves whatever git has pushed to the repository. Its `fault` is `down` or `silent`."""
+
+    fault = ""
 
     async def read_commit(self, query: Any, _deadline_s: float) -> Any:
+        if self.fault == "silent":
+            await asyncio.sleep(_deadline_s)
+        if self.fault:
+            return RepositoryUnreachable("the forge is down")
         location = GitLocation("local", "", self._repo.path)
         query = msgspec.structs.replace(query, location=location, credentials=None)
         return run_query(query, GitReadLimits(), print)
@@ -130,6 +138,7 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
 
         async def _build_image(self, request: BuildImageRequest) -> AsyncIterator[BuildProgress]:
             digest = make_digest(request.build, registry.get_digest("registry.test/base:1"))
+            digest = registry.built_digest or digest
             await _store_image(self.cluster, strip_cluster_registry_prefix(request.image), digest)
             yield BuildProgress(digest=digest)
 

@@ -110,6 +110,7 @@ class StartDeploy(DeployCall, frozen=True):
     environment: EnvironmentParam = None
     directory: str = ""
     checkout: str = ""
+    hold: Annotated[bool, Query("Keep this hotfix until a commit has its changes")] = False
 
 
 class ListDeploys(Call[DeployList], frozen=True):

@@ -90,6 +90,8 @@ class DeployOptions:
     `environment`: deploy to this environment, such as staging; None means production.
     `directory`: the name of the manifest's directory, which helps to tell stacks apart.
     `checkout`: a JSON list of `CheckoutComparison`, for the warnings of a hotfix.
+    `listings`: a packed `CheckoutListing` by the hash of each build context, for a hotfix's record.
+    `hold`: keep a hotfix until a commit has its changes; plans ignore it.
     """
 
     prune: bool = False
@@ -101,6 +103,8 @@ class DeployOptions:
     environment: str | None = None
     directory: str = ""
     checkout: str = ""
+    listings: Mapping[str, bytes] | None = None
+    hold: bool = False
 
     def to_query_params(self) -> list[tuple[str, str]]:
         """Return the options as query parameters."""
@@ -543,10 +547,11 @@ def build_manifest_call(
 ) -> ManifestCall:
     """Return the call that deploys, plans or rehearses these manifest files."""
     options = options or DeployOptions()
-    return kind(
+    call = kind(
         ManifestFilesRequest(
             {name: text for name, text in files.items() if isinstance(text, str)},
             {name: data for name, data in files.items() if isinstance(data, bytes)},
+            dict(options.listings or {}),
         ),
         prune=options.prune,
         strategy=options.strategy,
@@ -557,6 +562,9 @@ def build_manifest_call(
         directory=options.directory,
         checkout=options.checkout,
     )
+    if isinstance(call, StartDeploy):
+        return msgspec.structs.replace(call, hold=options.hold)
+    return call
 
 
 async def _flatten_batches(

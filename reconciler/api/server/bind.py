@@ -21,7 +21,6 @@ from reconciler.api.server.endpoint_definitions import (
 )
 from reconciler.api.server.request_bodies import decode_json, read_manifest_files
 from reconciler.api.server.responses import json_response
-from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.errors import MillError, Unprocessable
 
 _QUERY_KINDS: dict[object, QueryKind] = {
@@ -83,8 +82,7 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         for header in route.headers:
             fields[header.field] = _read_header(ctx, header)
         if route.accepts_manifest:
-            files = await read_manifest_files(request.headers, ctx.body)
-            fields["body"] = ManifestFilesRequest({}, binary=files)
+            fields["body"] = await read_manifest_files(request.headers, ctx.body)
         elif route.upload_media_type:
             fields["body"] = ctx.body
         elif body_type is not None:

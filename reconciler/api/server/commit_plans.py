@@ -23,7 +23,7 @@ def build_commit_plan_request(
         owner=source.name,
         is_untrusted=True,
         may_decrypt=is_commit_on_source_branch(state, source, fetched.sha),
-        discards=list_rollbacks_replaced_by_next_commit(source),
+        rollbacks=list_rollbacks_replaced_by_next_commit(source),
         privileged=source.privileged,
         origin=DeployTrigger(
             kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject

@@ -87,8 +87,9 @@ def decode_json(headers: Headers, body: bytes, kind: type[T]) -> T:
         ) from error
 
 
-async def read_manifest_files(headers: Headers, body: bytes) -> dict[str, bytes]:
-    """Return a manifest's files by name, from a plain text, JSON or multipart body."""
+async def read_manifest_files(headers: Headers, body: bytes) -> ManifestFilesRequest:
+    """Read a plain text, JSON or multipart body. The result has all files in `binary`."""
+    listings: dict[str, bytes] = {}
     media, charset = _parse_content_type(headers)
     if charset not in ("", "utf-8", "utf8", "us-ascii"):
         raise UnsupportedMediaTypeError(
@@ -101,6 +102,7 @@ async def read_manifest_files(headers: Headers, body: bytes) -> dict[str, bytes]
         case "application/json":
             decoded = decode_json(headers, body, ManifestFilesRequest)
             files = {name: text.encode() for name, text in decoded.files.items()} | decoded.binary
+            listings = decoded.listings
         case "multipart/form-data":
             files = await _parse_multipart(headers, body)
         case _:
@@ -109,7 +111,7 @@ async def read_manifest_files(headers: Headers, body: bytes) -> dict[str, bytes]
                 hint=_MANIFEST_HINT,
             )
     _check_file_names(files)
-    return files
+    return ManifestFilesRequest({}, files, listings)
 
 
 def _body_too_large_error(max_bytes: int) -> BodyTooLargeError:

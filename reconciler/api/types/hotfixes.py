@@ -3,16 +3,41 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
 from reconciler.fsm.state_records import FieldChange
+
+
+class HotfixFileRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A file of a hotfix's build that differs from git. `id` is its git id, or "" if removed."""
+
+    path: str
+    id: str
+    untracked: bool
+
+
+class HotfixDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """What the deploy `id` has recorded about a workload: its differences from `commit`.
+
+    `head` was the head of the branch then. If `unknown_reason` is set, `files` is incomplete.
+    `hold` means that only a commit with these changes replaces the hotfix.
+    """
+
+    id: str
+    commit: str
+    head: str
+    hold: bool
+    files: tuple[HotfixFileRow, ...]
+    unknown_reason: str
 
 
 class HotfixRow(msgspec.Struct, frozen=True, kw_only=True):
     """A hotfix: a service or task that was deployed manually and now differs from its git source.
 
     `by` is the user who deployed it, if still known. `changes` lists the differences from the
-    source to the running version.
+    source to the running version. `record` is absent after a scaling or a rollback to a commit, and
+    for a hotfix that an older version deployed.
     """
 
     service: str
@@ -21,6 +46,7 @@ class HotfixRow(msgspec.Struct, frozen=True, kw_only=True):
     by: str
     deploy: str
     changes: tuple[FieldChange, ...]
+    record: HotfixDetails | UnsetType = UNSET
 
 
 class HotfixList(ApiResponse, frozen=True, kw_only=True):

@@ -38,16 +38,19 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     review: ReleaseReview | UnsetType = UNSET
     """For a source's commit, the summary of the release for its approver."""
     hotfix_warnings: tuple[str, ...] | UnsetType = UNSET
-    """The warnings about what a hotfix ships or undoes besides its author's edit."""
+    """The warnings about what a hotfix ships or undoes besides its author's edit. For a source's
+    commit, those about the hotfixes that it would replace."""
 
 
 class HotfixBaseResponse(ApiResponse, frozen=True, kw_only=True):
     """The `variables` that a manual deploy of a manifest gets from its git sources, and the
-    `commits` of each source: the live one, then earlier ones.
+    `commits` of each source: the live one, then earlier ones. An older leader rejects a request
+    with `listings`, and does not set `accepts_listings`.
     """
 
     variables: dict[str, str]
     commits: dict[str, tuple[str, ...]]
+    accepts_listings: bool = False
 
 
 class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):

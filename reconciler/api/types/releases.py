@@ -17,7 +17,8 @@ class ReleaseRow(msgspec.Struct, frozen=True, kw_only=True):
     `secrets` has the version of each secret that the commit reads from a file. `variables` is
     absent if they were not recorded. In the state `rolled_back`, `rolled_back_by` is the deploy
     that did it, for `reason`. If the release is a hotfix, `hotfix` names the services and tasks
-    that it changed, and `commit` is the commit that was live then.
+    that it changed, and `commit` is the commit that was live then. `kept_hotfixes` are the ids of
+    earlier hotfixes that the release carries.
     """
 
     id: str
@@ -32,6 +33,7 @@ class ReleaseRow(msgspec.Struct, frozen=True, kw_only=True):
     rolled_back_by: str | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     hotfix: tuple[str, ...] | UnsetType = UNSET
+    kept_hotfixes: tuple[str, ...] | UnsetType = UNSET
 
 
 class ReleaseList(ApiResponse, frozen=True, kw_only=True):

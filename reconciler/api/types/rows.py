@@ -33,11 +33,13 @@ class ManifestFilesRequest(
     """The request body that uploads manifest files for a plan or deploy.
 
     `files` maps file names to the text of the manifests and of the files that they reference.
-    `binary` has the referenced files that are not text, in base64.
+    `binary` has the referenced files that are not text, in base64. The CLI sets `listings`: the
+    paths and git ids in each build context, from which a hotfix's list of files is derived.
     """
 
     files: dict[str, str]
     binary: dict[str, bytes] = {}
+    listings: dict[str, bytes] = {}
 
 
 class DetachedDeployResponse(ApiResponse, frozen=True, kw_only=True):

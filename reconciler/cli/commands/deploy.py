@@ -27,7 +27,7 @@ from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
-from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base
+from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base, list_build_contexts
 from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.cli.options import (
     EXIT_INTERRUPTED,
@@ -105,6 +105,7 @@ def _manifest_options(command: F) -> F:
 @click.option("--detach", is_flag=True, help="Return as soon as the deploy has started")
 @click.option("--no-wait", is_flag=True, help="Fail instead of waiting for a conflicting deploy")
 @click.option("--no-cache", is_flag=True, help="Rebuild every image without the build cache")
+@click.option("--hold", is_flag=True, help="Keep this hotfix until a commit has its changes")
 @pass_settings
 def deploy_manifests(
     settings: CliSettings,
@@ -120,10 +121,12 @@ def deploy_manifests(
     detach: bool,
     no_wait: bool,
     no_cache: bool,
+    hold: bool,
 ) -> int:
     """Deploy manifests to the cluster.
 
-    A deploy is atomic: if one service fails, all are rolled back.
+    A deploy is atomic: if one service fails, all are rolled back. A deploy of a git source's
+    services is a hotfix.
 
     Arguments:
       PATH: Manifest file or directory (default: mill.mill, or else every *.mill file here)
@@ -133,9 +136,11 @@ def deploy_manifests(
       mill deploy app.mill --var tag=v2
       mill deploy deploy/ --prune
       mill deploy --environment staging
+      mill deploy --hold
 
     See also:
       docs/reference/deploys.md#concurrent-deploys
+      docs/reference/hotfixes.md
       docs/reference/images.md#when-an-image-is-rebuilt
     """
     if not prune:
@@ -150,6 +155,7 @@ def deploy_manifests(
         environment,
         wait=not no_wait,
         no_cache=no_cache,
+        hold=hold,
     )
     with attach_manifest_excerpts_to_errors(texts):
         if can_ask(settings) and not yes:
@@ -450,6 +456,7 @@ def _build_deploy_request(
     *,
     wait: bool = False,
     no_cache: bool = False,
+    hold: bool = False,
 ) -> tuple[dict[str, str | bytes], DeployOptions]:
     variables = manifests.parse_manifest_variables(pairs)
     texts = read_manifest_files(paths)
@@ -462,7 +469,13 @@ def _build_deploy_request(
     manifests.warn_of_omitted_manifests(settings, paths, files, base.commits if base else ())
     directory = os.path.dirname(os.path.abspath(next(iter(texts))))
     checkouts = list(compare_checkout(directory, base.commits if base else {}))
+    listings = None
+    if base and base.commits:
+        contexts = manifests.get_build_contexts(files) if base.accepts_listings else {}
+        listings = list_build_contexts(contexts, files)
     return files, DeployOptions(
+        listings=listings,
+        hold=hold,
         directory=os.path.basename(directory).encode(errors="replace").decode(),
         checkout=msgspec.json.encode(checkouts).decode() if checkouts else "",
         prune=prune,
@@ -523,7 +536,8 @@ def _deploy_detached(
     response = run_with_client(
         settings, lambda client: client.deploy_detached(texts, options, told=on_event)
     )
-    if options.checkout:  # nobody follows the stream that has the hotfix's warnings
+    # Nobody follows the stream that has a hotfix's warnings.
+    if options.listings is not None or options.hold:
         with contextlib.suppress(MillError):  # the deploy has started all the same
             for warning in send_call(settings, ShowDeploy(response.id)).value.warnings or ():
                 warn(sanitize_line(warning), settings)

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
 from reconciler.api.calls.hotfixes import DiscardHotfix, ListHotfixes
+from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import MillGroup, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.group("hotfix", cls=MillGroup)
@@ -39,24 +35,28 @@ def list_hotfixes(settings: CliSettings) -> None:
       mill hotfix list
     """
     response, raw = send_call(settings, ListHotfixes())
+    rows = [row for hotfix in summarize_hotfixes(response.hotfixes) for row in _format_rows(hotfix)]
+    if settings.quiet:  # scripts read one name on each line
+        rows = [(row.service, "", "", "", "") for row in response.hotfixes]
     print_table(
         settings,
         raw,
         ("SERVICE", "SOURCE", "AGE", "BY", "CHANGES"),
-        [
-            (
-                row.service,
-                row.source,
-                format_age(row.since),
-                row.by or "-",
-                ", ".join(
-                    f"{diff.field} {diff.old or '-'} → {diff.new or '-'}" for diff in row.changes
-                ),
-            )
-            for row in response.hotfixes
-        ],
+        rows,
         empty="no hotfixes: no manual change overrides git",
     )
+
+
+def _format_rows(hotfix: HotfixSummary) -> list[tuple[str, ...]]:
+    """Return the row of a hotfix, and a further one for each of its files and notes."""
+    row = hotfix.first
+    attributes = [f"{diff.field} {diff.old or '-'} → {diff.new or '-'}" for diff in hotfix.changes]
+    lines = [", ".join(attributes)] if attributes else []
+    first, *others = [*lines, *hotfix.files, *hotfix.notes] or [""]
+    return [
+        (", ".join(hotfix.workloads), row.source, format_age(row.since), row.by or "-", first),
+        *(("", "", "", "", line) for line in others),
+    ]
 
 
 @hotfix_command_group.command("discard")

@@ -457,9 +457,14 @@ def _scan_build_contexts(
     return result, lacks
 
 
+def get_build_contexts(files: Iterable[str]) -> dict[str, LocalBuildContext]:
+    """Return the scanned build contexts among the files of a request, by their directories."""
+    return {name: _scanned_contexts[name] for name in files if name in _scanned_contexts}
+
+
 def upload_build_contexts(settings: CliSettings, files: Mapping[str, str | bytes]) -> None:
     """Upload the build contexts among `files` that the cluster does not have yet."""
-    build_contexts = [_scanned_contexts[name] for name in files if name in _scanned_contexts]
+    build_contexts = get_build_contexts(files).values()
     if build_contexts:
         run_with_client(
             settings, lambda client: _upload_missing_contexts(settings, client, build_contexts)

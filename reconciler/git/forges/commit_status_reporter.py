@@ -193,13 +193,17 @@ def find_commit_status(state: State, source: Source, https_port: int = 443) -> C
 
 
 def _add_watch_result(state: State, source: Source, status: CommitStatus) -> CommitStatus:
-    """Qualify a deployed commit's success if its watch has not passed."""
+    """Qualify a deployed commit's success if its watch has not passed, or it keeps a hotfix."""
     watch = find_watches_of_commits(state, source.name).get(status.commit)
     if watch is not None and watch.result == "running":
         return status._replace(reason=WATCHED_DESCRIPTION)
     if watch is not None and watch.deploy.watch_interruption:
         reason = f"deployed, but its watch was {describe_interruption(watch.deploy)}"
         return status._replace(status="interrupted", reason=reason)
+    releases = find_release_history(state, source.name).commit_releases
+    release = next((item for item in reversed(releases) if item.commit == status.commit), None)
+    if release is not None and release.kept_hotfixes:
+        return status._replace(reason=f"deployed, with hotfix {', '.join(release.kept_hotfixes)}")
     return status
 
 

@@ -13,6 +13,7 @@ from reconciler.git.sources.sync_decisions import (
     CommitInvalid,
     CommitPreviouslyRolledBack,
     CommitRolledBack,
+    HeldByHotfix,
     RetryableFailure,
     SyncOptions,
     SyncResult,
@@ -39,7 +40,9 @@ class CommitNeedsConfirmationError(MillError):
 
     problem_type = "declined"
 
-    def __init__(self, result: CommitPreviouslyRolledBack | WouldDiscardHotfix) -> None:
+    def __init__(
+        self, result: CommitPreviouslyRolledBack | WouldDiscardHotfix | HeldByHotfix
+    ) -> None:
         super().__init__(result.reason)
         self.result = result
 
@@ -91,6 +94,8 @@ def sync_result_from_deploy(deploy: Deploy | None, name: str) -> SyncResult:
         return CommitRolledBack(deploy.reverted_by, reason)
     if deploy.outcome == "deployed":
         return CommitDeployed(name)
+    if deploy.failure and deploy.failure.is_held_by_hotfix:
+        return HeldByHotfix(reason)
     if deploy.failure and deploy.failure.has_external_cause:
         return RetryableFailure(reason)
     return CommitRolledBack(name, reason or deploy.outcome.replace("_", " "))

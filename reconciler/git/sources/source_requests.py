@@ -112,7 +112,7 @@ class SourceRequests:
                 if self._ledger.state.all_nodes_support_format(RELEASE_HISTORY_FORMAT)
                 else ReleaseSourceHold(name)
             )
-            options = SyncOptions(discards=source.hold.services)
+            options = SyncOptions(rollbacks=source.hold.services)
         if sync := self._syncs.get(name):
             sync.request_fresh_poll(options)
         return head

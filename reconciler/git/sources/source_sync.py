@@ -43,9 +43,11 @@ from reconciler.git.sources.source_repositories import SourceRepositories
 from reconciler.git.sources.sync_decisions import (
     CommitCannotDeployYet,
     DeployCommitDecision,
+    HeldByHotfix,
     NoDeployDecision,
     SyncOptions,
     SyncResult,
+    WouldDiscardHotfix,
     decide_sync_action,
     find_running_deploy,
     find_unrecorded_deploy_of_previous_leader,
@@ -66,6 +68,7 @@ from reconciler.git.sources.sync_memory import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
 
 log = structlog.get_logger()
@@ -119,6 +122,7 @@ class SourceSync:
         self._memory = SyncMemory()
         self._requested = SyncOptions()
         self._replaced_builds = 0  # builds in a row that a newer commit has replaced
+        self._held_by: list[tuple[str, str]] = []  # the hotfixes when a commit was last held
         self.timer = PollTimer()
         self.is_suspending = False
         # Take over the options of a `mill git sync` that an earlier leader could not act on.
@@ -154,6 +158,9 @@ class SourceSync:
         may_succeed = self._memory.retry_commit is not None and (
             has_deploy_ended or has_new_secrets or state.nodes is not previous.nodes
         )
+        if has_deploy_ended and self._held_by and self._held_by != self._identify_hotfixes():
+            self._held_by = []
+            self.request_fresh_poll(SyncOptions())
         if may_open_gate or may_succeed:
             self._remember(retry_at=0.0)
             self.timer.wake.set()
@@ -254,9 +261,12 @@ class SourceSync:
         if verdict is not None and not verdict.is_open:
             await self._wait_at_gates(source, commit, describe_closed_gates(verdict), options)
             return
-        discards = list_rollbacks_replaced_by_next_commit(source)
-        implied = SyncOptions(forced=is_retried_by_resume(source, commit.sha), discards=discards)
+        rollbacks = list_rollbacks_replaced_by_next_commit(source)
+        implied = SyncOptions(forced=is_retried_by_resume(source, commit.sha), rollbacks=rollbacks)
         result = await self._apply(source, commit, options | implied)
+        if isinstance(result, HeldByHotfix | WouldDiscardHotfix) and options.discards:
+            # Another hotfix holds this commit, which must not prevent the discard.
+            await self._deploy_running_commit(source, options)
         if isinstance(result, CommitCannotDeployYet):  # keep the options for the next attempt
             self._gatekeeper.store_user_confirmations(commit.sha, options)
         else:
@@ -272,6 +282,10 @@ class SourceSync:
         if self._memory.repair_problem:
             reason += f"\ncannot deploy the running commit again: {self._memory.repair_problem}"
         await self._record(make_source_status_command(source, "gated", reason, head=commit.sha))
+        await self._deploy_running_commit(source, options)
+
+    async def _deploy_running_commit(self, source: Source, options: SyncOptions) -> None:
+        """Deploy the running commit again if it needs that, while a newer one has to wait."""
         now = asyncio.get_running_loop().time()
         repair = decide_repair(self._ledger.state, source, self._memory, options, now)
         if repair is None:
@@ -293,6 +307,8 @@ class SourceSync:
     ) -> SyncResult:
         log.info("source_applying", source=source.name, commit=commit.sha)
         self._remember(repair_problem="")
+        hotfixes = self._identify_hotfixes()
+        self._held_by = []
         watch = asyncio.create_task(self._record_deploying(source.name, commit.sha))
         try:
             async with self._polling_during_build(source.name, commit.files):
@@ -309,6 +325,8 @@ class SourceSync:
         wait_s = next_poll_delay_s(source.poll_ms, self._memory.failed_attempts + 1, self._random())
         retry_at = asyncio.get_running_loop().time() + wait_s
         self._memory = remember_deploy(self._memory, commit, options, result, retry_at)
+        if isinstance(result, HeldByHotfix | WouldDiscardHotfix):
+            self._held_by = hotfixes
         current = self._ledger.state.sources.get(source.name)
         if current is not None and current.redeploy_index == source.redeploy_index:
             await self._record(make_sync_result_command(current, commit.sha, result))
@@ -389,6 +407,11 @@ class SourceSync:
         finally:
             # the main loop has yet to act on the wake-ups and commits seen here
             self.timer.wake.set()
+
+    def _identify_hotfixes(self) -> list[tuple[str, str]]:
+        """Return a value that changes if a rollback, a watch or a new hotfix replaces a hotfix."""
+        hotfixes = list_hotfixed_workloads(self._ledger.state, self._name)
+        return [(hotfix.workload, hotfix.deploy.id) for hotfix in hotfixes]
 
     def _remember(self, **changes: object) -> None:
         self._memory = replace(self._memory, **changes)

@@ -90,6 +90,12 @@ class WouldDiscardHotfix(msgspec.Struct, frozen=True):
     reason: str
 
 
+class HeldByHotfix(msgspec.Struct, frozen=True):
+    """The commit lacks the changes of a hotfix that it may not replace. `reason` has the advice."""
+
+    reason: str
+
+
 SyncResult = (
     CommitDeployed
     | CommitInvalid
@@ -99,6 +105,7 @@ SyncResult = (
     | WouldRemoveAllServices
     | CommitPreviouslyRolledBack
     | WouldDiscardHotfix
+    | HeldByHotfix
 )
 
 
@@ -107,7 +114,8 @@ class SyncOptions(msgspec.Struct, frozen=True):
 
     `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
     `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
-    `no_cache` builds every image again, without cached steps.
+    `no_cache` builds every image again, without cached steps. `rollbacks` are the services whose
+    rollback a resume has ended.
     """
 
     forced: bool = False
@@ -115,6 +123,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
     discard_hotfix: bool = False
     discards: tuple[str, ...] = ()
     no_cache: bool = False
+    rollbacks: tuple[str, ...] = ()
 
     def __or__(self, other: SyncOptions) -> SyncOptions:
         """Combine two sets of options."""
@@ -124,12 +133,13 @@ class SyncOptions(msgspec.Struct, frozen=True):
             self.discard_hotfix or other.discard_hotfix,
             tuple(sorted({*self.discards, *other.discards})),
             self.no_cache or other.no_cache,
+            tuple(sorted({*self.rollbacks, *other.rollbacks})),
         )
 
     @property
     def requires_redeploy(self) -> bool:
         """True if the branch must be deployed again even though it has not moved."""
-        return self.discard_hotfix or bool(self.discards) or self.no_cache
+        return self.discard_hotfix or bool(self.discards or self.rollbacks) or self.no_cache
 
 
 class NoDeployDecision(msgspec.Struct, frozen=True):
@@ -312,6 +322,9 @@ def make_sync_result_command(
                 f"run: mill git sync {source.name} --discard-hotfix",
                 head=sha,
             )
+        case HeldByHotfix(reason):
+            reason = f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}"
+            return make_source_status_command(source, "held", reason, head=sha)
         case _:
             assert_never(result)
 
@@ -348,6 +361,8 @@ def find_unrecorded_deploy_of_previous_leader(
     if deploy.outcome == "deployed":
         return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
     reason = deploy.failure.reason if deploy.failure else deploy.outcome
+    if deploy.failure and deploy.failure.is_held_by_hotfix:
+        return make_sync_result_command(source, sha, HeldByHotfix(reason))
     if deploy.failure and deploy.failure.has_external_cause:
         return make_sync_result_command(source, sha, RetryableFailure(reason))
     return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))

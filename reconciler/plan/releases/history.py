@@ -78,11 +78,18 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(name for name, version in self.workloads.items() if version.hotfixes)
 
     @property
+    def kept_hotfixes(self) -> list[str]:
+        """The ids of the earlier hotfixes that still run in this release, oldest first."""
+        ids = {version.release for version in self.workloads.values() if version.hotfixes}
+        return sorted(ids - {self.id}, key=deploy_number)
+
+    @property
     def description(self) -> str:
         """A phrase such as `1a2b3c4 "Raise the pool"`, or `hotfix d-12 on 1a2b3c4`."""
         if self.base:
             return f"hotfix {self.id} on {self.commit[:7]}"
-        return describe_commit(self.deploy.origin)
+        kept = f" with hotfix {', '.join(self.kept_hotfixes)}" if self.kept_hotfixes else ""
+        return describe_commit(self.deploy.origin) + kept
 
     @property
     def variables(self) -> dict[str, str] | None:

@@ -6,6 +6,7 @@ A suggested command is accepted in the present state, and never brings back what
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +15,12 @@ from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Service, Source
 from reconciler.plan.releases.history import ManualRollback, find_release_history
+from reconciler.plan.releases.hotfixes import (
+    RunningHotfix,
+    describe_commit_that_ends,
+    describe_hotfix,
+    find_running_hotfix,
+)
 from reconciler.plan.releases.running import find_service_difference
 from reconciler.plan.releases.versions import list_versions
 
@@ -259,9 +266,11 @@ def _format_command_to_restore_variables(source: Source, good: dict[str, str] | 
 def find_next_step_for_service(state: State, service: Service) -> NextStep | None:
     """Return what to do about a service that differs from git.
 
-    Returns None if it does not differ, or if the alarm of its source covers it.
+    Returns None if it does not differ, or if the alarm of its source or its hotfix covers it.
     """
     name, source = service.name, state.sources.get(service.owner)
+    if source and find_running_hotfix(state, name):
+        return None
     difference = find_service_difference(state, service)
     if difference is None or difference.kind == "commit":
         return None
@@ -274,16 +283,36 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if difference.kind == "rollback":
         advice = advise_after_rollback(state, service.owner, difference.deploy)
         return NextStep(situation, f"it was rolled back: {advice}", show)
-    # Discarding deploys the head of the branch, which must be able and safe to run.
-    if source and (
+    if source and not _can_discard(state, source, name):
+        return NextStep(situation, "commit the change", show)
+    return NextStep(situation, "commit the change or discard it", f"mill hotfix discard {name}")
+
+
+def find_next_step_for_hotfix(
+    state: State, source: Source, hotfixes: Sequence[RunningHotfix]
+) -> NextStep:
+    """Return what to do about the workloads of one hotfix."""
+    names = [hotfix.workload for hotfix in hotfixes]
+    situation = (
+        f"{names[0]} has drifted from source {source.name}: it runs "
+        f"{describe_hotfix(hotfixes[0].deploy, names)}"
+    )
+    advice = f"commit {describe_commit_that_ends([hotfix.record for hotfix in hotfixes])}"
+    # After a resume, a hotfix may hold the commit that the user has asked for.
+    is_waiting = source.status == "held" and source.hold is None and not source.is_suspended
+    if not is_waiting and not all(_can_discard(state, source, name) for name in names):
+        return NextStep(situation, advice, f"mill git show {source.name}")
+    advice += ", or discard the hotfix if git has a fix in another form"
+    return NextStep(situation, advice, f"mill hotfix discard {names[0]}")
+
+
+def _can_discard(state: State, source: Source, name: str) -> bool:
+    """Return True if the head of the branch, which a discard deploys, is able and safe to run."""
+    rollbacks = find_release_history(state, source.name).rollbacks_since_last_release
+    return not (
         source.hold
         or source.resumed
         or source.is_suspended
         or source.head in source.quarantined
-        or any(
-            item.deploy.find_service_change(name)
-            for item in find_release_history(state, source.name).rollbacks_since_last_release
-        )
-    ):
-        return NextStep(situation, "commit the change", show)
-    return NextStep(situation, "commit the change or discard it", f"mill hotfix discard {name}")
+        or any(item.deploy.find_service_change(name) for item in rollbacks)
+    )

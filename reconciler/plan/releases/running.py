@@ -11,7 +11,8 @@ from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
 from reconciler.plan.releases.history import Release, find_release_history
-from reconciler.plan.releases.versions import WorkloadVersion, get_version
+from reconciler.plan.releases.hotfixes import find_running_hotfix, list_hotfixed_workloads
+from reconciler.plan.releases.versions import get_version
 
 DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]
 
@@ -236,27 +237,13 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
 
 def list_running_hotfixes(state: State, source: str) -> list[Release]:
     """Return the hotfixes of which a source still runs any part, oldest first."""
-    ids = {version.release for version in _find_running_hotfix_versions(state, source).values()}
+    ids = {hotfix.deploy.id for hotfix in list_hotfixed_workloads(state, source)}
     return [r for r in find_release_history(state, source).releases.values() if r.id in ids]
 
 
 def list_workloads_of_same_hotfix(state: State, source: str, name: str) -> list[str]:
     """Return `name`, and the other workloads that still run a part of its hotfixes, sorted."""
-    versions = _find_running_hotfix_versions(state, source)
-    ids = versions[name].hotfixes if name in versions else ()
-    return sorted({name, *(other for other, item in versions.items() if item.release in ids)})
-
-
-def _find_running_hotfix_versions(state: State, source: str) -> dict[str, WorkloadVersion]:
-    live = find_release_history(state, source).live
-    if live is None:
-        return {}
-    return {
-        name: version
-        for name, version in live.workloads.items()
-        if version.hotfixes
-        and (workload := state.services.get(name) or state.tasks.get(name))
-        and workload.diverged
-        and (running := state.live_revision(name) or state.tasks.get(name))
-        and version.is_same_at_any_scale(get_version(state, running))
-    }
+    own = find_running_hotfix(state, name)
+    ids = (*own.earlier, own.deploy.id) if own else ()
+    others = list_hotfixed_workloads(state, source)
+    return sorted({name, *(other.workload for other in others if other.deploy.id in ids)})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from reconciler.api.calls import hotfixes as calls
 from reconciler.api.server import responses
@@ -10,13 +10,14 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.gate_permissions import check_token_may_redeploy
 from reconciler.api.types.answers import DeletedResourceResponse
-from reconciler.api.types.hotfixes import HotfixList, HotfixRow
+from reconciler.api.types.hotfixes import HotfixDetails, HotfixFileRow, HotfixList, HotfixRow
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import FieldChange, Service, Task
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
+from reconciler.plan.releases.hotfixes import find_running_hotfix, format_file_path
 from reconciler.plan.releases.running import find_service_difference, list_workloads_of_same_hotfix
 from reconciler.plan.rollback import list_warnings_of_discard
 from reconciler.util.containment import map_contained
@@ -74,6 +75,7 @@ def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:
             *describe_hotfix_commit_difference(state, service),
             *_diff_specs(state.specs.get(service.source_spec_hash), state.live_spec(service.name)),
         ),
+        record=_build_details(state, service.name),
     )
 
 
@@ -88,6 +90,27 @@ def _build_task_hotfix_row(state: State, task: Task) -> HotfixRow:
         changes=_diff_specs(
             state.task_specs.get(task.source_spec_hash), state.task_specs[task.spec_hash]
         ),
+        record=_build_details(state, task.name),
+    )
+
+
+def _build_details(state: State, name: str) -> HotfixDetails | UnsetType:
+    hotfix = find_running_hotfix(state, name)
+    if hotfix is None or (record := hotfix.record) is None:
+        return UNSET
+    files = tuple(
+        HotfixFileRow(
+            path=format_file_path(record, file), id=file.blob, untracked=file.is_untracked
+        )
+        for file in record.files
+    )
+    return HotfixDetails(
+        id=hotfix.deploy.id,
+        commit=record.commit,
+        head=record.head,
+        hold=record.hold,
+        files=files,
+        unknown_reason=record.unknown_reason,
     )
 
 

@@ -14,11 +14,15 @@ def build_release_row(release: Release) -> ReleaseRow:
     hotfix = tuple(
         name for name in release.hotfixed if release.workloads[name].release == release.id
     )
+    subject = f"with a hotfix of {', '.join(hotfix)}" if hotfix else origin.subject
+    if kept := [name for name in release.hotfixed if name not in hotfix]:
+        subject += f" (keeps the hotfix of {', '.join(kept)})"
     return ReleaseRow(
         id=release.id,
         commit=release.commit,
-        subject=f"with a hotfix of {', '.join(hotfix)}" if hotfix else origin.subject,
+        subject=subject,
         hotfix=hotfix or UNSET,
+        kept_hotfixes=tuple(release.kept_hotfixes) or UNSET,
         author=origin.author or origin.token,
         at=responses.format_rfc3339(release.deploy.started_ms),
         state=release.state,

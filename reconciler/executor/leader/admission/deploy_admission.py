@@ -24,6 +24,8 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
     can_commit_end_hold,
     list_rolled_back_parts_of_request,
 )
+from reconciler.executor.leader.admission.hotfix_protection import protect_hotfixes
+from reconciler.executor.leader.admission.hotfix_recording import record_hotfix
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
 from reconciler.executor.leader.admission.plan_stage import plan
 from reconciler.executor.leader.admission.preview_removal import PreviewsInTheWayError
@@ -72,7 +74,12 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
         if previews and not is_dry_run:
             raise PreviewsInTheWayError(before, previews)
-        return planned
+        # This comes last, so that no repository is read for a request that is refused.
+        if not isinstance(request, DeployRequest) or purpose == "rehearsal":
+            return planned
+        if request.origin.kind == "git":
+            return await protect_hotfixes(planned, request, self)
+        return await record_hotfix(planned, request, self)
 
     async def admit(
         self,

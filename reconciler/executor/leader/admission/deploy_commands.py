@@ -28,7 +28,6 @@ from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_can
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.first_starts import get_health_deadline_ms
 from reconciler.plan.plan_json import PlanView
-from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
 from reconciler.plan.releases.history import HOTFIX_RELEASES_FORMAT
 from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.resource_reservations import (
@@ -120,6 +119,8 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         stack=plan.stack,
         inputs=manifest.inputs if manifest else None,
         hold=planned.intent.hold,
+        hotfixes=planned.hotfixes,
+        missing_hotfixes=planned.missing_hotfixes,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
     )
     source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
@@ -182,7 +183,7 @@ def _with_hotfix_records(start: StartDeploy, request: DeployRequest, state: Stat
     source = state.sources.get(start.origin.source)
     if source is None or start.inputs is None:
         return start
-    names = set(request.discards) - set(list_rollbacks_replaced_by_next_commit(source))
+    names = set(request.discards)
     if request.discard_hotfix:
         names = set(list_workloads_with_hotfix(state, source.name))
     return replace(start, inputs=replace(start.inputs, discarded=tuple(sorted(names))))

@@ -59,6 +59,12 @@ class HotfixWouldBeLostError(Conflict):
         self.services = services
 
 
+class HotfixWouldBeUndoneError(Conflict):
+    """The commit lacks the changes of a hotfix that it may not replace (409)."""
+
+    problem_type = "hotfix-undone"
+
+
 def record_spec_hash_from_git(
     change: ServiceChange, origin: DeployTrigger, state: State
 ) -> ServiceChange:
@@ -86,14 +92,14 @@ def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: Depl
             for change in plan.changes
             if change.action == "remove"
             and state.services[change.service].diverged
-            and change.service not in request.discards
+            and change.service not in request.replaced_changes
         )
         lost += tuple(
             change.task
             for change in plan.tasks
             if change.action == "remove"
             and state.tasks[change.task].diverged
-            and change.task not in request.discards
+            and change.task not in request.replaced_changes
         )
         if lost:
             raise HotfixWouldBeLostError(lost)
@@ -111,7 +117,7 @@ def list_rolled_back_parts_of_request(
         request.origin.source,
         plan,
         request.origin.commit,
-        discards_changes=request.discard_hotfix or bool(request.discards),
+        discards_changes=request.discard_hotfix or bool(request.replaced_changes),
     )
 
 

@@ -10,18 +10,25 @@ from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from reconciler.errors import printable
-from reconciler.executor.leader.admission.stage_types import SubmittedManifest
+from reconciler.errors import Unprocessable, printable
+from reconciler.executor.leader.admission.stage_types import ResolvedDeploy, SubmittedManifest
 from reconciler.executor.requests import MAX_NAMED_COMMITS, CheckoutComparison, NamedCommit
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.hotfixes import find_running_hotfix, is_hotfix_held
 from reconciler.plan.releases.running import list_differences_from_git
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.tasks import TaskDiff
+from reconciler.versioned_structs import DataFormatRequirement
 
+HOTFIX_HOLD_FORMAT = 14
+"""The first data format with `HotfixRecord.hold`."""
 MAX_DEPLOYED_COMMITS = 50
 """How far back a checkout that has not fetched the live commit is compared."""
 _MANUAL_CHANGES = {
@@ -32,11 +39,47 @@ _MANUAL_CHANGES = {
 }
 
 
+def can_record_hotfixes(state: State, owner: str) -> bool:
+    """Return True if an owner is a git source with a live commit. A directory has no commits."""
+    source = state.sources.get(owner)
+    return (
+        source is not None
+        and not source.url.startswith("dir://")
+        and bool(find_live_commit(state, source))
+    )
+
+
+def renew_hotfixes_to_hold(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> ResolvedDeploy:
+    """Let `--hold` cover the manifest's running hotfixes too, by recording them again.
+
+    Raises a MillError (4xx) if no source could be held, or if a node would ignore the hold.
+    """
+    state = deploy.state
+    if not manifest.request.hold:
+        return deploy
+    check_all_nodes_support_format(DataFormatRequirement(HOTFIX_HOLD_FORMAT, "--hold"), state)
+    owners = {find_workload_owner(state, name) for name in manifest.stack.workloads}
+    if not any(can_record_hotfixes(state, owner) for owner in owners):
+        raise Unprocessable(
+            "cannot use --hold: the services belong to no git source", hint="omit --hold"
+        )
+    names = {
+        name
+        for name in manifest.stack.workloads
+        if find_running_hotfix(state, name) and not is_hotfix_held(state, name)
+    }
+    return replace(
+        deploy,
+        services=[replace(item, is_renewed=item.spec.name in names) for item in deploy.services],
+        tasks=[replace(item, is_renewed=item.spec.name in names) for item in deploy.tasks],
+    )
+
+
 def list_deployed_commits(state: State, source: Source) -> list[NamedCommit]:
     """Return a source's live commit, then those that it deployed before, newest first."""
-    live = find_live_commit(state, source)
-    if not live or source.url.startswith("dir://"):  # a directory has no commits
+    if not can_record_hotfixes(state, source.name):
         return []
+    live = find_live_commit(state, source)
     subjects: dict[str, str] = {}
     for release in find_release_history(state, source.name).releases.values():
         if release.deploy.origin.kind == "git" and live not in subjects:
@@ -48,8 +91,8 @@ def list_deployed_commits(state: State, source: Source) -> list[NamedCommit]:
 def add_hotfix_warnings(plan: DeployPlan, manifest: SubmittedManifest, state: State) -> DeployPlan:
     """Add the commits that a hotfix adds or lacks, and the manual changes that it replaces."""
     request = manifest.request
-    changed = {diff.service for diff in plan.diffs if diff.action != "unchanged"}
-    changed |= {diff.task for diff in plan.task_diffs if diff.action != "unchanged"}
+    changed = {diff.service for diff in plan.diffs if _changes_version(diff)}
+    changed |= {diff.task for diff in plan.task_diffs if _changes_version(diff)}
     if request.origin.kind == "git" or not changed:
         return plan
     owners = {find_workload_owner(state, name) for name in manifest.stack.workloads}
@@ -68,6 +111,11 @@ def add_hotfix_warnings(plan: DeployPlan, manifest: SubmittedManifest, state: St
     merged = merge_warnings(warnings, changed)
     view = replace(plan.view, hotfix_warnings=merged)
     return replace(plan, warnings=(*merged, *plan.warnings), view=view)
+
+
+def _changes_version(diff: ServiceDiff | TaskDiff) -> bool:
+    """Return False for an unchanged workload, also if `--hold` records its hotfix again."""
+    return diff.action in ("create", "remove") or (diff.action == "update" and bool(diff.changes))
 
 
 def _describe_checkout(

@@ -71,6 +71,14 @@ def find_hotfix_variables(
     return HotfixVariables(values, tuple(warnings))
 
 
+def find_live_variables(state: State, source: Source) -> dict[str, str]:
+    """Return the variables of a source's live commit, or its settings if those are not recorded."""
+    live = find_release_history(state, source.name).live
+    if live is None or live.variables is None:
+        return dict(source.variables)
+    return live.variables
+
+
 def _find_live_inputs(state: State, source: Source) -> ReleaseInputs:
     live = find_release_history(state, source.name).live_commit_release
     return (live.deploy.inputs if live else None) or ReleaseInputs()

@@ -5,7 +5,10 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.hotfix_review import add_hotfix_warnings
+from reconciler.executor.leader.admission.hotfix_review import (
+    add_hotfix_warnings,
+    renew_hotfixes_to_hold,
+)
 from reconciler.executor.leader.admission.moved_images import follow_moved_tags
 from reconciler.executor.leader.admission.stack_identity import stack_record_to_store
 from reconciler.executor.leader.admission.stage_types import (
@@ -24,6 +27,7 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
     """Plan a deploy. Raises Conflict (409) if a name, a route or the capacity is taken."""
     intent, state = deploy.intent, deploy.state
     if intent.manifest:
+        deploy = renew_hotfixes_to_hold(deploy, intent.manifest)
         planned = _plan_manifest(deploy, intent.manifest)
         if (followed := follow_moved_tags(deploy, planned)) != deploy:
             planned = _plan_manifest(followed, intent.manifest)
@@ -58,7 +62,7 @@ def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> Deplo
         project=reading.project.name,
         warnings=deploy.warnings,
         discard_hotfix=request.discard_hotfix,
-        discard_hotfixes_of=request.discards,
+        discard_hotfixes_of=request.replaced_changes,
         strategy=request.strategy,
         tasks=deploy.tasks,
         alarms=reading.manifest.alarms,

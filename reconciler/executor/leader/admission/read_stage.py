@@ -107,12 +107,12 @@ async def find_previews_to_evict(
         return {}
     if not isinstance(request, DeployRequest):
         return find_previews_in_the_way((await read(request, state, dependencies)).specs, (), state)
-    reading = (await _parse_and_rename(request, state, dependencies)).reading
+    reading = (await parse_and_rename(request, state, dependencies)).reading
     secrets = [block.name for block in reading.secrets]
     return find_previews_in_the_way(reading.specs_in_source_order(), secrets, state)
 
 
-class _RenamedManifest(NamedTuple):
+class RenamedManifest(NamedTuple):
     """A manifest as written, with its project's names, and with the cluster's names."""
 
     request: DeployRequest
@@ -122,9 +122,10 @@ class _RenamedManifest(NamedTuple):
     warnings: Sequence[str]
 
 
-async def _parse_and_rename(
+async def parse_and_rename(
     sent: DeployRequest, state: State, dependencies: AdmissionDependencies
-) -> _RenamedManifest:
+) -> RenamedManifest:
+    """Parse a request's manifest, and give it the cluster's names. Raises MillError if invalid."""
     original = await parse_manifest(sent, dependencies)
     inherited = find_hotfix_variables(original, state, sent)
     if inherited.values:
@@ -138,13 +139,13 @@ async def _parse_and_rename(
     check_manifest_in_caller_project(original, request)
     production = await _rename_for_project(original, state, request)
     reading = await _rename_for_environment_or_preview(production, state, request)
-    return _RenamedManifest(request, original, production, reading, warnings)
+    return RenamedManifest(request, original, production, reading, warnings)
 
 
 async def _read_manifest(
     sent: DeployRequest, state: State, dependencies: AdmissionDependencies
 ) -> DeployIntent:
-    request, original, production, reading, warnings = await _parse_and_rename(
+    request, original, production, reading, warnings = await parse_and_rename(
         sent, state, dependencies
     )
     stack = build_stack_record(reading, request)

@@ -20,6 +20,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     DeployTrigger,
+    HotfixRecord,
+    MissingHotfix,
     ReleaseInputs,
     SourceDeployHold,
     StackRecord,
@@ -34,6 +36,18 @@ from reconciler.util.clock import RealClock
 
 if TYPE_CHECKING:
     from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+    from reconciler.git.sources.hotfix_repositories import HotfixRepositories
+
+
+class HotfixMemory(msgspec.Struct, frozen=True):
+    """What admission remembers of repositories. Losing it costs only time.
+
+    `silent_until_ms` has the sources whose repository has timed out. `committed_workloads` has the
+    results of comparing hotfixes with earlier commits.
+    """
+
+    silent_until_ms: dict[str, int] = {}
+    committed_workloads: dict[object, list[str]] = {}
 
 
 class AdmissionDependencies(msgspec.Struct, frozen=True):
@@ -47,6 +61,8 @@ class AdmissionDependencies(msgspec.Struct, frozen=True):
     now_ms: Callable[[], int] = RealClock().wall_ms
     image_volumes: ImageVolumeCache = msgspec.field(default_factory=ImageVolumeCache)
     sealer: SecretEncryptor | None = None
+    repositories: HotfixRepositories | None = None
+    hotfix_memory: HotfixMemory = msgspec.field(default_factory=HotfixMemory)
 
 
 class SubmittedManifest(msgspec.Struct, frozen=True):
@@ -118,3 +134,5 @@ class PlannedDeploy(msgspec.Struct, frozen=True):
     intent: DeployIntent
     state: State
     plan: DeployPlan
+    hotfixes: tuple[HotfixRecord, ...] = ()
+    missing_hotfixes: tuple[MissingHotfix, ...] = ()

@@ -52,6 +52,8 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         allowed_project=ctx.token.project if ctx.token else "",
         directory=call.directory[:MAX_DIRECTORY_CHARS],
         checkouts=_parse_checkouts(call.checkout),
+        listings=call.body.listings,
+        hold=isinstance(call, StartDeploy) and call.hold,
     )
 
 

@@ -99,6 +99,7 @@ async def find_hotfix_base(
             for source in list_hotfix_sources(reading, state, request)
             if (commits := list_deployed_commits(state, source))
         },
+        accepts_listings=True,
     )
 
 

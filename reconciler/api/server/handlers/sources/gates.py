@@ -20,6 +20,7 @@ from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.release_gates import ReportedChecksResponse
 from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict, MillError, Unprocessable
+from reconciler.executor.leader.admission.hotfix_protection import NO_DISCARD_WARNING
 from reconciler.fsm.apply_release_gates import (
     WITHDRAWAL_FORMAT,
     find_gate_verdict_of_waiting_commit,
@@ -34,6 +35,8 @@ from reconciler.fsm.commands import (
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
+from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.rollback_targets import check_live_release
@@ -116,7 +119,8 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
     commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
-    ends_hold = source.hold is not None and await _can_end_hold(ctx, source, commit)
+    hotfixes = list_hotfixed_workloads(ctx.local_cluster_state, source.name)
+    plan = await _plan_commit(ctx, source, commit) if source.hold or hotfixes else None
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
     )
@@ -127,24 +131,27 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
         ApproveCommit(source.name, commit, ctx.caller_name, token)
     )
     response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
-    if ends_hold:
-        outcome = (
+    outcomes: list[str] = []
+    if plan and plan.ends_hold:
+        outcomes.append(
             "the source is held after a rollback, but this is a revert or a committed hotfix, so "
             "the hold ends once it has passed the gates"
         )
-        return replace(response, outcome=outcome)
-    return response
+    if plan and (plan.ends_hold or not source.hold):
+        outcomes += plan.hotfix_warnings or ()
+    elif not source.hold and hotfixes:
+        outcomes.append(NO_DISCARD_WARNING)
+    return replace(response, outcome="; ".join(outcomes)) if outcomes else response
 
 
-async def _can_end_hold(ctx: RequestContext, source: Source, commit: str) -> bool:
-    """Return True if a commit's plan shows that it needs no resume, and False if in doubt."""
+async def _plan_commit(ctx: RequestContext, source: Source, commit: str) -> PlanView | None:
+    """Return the plan of a commit, or None if it fails or takes too long."""
     with contextlib.suppress(MillError, TimeoutError):
         async with asyncio.timeout(PLAN_TIMEOUT_S):
             fetched = await ctx.server_dependencies.sources.read_commit(source.name, "", commit)
             request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
-            if (await ctx.server_dependencies.deploys.plan(request)).ends_hold:
-                return True
-    return False
+            return await ctx.server_dependencies.deploys.plan(request)
+    return None
 
 
 async def withdraw_approval(ctx: RequestContext, call: calls.WithdrawApproval) -> GitSourceResponse:

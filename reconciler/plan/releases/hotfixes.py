@@ -1,0 +1,149 @@
+"""Find the hotfix that a service or task runs, and describe it.
+
+A hotfix's record is part of its deploy, so it returns with a rollback, and survives a restore.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from reconciler.errors import printable
+from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, HotfixFile, HotfixRecord
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
+
+MAX_CHANGES_IN_ADVICE = 5
+"""A field of a notification has 300 characters. `mill hotfix list` shows the whole list."""
+
+
+class RunningHotfix(msgspec.Struct, frozen=True):
+    """The hotfix `deploy`, as the service or task `workload` runs it in `version`.
+
+    `earlier` are the ids of the hotfixes of this workload that it has replaced.
+    """
+
+    workload: str
+    version: WorkloadVersion
+    deploy: Deploy
+    earlier: tuple[str, ...] = ()
+
+    @property
+    def record(self) -> HotfixRecord | None:
+        """What the hotfix changes in this workload, or None if an older leader deployed it."""
+        return find_hotfix_record(self.deploy, self.workload)
+
+
+def find_hotfix_record(deploy: Deploy, workload: str) -> HotfixRecord | None:
+    return next((record for record in deploy.hotfixes if workload in record.workloads), None)
+
+
+def find_running_hotfix(state: State, name: str) -> RunningHotfix | None:
+    """Return the hotfix that a service or task runs, also after a scaling or a rollback to it."""
+    workload = state.services.get(name) or state.tasks.get(name)
+    current = state.live_revision(name) or state.tasks.get(name)
+    if workload is None or current is None or not workload.diverged:
+        return None
+    running = get_version(state, current)
+    history = find_release_history(state, workload.owner)
+    # A rollback of single services leaves the live release, and runs the version of another one.
+    for release in filter(None, (history.live, *reversed(history.releases.values()))):
+        version = release.services.get(name) or release.tasks.get(name)
+        if version is None or not version.is_same_at_any_scale(running):
+            continue
+        if not version.hotfixes:
+            return None
+        return RunningHotfix(name, running, state.deploys[version.release], version.hotfixes[:-1])
+    # The workload has moved here from another source, together with its hotfix.
+    deploys = [
+        deploy
+        for deploy in state.deploys.values()
+        if deploy.committed
+        and find_hotfix_record(deploy, name)
+        and get_version(state, list_changes(deploy)[name]).is_same_at_any_scale(running)
+    ]
+    return RunningHotfix(name, running, max(deploys, key=deploy_order)) if deploys else None
+
+
+def is_hotfix_held(state: State, name: str) -> bool:
+    """Return True if a service or task runs a hotfix that was deployed with `--hold`."""
+    hotfix = find_running_hotfix(state, name)
+    return bool(hotfix and hotfix.record and hotfix.record.hold)
+
+
+def has_recorded_hotfix(state: State, name: str) -> bool:
+    hotfix = find_running_hotfix(state, name)
+    return hotfix is not None and hotfix.record is not None
+
+
+def list_hotfixed_workloads(state: State, source: str) -> list[RunningHotfix]:
+    """Return the hotfix of each service and then each task of a source that runs one."""
+    names = [
+        name
+        for workloads in (state.services, state.tasks)
+        for name in sorted(
+            name for name, item in workloads.items() if item.diverged and item.owner == source
+        )
+    ]
+    return [hotfix for name in names if (hotfix := find_running_hotfix(state, name))]
+
+
+def group_by_hotfix(hotfixes: Iterable[RunningHotfix]) -> list[list[RunningHotfix]]:
+    """Group workloads by the deploy of their hotfix, keeping their order."""
+    groups: dict[str, list[RunningHotfix]] = {}
+    for hotfix in hotfixes:
+        groups.setdefault(hotfix.deploy.id, []).append(hotfix)
+    return list(groups.values())
+
+
+def describe_hotfix(deploy: Deploy, workloads: Sequence[str]) -> str:
+    """Return a phrase such as `hotfix d-12 of web, worker by ada`."""
+    author = deploy.origin.author or deploy.origin.token
+    by = f" by {author}" if author else ""
+    return f"hotfix {deploy.id} of {join_with_limit(workloads, MAX_CHANGES_IN_ADVICE)}{by}"
+
+
+def format_file_path(record: HotfixRecord, file: HotfixFile) -> str:
+    """Return the path of a hotfix's file in the repository."""
+    return printable(posixpath.normpath(posixpath.join(record.directory, file.path)))
+
+
+def list_change_names(record: HotfixRecord) -> list[str]:
+    """Name the attributes and files that a hotfix changes."""
+    names = [change.field for change in record.attributes]
+    for file in record.files:
+        path = format_file_path(record, file)
+        if file.is_untracked:
+            path += " (untracked)"
+        elif not file.blob:
+            path += " (removed)"
+        names.append(path)
+    return names
+
+
+def describe_changes(records: Iterable[HotfixRecord | None]) -> str:
+    """Return the words that follow `its changes`, such as ` (env.MODE, app.py)`, or ""."""
+    names: list[str] = []
+    for record in records:
+        if record is None or record.unknown_reason:
+            return ""
+        names += list_change_names(record)
+    names = sorted(dict.fromkeys(names), key=lambda name: name.endswith(" (untracked)"))
+    return f" ({join_with_limit(names, MAX_CHANGES_IN_ADVICE)})" if names else ""
+
+
+def describe_commit_that_ends(records: Sequence[HotfixRecord | None]) -> str:
+    """Say what to commit so that a hotfix ends, such as `its changes (app.py)`."""
+    if any(record and record.unknown_reason for record in records):
+        return "exactly the version that it runs"
+    return f"its changes{describe_changes(records)}"
+
+
+def join_with_limit(names: Sequence[str], limit: int) -> str:
+    """Join names as `a, b`, or as `a, b and 2 more` beyond the limit."""
+    omitted = len(names) - limit
+    return ", ".join(names[:limit]) + (f" and {omitted} more" if omitted > 0 else "")

@@ -1,0 +1,404 @@
+"""What a commit does to a hotfix, with real git and the plain commands."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reconciler.executor.checkout_listings import (
+    MAX_LISTING_BYTES,
+    CheckoutListing,
+    index_files,
+    pack_listing,
+)
+from reconciler.fsm.codec import decode_log_entry
+from reconciler.fsm.commands import RegisterNode
+from reconciler.oci.build_context import FILE_MODE, MAX_CONTEXT_FILES
+from reconciler.versioned_structs import min_data_format_version_for
+from tests.releases.forge import FORGE_URL
+from tests.side_effects.outside import Registry, running_cluster
+from tests.side_effects.world import REPOSITORY, World
+
+MANIFEST = """\
+variables { mode = "a" }
+service "web" {
+  build { }
+  env { MODE = var.mode; POOL = "1" }
+  QUICK
+}
+service "worker" {
+  build { }
+  QUICK
+}
+task "migrate" {
+  build { }
+  run = "before"
+}
+"""
+CACHE = 'service "cache" { image = "registry.test/cache:1"; env { SIZE = "1" }; QUICK }\n'
+FILES = {
+    "shop/app.mill": MANIFEST,
+    "shop/cache.mill": CACHE,
+    "shop/Dockerfile": "FROM registry.test/base:1\nCOPY . /\n",
+    "shop/cart.py": "bug",
+    "shop/tax.py": "first",
+}
+
+
+class Shop(World):
+    """One source, whose branch `main` is checked out. It is polled only on request."""
+
+    def set_up(self, header: str = "", options: str = "") -> None:
+        self.write(FILES | {"shop/app.mill": header + MANIFEST})
+        self.write({"alarm.mill": 'alarm "team" { slack = "chat" }\n'})
+        self.live = self.push("Add the shop")
+        self.run(
+            f"mill secret set chat {FORGE_URL}/chat",
+            "mill deploy ../alarm.mill",
+            f"mill git add prod {REPOSITORY} --path shop {options}",
+        )
+
+    @property
+    def source(self) -> Any:
+        return self.reader.get_json("/v1/sources/prod")
+
+    def hotfix(self, options: str = "", **files: str) -> str:
+        """Deploy the live commit with the fix and other `files`, and commit that on `hotfix`."""
+        self.git("checkout", "-qB", "hotfix", self.live)
+        self.write({f"shop/{name}.py": text for name, text in ({"cart": "fixed"} | files).items()})
+        self.git("add", "shop/*.py")
+        output = self.run(f"mill deploy {options}")
+        self.git("commit", "-qam", "Fix the cart")
+        self.git("checkout", "-q", "main")
+        return output
+
+    def commit(self, **files: str) -> str:
+        self.write({f"shop/{name}.py": text for name, text in files.items()})
+        return self.push("Change the shop")
+
+    def sync(self) -> str:
+        """Poll the source, and return its status."""
+        self.run("mill git sync prod")
+        return str(self.source["status"])
+
+    def list_hotfixed(self) -> list[str]:
+        return [row["service"] for row in self.reader.get_json("/v1/hotfixes")["hotfixes"]]
+
+    def list_announcements(self) -> list[str]:
+        self.cluster.wait(60)
+        return [text for text in self.cluster.forge.notifications if "has replaced" in text]
+
+    def assert_held(self, *commands: str) -> str:
+        """Assert that the commands leave every container and task alone, and return the reason."""
+        with self.expect("", "prod:*"):
+            self.run(*commands or ["mill git sync prod"])
+        source = self.source
+        assert source["status"] == "held", source["reason"]
+        return str(source["reason"])
+
+    def assert_synced(self) -> None:
+        assert self.sync() == "synced", self.source["reason"]
+        assert self.source["applied"] == self.git("rev-parse", "origin/main")
+        assert not self.list_hotfixed()
+
+
+@pytest.fixture
+def empty_shop(tmp_path: Path) -> Iterator[Shop]:
+    registry = Registry()
+    with running_cluster(tmp_path, registry) as cluster:
+        yield Shop(cluster, registry)
+        assert not cluster.loop.errors
+
+
+@pytest.fixture
+def shop(empty_shop: Shop) -> Shop:
+    empty_shop.set_up()
+    return empty_shop
+
+
+class Terminal(io.TextIOWrapper):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_author_and_colleagues_see_what_a_hotfix_changes(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.write({"shop/cart.py": "fixed cart", "shop/draft.sql": "DROP TABLE"})
+    (shop.checkout / "shop/tax.py").unlink()
+    shop.edit("shop/app.mill", 'POOL = "1"', 'POOL = "2"')
+    files = "shop/draft.sql (untracked)", "shop/cart.py", "shop/tax.py (removed)"
+    with shop.expect(), monkeypatch.context() as patch:
+        outputs = [shop.run("mill plan")]
+        patch.setattr(io, "TextIOWrapper", Terminal)
+        patch.setattr("sys.stdin", Terminal(io.BytesIO(b"n\n")))
+        outputs.append(shop.run("mill deploy", may_fail=True))
+    outputs.append(shop.run("mill deploy", user=shop.create_user("ada")))
+    for output in outputs:
+        assert f"of web differs from {shop.live[:7]} in: env.POOL, {', '.join(files)}" in output
+        assert "git does not track: shop/draft.sql;" in output
+        assert "runs the task migrate" in output
+    assert f"any commit after {shop.live[:7]} that changes web, worker, migrate" in outputs[-1]
+
+    page = shop.admin.open_page("/sources/prod").text
+    assert page.count("Next step") == 1
+    for text in (shop.run("mill hotfix list"), page.partition("Next step")[0]):
+        assert [text.count(name) for name in (*files, "env.POOL")] == [1, 1, 1, 1], text
+    assert shop.list_hotfixed() == ["web", "worker", "migrate"]
+    assert "draft.sql" in shop.admin.open_page("/services/worker").text
+    (alarm,) = [a for a in shop.reader.get_json("/v1/alarms")["alarms"] if a["kind"] == "hotfix"]
+    assert "commit its changes (env.POOL, shop/cart.py" in alarm["hint"]
+    assert alarm["line"] == "mill hotfix discard web"
+
+    shop.git("checkout", "-q", ".")
+    (shop.checkout / "shop/draft.sql").unlink()
+    shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
+    shop.commit()
+    assert shop.sync() == "synced"
+    live, hotfix, first = shop.reader.get_json("/v1/sources/prod/releases")["releases"]
+    assert (live["kept_hotfixes"], "kept_hotfixes" in first) == ([hotfix["id"]], False)
+    assert "keeps the hotfix of migrate, web, worker" in shop.run("mill git show prod")
+    assert f"With hotfix {hotfix['id']}" in shop.admin.open_page("/sources/prod").text
+
+
+def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
+    older = shop.commit(tax="second")
+    shop.commit(tax="third")  # no poll has seen either
+    shop.hotfix()
+    reason = shop.assert_held()
+    assert "commit its changes (shop/cart.py)" in reason
+    alarms = shop.reader.get_json("/v1/alarms")["alarms"]
+    assert {alarm["line"] for alarm in alarms} == {"mill hotfix discard web"}
+    assert len(alarms) == 2
+
+    last = shop.reader.get_json("/v1/deploys")["deploys"][0]
+    assert last["outcome"] == "cancelled"
+    shop.cluster.loop.run(shop.cluster.kill_leader(0))
+    assert shop.assert_held() == reason
+    assert shop.reader.get_json("/v1/deploys")["deploys"][0] == last
+    shop.git("push", "-qf", "origin", f"{older}:main")
+    shop.assert_held()
+
+    shop.commit(cart="fixed")
+    shop.assert_synced()
+    assert not shop.list_announcements()
+    assert not [text for text in shop.cluster.forge.notifications if "rolled back" in text]
+
+
+def test_newer_commit_replaces_a_hotfix_and_that_is_announced(shop: Shop) -> None:
+    shop.hotfix()
+    commit = shop.commit(tax="second")
+    shop.assert_synced()
+    (text,) = shop.list_announcements()
+    for part in (commit[:7], "of web, worker, migrate", "shop/cart.py"):
+        assert part in text
+    commands = [decode_log_entry(entry).command for entry in shop.cluster.log.entries]
+    assert max(min_data_format_version_for(command).format for command in commands) <= 12
+
+
+@pytest.mark.parametrize(
+    ("header", "options"),
+    [("", ""), ('project = "shop"\n', "--environment staging --environment-host s.example.com")],
+)
+def test_hold_lasts_until_a_commit_since_the_live_one_has_the_fix(
+    empty_shop: Shop, header: str, options: str
+) -> None:
+    shop = empty_shop
+    shop.set_up(header, options)
+    shop.write({"shop/notes.txt": "not for git"})
+    output = shop.hotfix("--hold" + " --environment staging" * bool(options))
+    assert "ends only with a commit that has its changes" in output
+    (shop.checkout / "shop/notes.txt").unlink()
+    shop.commit(cart="another bug")
+    shop.assert_held()
+    shop.git("merge", "-q", "-X", "theirs", "-m", "Merge the fix", "hotfix")
+    shop.commit(cart="fixed and tidied")
+    shop.assert_synced()
+    assert not shop.list_announcements()
+
+
+def test_commit_from_before_the_live_one_is_no_fix(shop: Shop) -> None:
+    shop.live = shop.commit(cart="worse")
+    shop.sync()
+    shop.hotfix("--hold", cart="bug")
+    shop.commit(tax="second")
+    shop.commit(tax="third")
+    shop.assert_held()
+
+
+def test_unchanged_image_holds_nothing(shop: Shop) -> None:
+    first = shop.observe()["web:services.digest"]
+    shop.hotfix("--hold")
+    fixed = shop.observe()["web:services.digest"]
+    shop.registry.built_digest = first
+    shop.commit(readme="second")
+    assert (shop.sync(), shop.list_hotfixed()) == ("synced", ["web", "worker", "migrate"])
+    shop.registry.built_digest = fixed
+    shop.commit(cart="fixed # with a comment")
+    shop.assert_synced()
+    assert not shop.list_announcements()
+
+
+def test_changed_settings_are_held_unless_they_have_the_fix(shop: Shop) -> None:
+    shop.run("mill deploy --var mode=safe")
+    assert "(env.MODE)" in shop.assert_held("mill git set prod --var mode=fast")
+    shop.run("mill git set prod --var mode=safe")
+    shop.assert_synced()
+
+
+def test_approval_is_no_discard(shop: Shop) -> None:
+    shop.run("mill git gate prod --approval")
+    commit = shop.commit(tax="second")
+    assert shop.sync() == "gated"
+    shop.hotfix()
+    assert "this commit is held" in shop.run("mill plan --source prod")
+    output = shop.run(f"mill git approve prod --commit {commit}")
+    assert "an approval does not discard a hotfix" in output
+    shop.run(shop.assert_held().rpartition(": ")[2])
+    shop.assert_synced()
+    assert not shop.list_announcements()
+
+
+def test_removal_is_held_but_a_scaling_holds_nothing(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.git("checkout", "-q", shop.live)
+    shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
+    shop.run("mill deploy cache.mill", "mill scale web=2")
+    shop.git("checkout", "-qf", "main")
+    assert (shop.sync(), shop.list_hotfixed()) == ("synced", ["cache"])
+    shop.git("rm", "-q", "shop/cache.mill")
+    shop.commit()
+    assert "cache would be removed" in shop.assert_held()
+
+
+def test_each_of_two_hotfixes_holds_and_is_discarded_by_itself(shop: Shop) -> None:
+    shop.hotfix("--hold")
+    shop.hotfix(tax="also fixed")  # this one keeps the hold
+    shop.edit("shop/cache.mill", "cache:1", "cache:2")
+    shop.run("mill deploy cache.mill --hold", user=shop.create_user("ci", "--service cache"))
+    shop.edit("shop/cache.mill", "cache:2", "cache:3")
+    shop.commit(cart="fixed")
+    assert shop.assert_held().count("hotfix d-") == 2
+    shop.run("mill hotfix discard cache")
+    assert shop.list_hotfixed() == ["web", "worker", "migrate"]
+    assert "shop/tax.py" in shop.assert_held()
+    shop.run("mill hotfix discard web")
+    shop.assert_synced()
+
+
+def test_hold_can_be_added_to_a_running_hotfix(shop: Shop) -> None:
+    shop.hotfix()
+    shop.git("checkout", "-q", "hotfix")
+    with shop.expect("", "*:services.* *:tasks.* prod:*"):
+        assert "replaces" not in shop.run("mill deploy --hold")
+    shop.git("checkout", "-q", "main")
+    shop.commit(tax="second")
+    shop.assert_held()
+
+
+@pytest.mark.parametrize("rollback", ["mill git rollback prod", "mill rollback web --hold"])
+def test_rollback_to_a_hotfix_restores_its_record(shop: Shop, rollback: str) -> None:
+    shop.hotfix("--hold")
+    shop.hotfix(cart="broken")
+    shop.run(rollback)
+    assert "shop/cart.py" in shop.run("mill hotfix list")
+    shop.commit(tax="second")
+    shop.assert_held("mill git resume prod")
+    shop.run(f"mill hotfix discard {shop.list_hotfixed()[1]}")
+    shop.assert_synced()
+
+
+def test_commit_is_released_once_its_hotfix_is_rolled_back(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.hotfix()
+    shop.assert_held()
+    shop.run("mill rollback web worker")
+    assert "of migrate by" in shop.source["reason"]
+    shop.run("mill git rollback prod", "mill git resume prod")
+    shop.assert_synced()
+
+
+@pytest.mark.parametrize("fault", ["down", "silent"])
+def test_hotfix_needs_no_forge_and_then_only_its_version_ends_it(shop: Shop, fault: str) -> None:
+    shop.cluster.forge.fault = fault
+    shop.write({"shop/notes.txt": "not for git"})
+    assert "does not track: notes.txt" in shop.run("mill plan")
+    (shop.checkout / "shop/notes.txt").unlink()
+    assert "cannot compare the files of web, worker, migrate" in shop.hotfix("--hold")
+    assert "its files are unknown" in shop.run("mill hotfix list")
+    shop.cluster.forge.fault = ""
+    shop.commit(cart="fixed", tax="second")
+    assert "exactly the version" in shop.assert_held()
+    shop.commit(tax="first")
+    shop.assert_synced()
+
+
+def test_list_beyond_the_limit_counts_as_unknown(shop: Shop) -> None:
+    output = shop.hotfix("--hold", **{f"{'long' * 50}{number}": "new" for number in range(300)})
+    assert "and 251 more" in output
+    assert "the list exceeds 64 KiB" in output
+    assert max(map(len, shop.cluster.log.entries)) < 16 * 1024
+    shop.commit(cart="fixed")
+    shop.assert_held()
+
+
+def test_hotfix_of_only_untracked_files_is_held_for_them(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.git("checkout", "-q", shop.live)
+    shop.write({"shop/patch.py": "fixed"})
+    shop.run("mill deploy")
+    shop.assert_held()
+    shop.git("checkout", "-q", "main")
+    shop.commit()
+    shop.assert_synced()
+
+
+def test_files_are_compared_as_git_would_store_them(shop: Shop) -> None:
+    shop.git("config", "core.autocrlf", "true")
+    shop.git("config", "core.safecrlf", "false")
+    shop.live = shop.commit(cart="bug\r\n", tax="first\r\n")
+    shop.sync()
+    assert "in: shop/cart.py\n" in shop.hotfix("--hold", cart="fixed\r\n")
+    shop.commit(cart="fixed\r\n", tax="second\r\n")
+    shop.assert_synced()
+
+
+def test_token_that_may_only_plan_a_service_learns_no_file_names(shop: Shop) -> None:
+    (shop.checkout / "shop/tax.py").unlink()
+    for name, options in (("viewer", "--role read"), ("ci", "--service cache")):
+        output = shop.run("mill plan", user=shop.create_user(name, options))
+        assert "this token may not deploy it" in output
+        assert "tax.py" not in output
+
+
+def test_listing_of_the_largest_build_context_fits_in_a_request() -> None:
+    ids = (hashlib.sha256(b"%d" % number).hexdigest() for number in range(MAX_CONTEXT_FILES))
+    entries = [
+        (f"src/package{n // 500}/module{n // 20}/component_{n}.tsx", FILE_MODE, blob[:40])
+        for n, blob in enumerate(ids)
+    ]
+    assert len(pack_listing(CheckoutListing(index_files(entries)))) < MAX_LISTING_BYTES
+
+
+def test_hold_is_refused_without_a_source_or_with_an_older_node(shop: Shop) -> None:
+    assert "belong to no git source" in shop.run("mill deploy ../alarm.mill --hold", may_fail=True)
+    ledger = shop.cluster.processes[shop.cluster.log.leader].node.ledger
+    older = RegisterNode(
+        name="node-4",
+        number=4,
+        api="127.0.0.1:1",
+        agent="127.0.0.1:2",
+        cpu_milli=1,
+        memory_bytes=1,
+        format=13,
+        version="0.13.0",
+    )
+    shop.cluster.loop.run(ledger.propose_command(older))
+    shop.write({"shop/cart.py": "fixed"})
+    assert "node-4 runs mill 0.13.0" in shop.run("mill deploy --hold", may_fail=True)
+    assert not shop.list_hotfixed()
