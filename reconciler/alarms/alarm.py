@@ -46,6 +46,14 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     evidence shows none."""
     is_planned: bool = False
     """The outage is the expected pause of a move or a drain."""
+    healthy_ms: int = 0
+    """For a service that is down: when a replica last became healthy."""
+    follows: frozenset[str] = frozenset()
+    """The ids of the faults that it is known to rest on. Any other `cause` is a guess."""
+    affects: frozenset[str] = frozenset()
+    """The services and tasks that run on the failed thing, or declare a dependency on it."""
+    own_severity: Severity | None = None
+    """Set for a root cause, whose `severity` is that of its worst symptom."""
 
     @property
     def id(self) -> str:

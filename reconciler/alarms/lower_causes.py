@@ -3,14 +3,15 @@
 A machine's fault explains the failures of the workloads on that node, and of those that depend on
 them. Each fault states its reach in `Alarm.scope`; a full file system reaches only its users.
 
-An alarm with a cause is shown and sent below that cause, and is not blamed on the last change.
+An alarm with a cause is shown and sent below that cause, and is not blamed on the last change. A
+cause is known if the workload runs on it or declares a dependency on it, and is otherwise a guess.
 """
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
 
 from msgspec.structs import replace
 
@@ -30,7 +31,7 @@ from reconciler.plan.needed_services import iter_needed_services
 
 _TASK_KINDS = (AlarmKind.TASK, AlarmKind.SCHEDULE)
 _WORKLOAD_KINDS = (AlarmKind.SERVICE, AlarmKind.RESTARTS, AlarmKind.ERRORS, *_TASK_KINDS)
-_ADVICE = "fix its cause first"
+_REQUEST_KINDS = (AlarmKind.ERRORS, AlarmKind.TASK)
 
 
 def link_to_lower_causes(
@@ -44,9 +45,18 @@ def link_to_lower_causes(
     by_id = {alarm.id: alarm for alarm in alarms}
     memory.observe(by_id.values(), now_ms)
     finder = _CauseFinder(state, observed, by_id)
+    affected = finder.list_affected_workloads() if by_id else {}
     for alarm in list(by_id.values()):
-        names = chain([alarm.cause], finder.iter_causes(alarm))
-        by_id[alarm.id] = replace(alarm, cause=_choose_cause(alarm, names, by_id, memory))
+        names = [name for name in (alarm.cause, *finder.iter_causes(alarm)) if name in by_id]
+        known = [name for name in names if name == alarm.cause or alarm.subject in affected[name]]
+        cause = _choose_cause(alarm, names, known, by_id, memory)
+        follows = set(known if alarm.kind in _WORKLOAD_KINDS else filter(None, [cause]))
+        if alarm.scope and alarm.kind != AlarmKind.NODE:
+            # A failing disk raises several alarms on its node, each after its own delay.
+            siblings = finder.iter_faults([alarm.subject])
+            follows |= {name for name in siblings if memory.join_incident(alarm, by_id[name])}
+        affects = alarm.affects | affected[alarm.id]
+        by_id[alarm.id] = replace(alarm, cause=cause, follows=frozenset(follows), affects=affects)
     linked = []
     for alarm in by_id.values():
         hint, suspect = alarm.hint, ""
@@ -54,7 +64,7 @@ def link_to_lower_causes(
         if root.subject != alarm.subject or root.is_planned:
             memory.suspects[alarm.id] = root.what
         if alarm.cause and alarm.kind in (AlarmKind.ERRORS, AlarmKind.DEPLOY):
-            hint = _ADVICE  # The usual hint blames the release.
+            hint = "fix its cause first"  # The usual hint blames the release.
         elif not alarm.cause and not alarm.is_planned and alarm.kind in _WORKLOAD_KINDS:
             suspects = (memory.suspects.get(alarm.id), finder.find_repaired_fault(alarm))
             suspect = "; ".join(filter(None, suspects))
@@ -66,16 +76,20 @@ def link_to_lower_causes(
 
 
 def _choose_cause(
-    alarm: Alarm, names: Iterable[str], by_id: Mapping[str, Alarm], memory: IncidentMemory
+    alarm: Alarm,
+    names: list[str],
+    known: list[str],
+    by_id: Mapping[str, Alarm],
+    memory: IncidentMemory,
 ) -> str:
-    """Return the first of `names` that is active and part of the same incident, or ""."""
-    for cause in filter(None, map(by_id.get, names)):
+    """Return the first cause that is part of the same incident, or "". Known causes come first."""
+    for cause in (by_id[name] for name in (*known, *names)):
         root = find_root_cause(cause, by_id)
         if root.id == alarm.id:
             continue  # Services may refer to each other, and a chain of causes must have a start.
-        is_known_outage = cause.kind in _WORKLOAD_KINDS and cause.severity == "now"
-        can_be_hidden = alarm.severity != "soon" and root.subject != alarm.subject
-        if is_known_outage or not can_be_hidden or memory.join_incident(alarm, root):
+        is_outage = cause.id in known and cause.kind in _WORKLOAD_KINDS and cause.severity == "now"
+        is_apart = alarm.severity != "soon" and root.subject != alarm.subject
+        if is_outage or not is_apart or memory.join_incident(alarm, root):
             return cause.id
         memory.suspects[alarm.id] = root.what
     return ""
@@ -83,11 +97,6 @@ def _choose_cause(
 
 def _names_node(alarm: Alarm, node: str) -> bool:
     return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", alarm.what) is not None
-
-
-def _may_be_outage(alarm: Alarm) -> bool:
-    """Return True if a service is down, or may be unreachable because its node is."""
-    return alarm.severity == "now" or alarm.cause.startswith(f"{AlarmKind.NODE}:")
 
 
 class _CauseFinder:
@@ -106,6 +115,8 @@ class _CauseFinder:
             for holds in disk.holds
         }
         """The alarms of the full file systems, by node and by what they hold."""
+        runs = sorted(state.runs.values(), key=lambda run: (run.has_ended, run.scheduled_ms))
+        self._last_runs = {run.name: run for run in runs if run.name in state.tasks}
         self._faults = [alarm for alarm in alarms.values() if alarm.scope]
         self._faults.sort(key=lambda fault: (fault.kind != AlarmKind.NODE, fault.severity != "now"))
 
@@ -117,7 +128,8 @@ class _CauseFinder:
         spec = self._state.live_spec(alarm.subject)
         if alarm.kind != AlarmKind.ERRORS or spec is None:
             return ""
-        nodes = self._list_nodes([spec, *self._list_dependencies(spec)])
+        source = self._state.services[spec.name].owner
+        nodes = self._list_nodes([spec, *iter_needed_services(self._state, spec, source)])
         for at_ms, note in list_recent_notes(self._state, alarm.since_ms):
             if note.node not in nodes or at_ms > alarm.since_ms + INCIDENT_WINDOW_MS:
                 continue
@@ -127,13 +139,27 @@ class _CauseFinder:
                 return f"{note.node}: {note.subject}: {note.message}"
         return ""
 
+    def list_affected_workloads(self) -> dict[str, set[str]]:
+        """Return the workloads that are known to rest on each fault, by the id of its alarm."""
+        state = self._state
+        affected: dict[str, set[str]] = defaultdict(set)
+        for kind, records in ((AlarmKind.ERRORS, state.services), (AlarmKind.TASK, state.tasks)):
+            for name, record in records.items():
+                if record.owner not in state.preview_sources:
+                    for cause in self._iter_workload_causes(kind, name, ""):
+                        affected[cause].add(name)
+        return affected
+
     def iter_causes(self, alarm: Alarm) -> Iterator[str]:
         state, subject = self._state, alarm.subject
+        if alarm.part in state.runs:
+            return  # An unknown run needs a decision, and a cause would hide its command.
         if alarm.kind in _WORKLOAD_KINDS:
-            task = state.tasks.get(subject) if alarm.kind in _TASK_KINDS else None
-            spec = state.task_specs.get(task.spec_hash) if task else state.live_spec(subject)
-            if spec is not None:
-                yield from self._iter_workload_causes(alarm, spec)
+            record = state.services.get(subject) or state.tasks.get(subject)
+            source = record.owner if record else ""
+            yield from self._iter_workload_causes(alarm.kind, subject, source)
+            if alarm.kind in _REQUEST_KINDS:
+                yield from (fault.id for fault in self._faults if fault.scope == "traffic")
         elif alarm.kind == AlarmKind.LOG and reports_full_disk(alarm.what):
             yield self._full.get((subject, names.HOLDS_RAFT_LOG), "")
         elif alarm.kind == AlarmKind.VOLUME and subject in state.volumes:
@@ -151,46 +177,45 @@ class _CauseFinder:
         state = self._state
         status = state.sources[alarm.subject].status if alarm.kind == AlarmKind.SOURCE else ""
         if alarm.kind == AlarmKind.BACKUP and alarm.subject in state.volumes:
-            yield from self._iter_faults([state.volumes[alarm.subject].node])
+            yield from self.iter_faults([state.volumes[alarm.subject].node])
         elif status == "waiting":
-            yield from self._iter_faults(node for node in state.nodes if _names_node(alarm, node))
+            yield from self.iter_faults(node for node in state.nodes if _names_node(alarm, node))
         if status in ("waiting", "unreachable") or alarm.kind == AlarmKind.MESSAGE:
             yield f"{AlarmKind.MACHINE}:{self._leader}:dns"
 
-    def _iter_workload_causes(self, alarm: Alarm, spec: Workload) -> Iterator[str]:
+    def _iter_workload_causes(self, kind: AlarmKind, name: str, source: str) -> Iterator[str]:
+        """Yield the faults under a workload, and under the databases of `source`, if one is set."""
+        state = self._state
+        task = state.tasks.get(name) if kind in _TASK_KINDS else None
+        spec = state.task_specs.get(task.spec_hash) if task else state.live_spec(name)
+        if spec is None:
+            return
         if self._full:
             yield from self._iter_full_disks_of(spec)
-        dependencies = self._list_dependencies(spec)
+        dependencies = list(iter_needed_services(state, spec, source))
         for dependency in dependencies:
-            for kind in (AlarmKind.SERVICE, AlarmKind.ERRORS):
-                other = self._alarms.get(f"{kind}:{dependency.name}")
-                # An outage explains any failure, but HTTP errors explain only other errors.
-                if other and _may_be_outage(other) and kind in (AlarmKind.SERVICE, alarm.kind):
-                    yield other.id
+            # An outage explains any failure. A lost replica and HTTP errors explain only errors.
+            other = self._alarms.get(f"{AlarmKind.SERVICE}:{dependency.name}")
+            is_lost = other and other.cause.startswith(f"{AlarmKind.NODE}:")
+            if other and (other.severity == "now" or (is_lost and kind == AlarmKind.ERRORS)):
+                yield other.id
+            if kind == AlarmKind.ERRORS:
+                yield f"{kind}:{dependency.name}"
             # A database that cannot write still passes its health check.
             for volume in persistent_volumes(dependency):
                 yield self._find_full_volume(volume.name)
-        if not self._faults or alarm.part in self._state.runs:
-            return  # An unknown run needs a decision, and a cause would hide its command.
-        concerns_requests = alarm.kind in (AlarmKind.ERRORS, AlarmKind.TASK)
-        nodes = self._list_nodes([spec], only_failing=not concerns_requests)
-        yield from self._iter_faults([*nodes, *self._list_nodes(dependencies)])
-        if concerns_requests:
-            yield from (fault.id for fault in self._faults if fault.scope == "traffic")
+        if self._faults:
+            nodes = self._list_nodes([spec], only_failing=kind not in _REQUEST_KINDS)
+            yield from self.iter_faults([*nodes, *self._list_nodes(dependencies)])
 
-    def _iter_faults(self, nodes: Iterable[str]) -> Iterator[str]:
+    def iter_faults(self, nodes: Iterable[str]) -> Iterator[str]:
         subjects = set(nodes)
         return (fault.id for fault in self._faults if fault.subject in subjects)
 
-    def _list_dependencies(self, spec: Workload) -> list[Workload]:
-        record = self._state.services.get(spec.name) or self._state.tasks.get(spec.name)
-        return list(iter_needed_services(self._state, spec, record.owner if record else ""))
-
     def _list_containers(self, spec: Workload) -> list[AllocOrRun]:
-        """Return a service's allocations, or the last run of a task that has ended."""
-        runs = [run for run in self._state.runs.values() if run.name == spec.name and run.has_ended]
-        runs.sort(key=lambda run: run.scheduled_ms)
-        return [*self._state.active_allocs_of_service(spec.name), *runs[-1:]]
+        """Return a service's allocations, or a task's last run, preferably one that has ended."""
+        run = self._last_runs.get(spec.name)
+        return [*self._state.active_allocs_of_service(spec.name), *([run] if run else ())]
 
     def _list_nodes(self, specs: Iterable[Workload], *, only_failing: bool = False) -> list[str]:
         """Return the nodes of the workloads' containers and volumes."""

@@ -182,7 +182,7 @@ def evaluate_node_alarms(
                 connection_error = (
                     observed.nodes[name].connection_error if name in observed.nodes else ""
                 )
-                yield _node_down_alarm(node, connection_error, observed)
+                yield _node_down_alarm(state, node, connection_error, observed)
             error = observed.nodes[name].edge_error if name in observed.nodes else ""
             if error:
                 ports = [
@@ -229,7 +229,9 @@ def _is_joining(state: State, node: Node, now_ms: int) -> bool:
     return "node_joined" in kinds and "node_down" not in kinds
 
 
-def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluationInputs) -> Alarm:
+def _node_down_alarm(
+    state: State, node: Node, connection_error: str, observed: AlarmEvaluationInputs
+) -> Alarm:
     """Create the alarm for a node that is down. It does not suggest removing the node while another
     node reaches its machine.
     """
@@ -258,6 +260,13 @@ def _node_down_alarm(node: Node, connection_error: str, observed: AlarmEvaluatio
         told=(f"{name} is down since {format_rfc3339(node.since_ms)}{detail}",),
         hint=hint,
         line="" if witnesses else f"mill remove {name}",
+        affects=frozenset(
+            alloc.service
+            for alloc in state.allocations.values()
+            if (alloc.node, alloc.status, alloc.ended_ms) == (name, "lost", node.since_ms)
+            and (service := state.services.get(alloc.service))
+            and service.owner not in state.preview_sources
+        ),
     )
 
 

@@ -114,5 +114,8 @@ def _link_causes(all_alarms: Sequence[Alarm]) -> tuple[Alarm, ...]:
         root = find_root_cause(alarm, linked)
         if root.id != alarm.id:  # A root cause is as severe as its worst symptom.
             worst = min(root.severity, alarm.severity, key=SEVERITY_RANK.__getitem__)
-            linked[root.id] = replace(linked[root.id], severity=worst, who=root.who or alarm.who)
+            own = root.own_severity or root.severity
+            linked[root.id] = replace(
+                root, severity=worst, own_severity=own, who=root.who or alarm.who
+            )
     return tuple(linked.values())

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.incident_memory import INCIDENT_WINDOW_MS
 from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
@@ -52,6 +53,7 @@ class _FailureHistory(msgspec.Struct):
     oom_kills: int = 0
     since_ms: int = 0
     oom_killed_ms: int = 0
+    last_oom_ms: int = 0
     full_node: str = ""
     """The node of the newest OOM kill, if the container was below its own limit."""
     oom_survivor: str = ""
@@ -59,6 +61,7 @@ class _FailureHistory(msgspec.Struct):
     process_limit_alloc: str = ""
     """The newest allocation that reached its process limit."""
     process_limit_ms: int = 0
+    last_limit_ms: int = 0
     alloc: str = ""
     restart_reason: str = ""
     restarted_ms: int = 0
@@ -71,7 +74,6 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         by_service.setdefault(alloc.service, []).append(alloc)
     histories, placement_checks = _collect_failure_histories(state, now_ms), 0
     imageless, restoring = missing_image_hints(state), services_awaiting_image_restore(state)
-    down = {name for name, node in state.nodes.items() if node.status == "down"}
     for name in sorted(state.services):
         with contain("service", name):
             service, spec = state.services[name], state.live_spec(name)
@@ -109,12 +111,13 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{victim} was killed: {machine}{OUT_OF_MEMORY}",
                     since_ms=history.oom_killed_ms,
+                    failed_ms=history.last_oom_ms,
                     line=f"mill logs {history.oom_survivor}"
                     if history.oom_survivor
                     else f"mill logs {history.alloc} --previous",
                     hint=_oom_hint(spec, history.full_node),
                 )
-                cause = f"oom:{name}"
+                cause = f"oom:{name}" if _was_last_exit_oom(live, history) else cause
             if history.process_limit_alloc:
                 yield make_alarm(
                     AlarmKind.PROCESSES,
@@ -122,10 +125,12 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{name} reached its limit of processes and threads",
                     since_ms=history.process_limit_ms,
+                    failed_ms=history.last_limit_ms,
                     line=f"mill logs {history.process_limit_alloc}",
                     hint="look for leaked threads or processes; `init = true` reaps zombies",
                 )
-                cause = cause or f"processes:{name}"
+                if now_ms - history.last_limit_ms <= INCIDENT_WINDOW_MS:
+                    cause = cause or f"processes:{name}"
             if history.restarts >= CRASH_LOOP_RESTARTS:
                 yield make_alarm(
                     AlarmKind.RESTARTS,
@@ -149,14 +154,8 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 or available + _count_planned_gaps(state, spec, allocs, now_ms) >= desired
             ):
                 continue
-            down_nodes = sorted(
-                {
-                    replica.node
-                    for replica in allocs
-                    if replica.node in down and (replica in live or replica.status == "lost")
-                }
-            )
-            cause = f"node:{down_nodes[0]}" if down_nodes else cause
+            if lost_node := _find_lost_node(state, allocs, live):
+                cause = f"node:{lost_node}"
             reason, hint = start_blocked_reason(state, spec) if not live else ("", "")
             if name in imageless and not healthy:
                 reason, hint = "its image is not in any backup", imageless[name]
@@ -200,8 +199,24 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 hint=hint or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
+                healthy_ms=max((alloc.healthy_ms for alloc in allocs), default=0),
                 is_planned=_is_relocating(state, spec, allocs, now_ms),
             )
+
+
+def _was_last_exit_oom(live: list[Allocation], history: _FailureHistory) -> bool:
+    """Return True if lack of memory explains each failing replica, or else the last restart."""
+    reasons = [alloc.reason for alloc in live if alloc.status != "healthy" and alloc.reason]
+    return all(OUT_OF_MEMORY in reason for reason in reasons or [history.restart_reason])
+
+
+def _find_lost_node(state: State, allocs: list[Allocation], live: list[Allocation]) -> str:
+    """Return the node whose loss explains the missing replicas, or "" if others have failed too."""
+    if any(item.status != "healthy" and (item.healthy_ms or item.restarts) for item in live):
+        return ""
+    lost = [alloc for alloc in allocs if alloc.status == "lost" and alloc.node in state.nodes]
+    lost.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
+    return next((item.node for item in lost if state.nodes[item.node].status == "down"), "")
 
 
 def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
@@ -315,6 +330,7 @@ def _missing_replicas_alarm(
     hint: str,
     unhealthy_reason: str,
     since_ms: int,
+    healthy_ms: int,
     is_planned: bool,
 ) -> Alarm:
     """Create the alarm for a service that has too few healthy replicas.
@@ -336,6 +352,7 @@ def _missing_replicas_alarm(
         what=f"{summary}: {detail}" if detail else summary,
         told=(count_line, waiting_line) if waiting_line else (count_line,),
         since_ms=since_ms,
+        healthy_ms=healthy_ms,
         is_planned=is_planned,
         cause=cause,
         who="" if healthy else _describe_outage_impact(name, spec, state),
@@ -425,11 +442,11 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
             if FULL_NODE_NOTE in note.message and not history.oom_kills:
                 history.full_node = alloc.node
             history.oom_kills, history.oom_killed_ms = history.oom_kills + 1, at_ms
+            history.last_oom_ms = history.last_oom_ms or at_ms
         if note.kind == "process_limit":
-            history.process_limit_alloc, history.process_limit_ms = (
-                history.process_limit_alloc or alloc.id,
-                at_ms,
-            )
+            history.process_limit_alloc = history.process_limit_alloc or alloc.id
+            history.last_limit_ms = history.last_limit_ms or at_ms
+            history.process_limit_ms = at_ms
         if note.kind != "restarting":
             continue
         if not history.alloc:

@@ -606,7 +606,8 @@ class SentNotification(
     """A notification that was sent for an alarm.
 
     `to`: the receiver and channel, such as `team slack`. `alarm`: the id of the cause. `times`: how
-    often the alarm has fired. `resolved_ms`: when its resolution was sent.
+    often the alarm has fired. `resolved_ms`: when its resolution was sent. `affected`: the
+    services, tasks and hosts that it named, or None if its sender did not record them.
     """
 
     to: str
@@ -617,6 +618,7 @@ class SentNotification(
     at_ms: int = 0
     times: int = 1
     resolved_ms: int = 0
+    affected: tuple[str, ...] | None = added_in_format(1, None)
 
     @property
     def key(self) -> str:

@@ -7,13 +7,36 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
+from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.due_notifications import ReceiverTracker
+from reconciler.alarms.notifications import AlarmNotification
+from reconciler.fsm.state_records import SentNotification
+from reconciler.language.spec import AlarmSpec
 from reconciler.pki.certificates import create_ca, issue_tls_identity
+
+
+@dataclass
+class TrackedReceiver:
+    """A receiver with the default delays, without a notifier's loop or a log."""
+
+    records: dict[str, SentNotification] = field(default_factory=dict)
+    tracker: ReceiverTracker = field(default_factory=lambda: ReceiverTracker("team slack", 30))
+
+    def poll(
+        self, alarms: Iterable[Alarm], now_ms: int, *, is_delivered: bool = True
+    ) -> AlarmNotification | None:
+        self.tracker.observe(alarms, self.records.values(), now_ms, now_ms / 1000)
+        spec = AlarmSpec(name="team", slack="url")
+        message = self.tracker.build_due_notification(spec, "mill", frozenset())
+        if message and is_delivered:
+            self.records |= {record.key: record for record in message.told}
+        return message
 
 
 @dataclass

@@ -313,7 +313,7 @@ async def test_run_that_a_short_fault_ends_is_sent_unless_its_incident_was(
     node = shop.state.runs[run].node
     shop.reports[node] = DNS if was_announced else ReportedNodeHealth()
     assert bool(await shop.run(60)) == was_announced
-    shop.reports[node] = READ_ONLY
+    shop.reports[node] = replace(shop.reports[node], log_error=READ_ONLY.log_error)
     end_run(shop.cluster, run, 1)
     await shop.run(10)
     shop.reports.clear()

@@ -14,18 +14,12 @@ from structlog.testing import capture_logs
 
 from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.due_notifications import MAX_RESOLVED
 from reconciler.alarms.notification_channels import NotificationDeliveryError, send_notification
-from reconciler.alarms.notifications import (
-    MAX_RESOLVED,
-    AlarmFirstAndLastSeen,
-    AlarmNotification,
-    RootCauseAlarmGroup,
-    build_due_notification,
-)
+from reconciler.alarms.notifications import AlarmNotification, RootCauseAlarmGroup
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import SentNotification
 from reconciler.language.spec import AlarmSpec
-from tests.alarms.receivers import FakeSmtpServer, FakeWebhookServer, smtp_server
+from tests.alarms.receivers import FakeSmtpServer, FakeWebhookServer, TrackedReceiver, smtp_server
 from tests.alarms.test_notifier import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
 
 __all__ = ["harness", "webhook"]
@@ -207,25 +201,16 @@ async def test_webhook_has_status_and_level(
 
 @pytest.mark.parametrize("keeps_records", [True, False])
 def test_each_outage_has_new_ids_and_a_retry_keeps_them(keeps_records: bool) -> None:
-    records: dict[str, SentNotification] = {}
-    spec, disk = (
-        AlarmSpec(name="a", slack="url"),
-        msgspec.structs.replace(sample_alarm("n"), since_ms=0),
-    )
+    receiver, disk = TrackedReceiver(), msgspec.structs.replace(sample_alarm("n"), since_ms=0)
     message_ids = set()
     for start_s in (1, 864_000, 1_728_000):
-        seen = {disk.id: AlarmFirstAndLastSeen(start_s, start_s, start_s * 1000)}
+        assert receiver.poll([], start_s * 1000) is None
+        assert receiver.poll([disk], start_s * 1000) is None
         for at_s, active in ((start_s + 60, [disk]), (start_s + 7_200, [])):
-            first, retry = (
-                build_due_notification(
-                    "a slack", spec, "mill", active, records, seen, (), now_s * 1000, now_s, 30
-                )
-                for now_s in (at_s, at_s + 5)
-            )
-            assert first.id == retry.id
+            first = receiver.poll(active, at_s * 1000, is_delivered=False)
+            assert first.id == receiver.poll(active, at_s * 1000 + 5_000).id
             message_ids.add(first.id)
-            records |= {record.key: record for record in retry.told}
-        records = records if keeps_records else {}
+        receiver = receiver if keeps_records else TrackedReceiver()
     assert len(message_ids) == 6
 
 

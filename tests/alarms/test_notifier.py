@@ -19,13 +19,12 @@ import pytest
 
 from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm, Severity
-from reconciler.alarms.notifications import AlarmFirstAndLastSeen, build_due_notification
 from reconciler.alarms.notifier import AlarmNotifier, NotifierTimings
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import AlarmChange, DeployTrigger, SentNotification
+from reconciler.fsm.state_records import AlarmChange, DeployTrigger
 from reconciler.language.spec import AlarmSpec
 from reconciler.util.clock import FakeClock
-from tests.alarms.receivers import FakeWebhookServer, smtp_server, webhook_server
+from tests.alarms.receivers import FakeWebhookServer, TrackedReceiver, smtp_server, webhook_server
 from tests.support.fake_replica import memory_ledger
 
 FAST_TIMINGS = NotifierTimings(poll_interval_s=0.01, notify_delay_s=0.0, heartbeat_interval_s=0.01)
@@ -43,6 +42,7 @@ def sample_alarm(
         what=what,
         told=(what,),
         since_ms=1_700_000_000_000,
+        follows=frozenset(filter(None, [fields.get("cause")])),
         **fields,
     )
 
@@ -162,36 +162,22 @@ async def test_wall_clock_jump_causes_no_extra_notification(
 
 
 def test_flapping_alarm_is_notified_once_and_resolved_after_a_stable_period() -> None:
-    records: dict[str, SentNotification] = {}
-    observations: dict[str, AlarmFirstAndLastSeen] = {}
+    receiver = TrackedReceiver()
 
     def evaluate(at_s: int, *active: Alarm) -> str:
-        for item in active:
-            observations.setdefault(item.id, AlarmFirstAndLastSeen(at_s, at_s)).last_s = at_s
-        message = build_due_notification(
-            "team slack",
-            AlarmSpec(name="team", slack="url"),
-            "mill",
-            active,
-            records,
-            observations,
-            (),
-            at_s * 1000,
-            at_s,
-            notify_delay_s=30,
-        )
-        records.update({item.key: item for item in message.told} if message else {})
+        message = receiver.poll(active, 1_800_000_000_000 + at_s * 1000)
         return "" if message is None else "began" if message.began else "over"
 
     web = sample_alarm("web")
-    minutes = [evaluate(minute * 60, *([web] if minute % 2 else [])) for minute in range(1, 60)]
-    assert [(at, outcome) for at, outcome in enumerate(minutes, 1) if outcome] == [(3, "began")]
+    outcomes = {s: evaluate(s, *[web] * (s % 120 < 40)) for s in range(0, 3_600, 10)}
+    assert {at_s: outcome for at_s, outcome in outcomes.items() if outcome} == {30: "began"}
     assert evaluate(4_000) == "over"
-    assert evaluate(4_100, web) == "began", "it came again"
+    assert [evaluate(4_070, web), evaluate(4_100, web)] == ["", "began"], "it came again"
     assert evaluate(4_100 + 300) == "", "and has to stay away for longer by now"
     assert evaluate(4_100 + 600) == "over"
+    assert evaluate(4_705) == evaluate(4_770, web) == ""
     assert evaluate(4_800, web, sample_alarm("new")) == "began"
-    assert "team slack service:new" not in records, "it may follow from what comes next"
+    assert "team slack service:new" not in receiver.records, "it may follow from what comes next"
     assert evaluate(4_830, web, sample_alarm("new")) == "began"
 
 
@@ -209,18 +195,14 @@ def test_flapping_alarm_is_notified_once_and_resolved_after_a_stable_period() ->
 def test_outage_is_announced_again_before_the_last_one_is_resolved(
     kind: str, severity: str, outage_s: int, recovery_s: int, delays_s: list[int]
 ) -> None:
-    alarm, spec = sample_alarm("web", severity, kind), AlarmSpec(name="team", slack="url")
-    seen, records, sent = AlarmFirstAndLastSeen(0, 0), {}, {}
-    start_ms, period_s = alarm.since_ms, outage_s + recovery_s
+    alarm, receiver, sent = sample_alarm("web", severity, kind), TrackedReceiver(), {}
+    period_s = outage_s + recovery_s
     for at_s in range(0, 4 * period_s, 5):
-        active, now_ms = [alarm] * (at_s % period_s < outage_s), start_ms + 1000 * at_s
-        seen.observe(next(iter(active), None), at_s, now_ms)
-        if message := build_due_notification(
-            "team slack", spec, "mill", active, records, {alarm.id: seen}, (), now_ms, at_s, 30
-        ):
+        now_ms = alarm.since_ms + 1000 * at_s
+        outage = msgspec.structs.replace(alarm, since_ms=now_ms - 1000 * (at_s % period_s))
+        if message := receiver.poll([outage] * (at_s % period_s < outage_s), now_ms):
             assert message.over == ()
             assert message.id not in sent
-            records.update({item.key: item for item in message.told})
             sent[message.id] = at_s % period_s
     assert list(sent.values()) == delays_s
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.alarms import notifications
+from reconciler.alarms import due_notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
 from reconciler.executor.agent import alloc_supervisor
@@ -81,7 +81,7 @@ PHRASES_BY_PAGE = {
         f"open connections for up to {supervisor.DRAIN_TIMEOUT_S / 60:g} minutes",
     ],
     "reference/monitoring": [
-        f"has been gone for {notifications.RESOLVE_DELAY_S / 60:g} minutes",
+        f"has been gone for {due_notifications.RESOLVE_DELAY_S / 60:g} minutes",
         f"`Retry-After`, up to {exporter.MAX_RETRY_AFTER_S / 60:g} minutes",
     ],
     "reference/operations": [f"at most {logs.MAX_CONTEXT_LINES}, also with `-f`"],
