@@ -48,6 +48,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     """The outage is the expected pause of a move or a drain."""
     healthy_ms: int = 0
     """For a service that is down: when a replica last became healthy."""
+    is_crashing: bool = False
+    """A replica that had been restarted has exited again."""
     follows: frozenset[str] = frozenset()
     """The ids of the faults that it is known to rest on. Any other `cause` is a guess."""
     affects: frozenset[str] = frozenset()

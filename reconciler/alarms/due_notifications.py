@@ -257,8 +257,7 @@ class ReceiverTracker(msgspec.Struct):
         outage = self._outages[topic]
         is_dated = alarm.kind == AlarmKind.NODE or alarm.healthy_ms > record.at_ms
         start_ms = outage.start_ms or (alarm.since_ms if is_dated else 0)
-        is_crash_loop = f"{AlarmKind.RESTARTS}:{alarm.subject}" in self._alarms
-        if is_crash_loop and start_ms - alarm.healthy_ms < MIN_RECOVERY_MS:
+        if alarm.is_crashing and start_ms - alarm.healthy_ms < MIN_RECOVERY_MS:
             return False
         # From the third outage, it or the recovery before it must be long. The delay counts too.
         is_repeat = record.times > 1 and start_ms - outage.previous_end_ms < MIN_RECOVERY_MS

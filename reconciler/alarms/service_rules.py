@@ -199,7 +199,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 hint=hint or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
-                healthy_ms=max((alloc.healthy_ms for alloc in allocs), default=0),
+                allocs=allocs,
                 is_planned=_is_relocating(state, spec, allocs, now_ms),
             )
 
@@ -330,7 +330,7 @@ def _missing_replicas_alarm(
     hint: str,
     unhealthy_reason: str,
     since_ms: int,
-    healthy_ms: int,
+    allocs: list[Allocation],
     is_planned: bool,
 ) -> Alarm:
     """Create the alarm for a service that has too few healthy replicas.
@@ -352,7 +352,12 @@ def _missing_replicas_alarm(
         what=f"{summary}: {detail}" if detail else summary,
         told=(count_line, waiting_line) if waiting_line else (count_line,),
         since_ms=since_ms,
-        healthy_ms=healthy_ms,
+        healthy_ms=max((alloc.healthy_ms for alloc in allocs), default=0),
+        is_crashing=any(
+            alloc.restarts and not alloc.reason.startswith("unhealthy: ")
+            for alloc in allocs
+            if alloc.status in ("starting", "running")
+        ),
         is_planned=is_planned,
         cause=cause,
         who="" if healthy else _describe_outage_impact(name, spec, state),
