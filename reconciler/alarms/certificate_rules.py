@@ -10,7 +10,7 @@ from reconciler.executor.leader.certificates.renewal_loop import (
     list_certificate_problems,
     renewal_time_ms,
 )
-from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
+from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate, live_service_specs
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ACME_SERVER_ENTRY
 from reconciler.language.alarm_kinds import AlarmKind
@@ -24,10 +24,13 @@ MAX_LISTED_HOSTS = 5
 def evaluate_certificate_alarms(
     state: State, observed: AlarmEvaluationInputs, now_ms: int
 ) -> Iterator[Alarm]:
+    preview_hosts = _list_preview_hosts(state)
     for site in observed.sites:
         with contain("certificate", site.name):
             is_renewed = site.is_acme and site.certificate is not None
-            lines = () if is_renewed else tuple(host_certificate_warnings(site, now_ms))
+            if is_renewed or preview_hosts.issuperset(site.hosts):
+                continue
+            lines = tuple(host_certificate_warnings(site, now_ms))
             if lines:
                 is_expired = site.certificate is None or site.certificate.not_after_ms <= now_ms
                 yield Alarm(
@@ -51,7 +54,8 @@ def evaluate_certificate_alarms(
             told=observed.login_errors,
             hint="set the secret again, with one USER:PASSWORD per line",
         )
-    errors_by_host = list_certificate_problems(state, now_ms)
+    problems = list_certificate_problems(state, now_ms)
+    errors_by_host = {host: text for host, text in problems.items() if host not in preview_hosts}
     acme_error = errors_by_host.pop(ACME_SERVER_ENTRY, "")
     if acme_error and _needs_acme(state, now_ms):
         yield make_alarm(
@@ -73,7 +77,7 @@ def evaluate_certificate_alarms(
         yield Alarm(
             kind=AlarmKind.CERTIFICATE,
             subject=host,
-            what=text,
+            what=f"{text}; {acme_error}" if acme_error and not record.error else text,
             since_ms=record.failed_ms,
             severity="now" if is_expired else "soon" if record.pair else "failed",
             told=(text,)
@@ -88,6 +92,15 @@ def evaluate_certificate_alarms(
                 (host,), is_rejected=is_expired or record.pair is None
             ),
         )
+
+
+def _list_preview_hosts(state: State) -> set[str]:
+    """Return the hosts that only previews serve, which raise no alarms."""
+    hosts: dict[bool, set[str]] = {True: set(), False: {state.ui_settings.host}}
+    for spec in live_service_specs(state) if state.preview_sources else ():
+        is_preview = state.services[spec.name].owner in state.preview_sources
+        hosts[is_preview].update(route.host.lower() for route in spec.routes)
+    return hosts[True] - hosts[False]
 
 
 def _describe_certificate_problem(hosts: Iterable[str], *, is_rejected: bool) -> str:

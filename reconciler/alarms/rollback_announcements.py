@@ -102,7 +102,7 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         what, severity = _describe_manual_rollback(history, deploy), "soon"
         hint = advise_after_rollback(state, name, deploy)
         line = f"mill git show {name}"
-    elif is_commit_deploy(deploy, name) and _has_failed_before_switch(deploy):
+    elif is_commit_deploy(deploy, name) and _has_failed_before_switch(state, deploy):
         what = f"{describe_commit(deploy.origin)} was rolled back by {deploy.id}: {reason}"
         who = describe_impact_of_failure(state, source)
         who = (
@@ -139,14 +139,15 @@ def describe_impact_of_failure(state: State, source: Source) -> str:
     return "; ".join(("nothing is running yet", *list_migration_warnings(failed)))
 
 
-def _has_failed_before_switch(deploy: Deploy) -> bool:
+def _has_failed_before_switch(state: State, deploy: Deploy) -> bool:
+    """Return True if a deploy's containers or migrations have failed, and not just its build."""
     failure = deploy.failure
-    return (
-        deploy.outcome in ("rolled_back", "rollback_failed")
-        and deploy.pulls_begun
-        and failure is not None
-        and not (failure.has_external_cause or failure.cancelled)
-    )
+    if deploy.outcome not in ("rolled_back", "rollback_failed") or not failure or failure.cancelled:
+        return False
+    runs = [run for run in state.runs.values() if run.deploy == deploy.id]
+    if any(run.exit_code for run in runs):
+        return True  # It may have changed data, whatever made it fail.
+    return (deploy.pulls_begun or bool(runs)) and not failure.has_external_cause
 
 
 def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:

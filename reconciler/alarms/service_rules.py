@@ -222,6 +222,8 @@ def _find_lost_node(state: State, allocs: list[Allocation], live: list[Allocatio
 def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
     """Return a hint with what mill does beyond plain restarts, and the settings that change it."""
     clauses = ["check its logs"]
+    if nodes := sorted({alloc.node for alloc in live if alloc.reason.endswith(" disappeared")}):
+        clauses.insert(0, f"{format_name_list(nodes)} may have rebooted, and it is starting again")
     worst = max(live, key=lambda alloc: alloc.failed_starts, default=None)
     if worst is not None and needs_fresh_root(worst):
         clauses.append(
