@@ -16,6 +16,7 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import NodeVolumeManager
 from reconciler.executor.containerd.cdi_devices import list_device_names
 from reconciler.executor.containerd.daemon import ContainerdSupervisor
+from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.messages import (
     ClosedRouteReport,
     FailureReport,
@@ -165,6 +166,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
                 )
             ),
             log_index=self.ledger.state.index,
+            leaderless_periods=tuple(self._iter_leaderless_periods()),
             links=self.links.report() if self.links else None,
             held=self.port_monitor.ports_in_use,
             space=files.space,
@@ -189,6 +191,13 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             failures=list_failure_reports(self.failures),
             closed_routes=tuple(ClosedRouteReport(*route) for route in closed_routes),
         )
+
+    def _iter_leaderless_periods(self) -> Iterator[LeaderlessPeriod]:
+        """Date the periods by the clock as it is now, which may have been set since a reboot."""
+        offset_s = self.clock.wall_ms() / 1000 - self.clock.monotonic()
+        for term, lost_s, found_s in self.replica.leaderless_history.periods:
+            start_ms = 0 if lost_s is None else 1000 * round(offset_s + lost_s)
+            yield LeaderlessPeriod(term, start_ms, 1000 * round(offset_s + found_s))
 
     def _list_host_faults(self) -> list[MachineFault]:
         """Return the failed host checks, and the occupied ports, which the edge finds sooner."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -34,6 +35,7 @@ from reconciler.raft.errors import (
     OutcomeUnknownError,
 )
 from reconciler.raft.history_archive import IndexNotRetainedError, SnapshotAndEntriesToReplay
+from reconciler.raft.leaderless_history import LeaderlessHistory
 from reconciler.raft.messages import MAX_COMMAND_BYTES
 from reconciler.raft.raft_thread import DiskOpener, RaftResultBatch, RaftStatus, RaftThread
 from reconciler.raft.settings_and_members import (
@@ -104,6 +106,7 @@ class RaftReplica:
         self._reopener: RaftLogReopener | None = None
         self._reopen_task: asyncio.Task[None] | None = None
         self._stopping = False
+        self.leaderless_history = LeaderlessHistory()
         self._pending_proposals, self._proposed_bytes, self._pending_reads = 0, 0, 0
 
     @property
@@ -407,6 +410,7 @@ class RaftReplica:
         """
         applied_changed = update.status.applied_index != self._status.applied_index
         self._status = update.status
+        self.leaderless_history.observe(self.leader, self.term, time.monotonic())
         for complete in update.completions:
             complete()
         for leading, term in update.leadership_changes:

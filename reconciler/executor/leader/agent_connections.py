@@ -19,6 +19,7 @@ import msgspec
 import structlog
 
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.messages import (
     AGENT_SERVICE,
     SESSION_METHOD,
@@ -360,6 +361,17 @@ class AgentPool:
         if now_ms is None or agent.clock_offset_ms is None:
             return 0
         return round(agent.clock_offset_ms + self._clock.monotonic() * 1000 - now_ms)
+
+    def list_leaderless_periods(self) -> dict[str, list[LeaderlessPeriod]]:
+        """Return the periods that each agent has reported, corrected for a wrong clock."""
+        periods_by_node = {}
+        for agent in self.all_connections():
+            skew_ms = round(self.clock_skew_ms(agent), -4)  # Less is only a heartbeat's delay.
+            periods_by_node[agent.node] = [
+                LeaderlessPeriod(p.term, p.start_ms and p.start_ms - skew_ms, p.end_ms - skew_ms)
+                for p in agent.heartbeat.leaderless_periods
+            ]
+        return periods_by_node
 
     def wake_report_waiters(self) -> None:
         """Wake all tasks that wait for the next report from any agent, and increment

@@ -11,6 +11,7 @@ from typing import Literal
 
 import msgspec
 
+from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitUsage, ResourceUser
 from reconciler.fsm.state_records import BackupSnapshot, RivalCluster
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
@@ -494,6 +495,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
     failures: tuple[FailureReport, ...] = added_in_format(1, ())
     closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
+    leaderless_periods: tuple[LeaderlessPeriod, ...] = added_in_format(1, ())
     certificate_expires_ms: int = added_in_format(1, 0)
     paused: tuple[str, ...] = added_in_format(1, ())
     """The allocations that the agent has paused, as for a backup."""
