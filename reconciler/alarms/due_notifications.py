@@ -34,7 +34,7 @@ RESOLVE_DELAY_S, MAX_RESOLVE_DELAY_S = 300.0, 3_600.0
 """How long an alarm must be absent to count as resolved. Doubles with each recurrence."""
 RECURRENCE_WINDOW_MS = 24 * 3_600_000
 """An alarm that fires again within a day of being resolved counts as a recurrence."""
-MIN_RECOVERY_S, MIN_RECOVERY_MS = 60.0, 60_000
+MIN_RECOVERY_MS = 60_000
 """A shorter recovery is part of a crash loop, or of an alarm that flaps."""
 AFTERMATH_MS = 20_000
 """How late a failure may be counted, or be reported to a new leader."""
@@ -97,7 +97,8 @@ class ReceiverTracker(msgspec.Struct):
         for name, alarm in self._alarms.items():
             seen = self._observations.setdefault(name, _Observation(now_ms, now_s))
             # A node that is down again so soon was silent for much of the time in between.
-            if name in earlier or (alarm.kind == "node" and now_s - seen.last_s < MIN_RECOVERY_S):
+            is_flapping = alarm.kind == "node" and 1000 * (now_s - seen.last_s) < MIN_RECOVERY_MS
+            if name in earlier or is_flapping:
                 seen.unreported_s += now_s - seen.last_s
             seen.last_s = now_s
             seen.caused_ms = now_ms if alarm.cause else seen.caused_ms
@@ -146,9 +147,8 @@ class ReceiverTracker(msgspec.Struct):
         records = [self._record(self._alarms[name], alarms) for name, alarms in effects.items()]
         occurrence = [self._identify_occurrence(name) for name in effects]
         groups = [self._describe(group) for group in group_by_root_cause(chain(*effects.values()))]
-        due = [
-            item for item in pending if self._now_ms - item.alarm.since_ms >= 1000 * self.delay_s
-        ]
+        due_ms = self._now_ms - 1000 * self.delay_s
+        due = [item for item in pending if item.alarm.since_ms <= due_ms]
         for item in reversed(due[:MAX_CAUSES]):
             groups.insert(0, RootCauseAlarmGroup(item.alarm))
             occurrence.append(item.alarm.since_ms)
@@ -175,7 +175,8 @@ class ReceiverTracker(msgspec.Struct):
         A message waits for one failure to last. It then includes the rest of that incident, the
         failures that are nearly due, and the failed tasks, for which waiting changes nothing.
         """
-        unreported, due_roots = [], set()
+        unreported = []
+        due_roots = set()
         for alarm in self._alarms.values():
             seen = self._observations[alarm.id]
             if not self._is_wanted(alarm, spec, silences):
@@ -186,9 +187,8 @@ class ReceiverTracker(msgspec.Struct):
             elif not self._has_ended(alarm, seen):
                 root = find_root_cause(alarm, self._alarms).id
                 # A cause that has just ended may take its effect with it, or may return.
-                is_settled = (
-                    alarm.cause or abs(self._now_ms - seen.caused_ms) >= 1000 * self.delay_s
-                )
+                uncaused_s = abs(self._now_ms - seen.caused_ms) / 1000
+                is_settled = alarm.cause or uncaused_s >= self.delay_s
                 if is_settled and seen.unreported_s >= self.delay_s:
                     due_roots.add(root)
                 is_nearly_due = is_settled and seen.unreported_s >= self.delay_s / 2
@@ -209,9 +209,8 @@ class ReceiverTracker(msgspec.Struct):
             return False
         if any(item.is_planned for item in self._list_faults_under(alarm)):
             return False
-        return _is_subscribed(origin, spec) or (
-            _get_rank(alarm) == 0 and _is_subscribed(alarm, spec)
-        )
+        is_wanted_outage = _get_rank(alarm) == 0 and _is_subscribed(alarm, spec)
+        return is_wanted_outage or _is_subscribed(origin, spec)
 
     def _is_reported(self, alarm: Alarm) -> bool:
         """Return True if an unresolved notification has named the failure, with its severity."""
@@ -220,7 +219,8 @@ class ReceiverTracker(msgspec.Struct):
         if own_records and not self._is_new_outage(alarm, own_records[0]):
             return True
         faults = [item for item in self._list_faults_under(alarm) if _get_topic(item.id) != topic]
-        outage, recovered_ms = self._outages.get(topic), 0
+        outage = self._outages.get(topic)
+        recovered_ms = 0
         # Nothing recovers for good while a node or a service that it needs is down.
         can_recover = not any(fault.kind in ("node", "service") for fault in faults)
         if can_recover and outage and outage.start_ms - outage.previous_end_ms >= MIN_RECOVERY_MS:
@@ -229,11 +229,9 @@ class ReceiverTracker(msgspec.Struct):
         if any(_has_named(record, alarm) and recovered_ms <= record.at_ms for record in records):
             return True
         # A record of 0.13.0 or earlier stands for all that its root cause was thought to explain.
-        root = find_root_cause(alarm, self._alarms)
+        root_records = self._list_open_records(find_root_cause(alarm, self._alarms), alarm)
         is_inherited = not own_records and self._observations[alarm.id].first_ms == self._started_ms
-        return is_inherited and any(
-            r.affected is None for r in self._list_open_records(root, alarm)
-        )
+        return is_inherited and any(record.affected is None for record in root_records)
 
     def _list_open_records(self, fault: Alarm, alarm: Alarm) -> list[SentNotification]:
         """Return the unresolved records about `fault` that are at least as severe as `alarm`."""
@@ -261,7 +259,7 @@ class ReceiverTracker(msgspec.Struct):
             return False
         # From the third outage, it or the recovery before it must be long. The delay counts too.
         is_repeat = record.times > 1 and start_ms - outage.previous_end_ms < MIN_RECOVERY_MS
-        wait_s = MIN_RECOVERY_S - self.delay_s if is_repeat else 0
+        wait_s = MIN_RECOVERY_MS / 1000 - self.delay_s if is_repeat else 0
         return start_ms > record.at_ms and self._now_s - outage.start_s > wait_s
 
     def _has_ended(self, alarm: Alarm, seen: _Observation) -> bool:

@@ -211,12 +211,16 @@ def _was_last_exit_oom(live: list[Allocation], history: _FailureHistory) -> bool
 
 
 def _find_lost_node(state: State, allocs: list[Allocation], live: list[Allocation]) -> str:
-    """Return the node whose loss explains the missing replicas, or "" if others have failed too."""
+    """Return the node whose lost replicas are still missing, or "" if others have failed too."""
     if any(item.status != "healthy" and (item.healthy_ms or item.restarts) for item in live):
         return ""
-    lost = [alloc for alloc in allocs if alloc.status == "lost" and alloc.node in state.nodes]
-    lost.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
-    return next((item.node for item in lost if state.nodes[item.node].status == "down"), "")
+    for alloc in sorted(allocs, key=lambda alloc: alloc.ended_ms, reverse=True):
+        node = state.nodes.get(alloc.node)
+        if alloc.status == "lost" and node is not None and node.status == "down":
+            successors = (other for other in allocs if other.slot == alloc.slot)
+            if not any(other.healthy_ms > alloc.ended_ms for other in successors):
+                return node.name
+    return ""
 
 
 def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
