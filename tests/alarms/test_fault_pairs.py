@@ -130,7 +130,7 @@ class Team:
         """Return the failures that one cause of a message names. Only five effects are listed."""
         names = {get_name(alarm["id"]) for alarm in (entry, *entry["so"])}
         if len(entry["so"]) == 5:
-            names |= {name for name in affected if self.world.find_failure(name)}
+            names |= set(filter(self.world.find_failure, self.world.workloads.keys() & affected))
         return names
 
 
