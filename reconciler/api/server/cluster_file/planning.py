@@ -38,6 +38,7 @@ from reconciler.plan.releases.source_removal import (
     find_pause_ended_by_removal,
     list_losses_of_removal,
 )
+from reconciler.plan.releases.status import find_live_commit
 
 
 class ClusterPlan(NamedTuple):
@@ -276,8 +277,9 @@ def _describe_effects(before: State, after: State) -> Iterator[str]:
                 yield f"source {name} deploys its current commit again" + (
                     " once it is resumed" if new.is_suspended or new.hold else ""
                 )
+            live = find_live_commit(before, old)
             for approval in old.gate_progress.approvals:
-                if approval not in new.gate_progress.approvals:
+                if approval not in new.gate_progress.approvals and approval.commit != live:
                     yield f"the approval of {approval.commit[:7]} for {name} by {approval.by} ends"
     if sessions := len(before.tokens.keys() - after.tokens.keys()):
         yield f"single sign-on sessions end: {sessions}"
