@@ -1,0 +1,227 @@
+"""Decide which images a limited token, a limited source or a preview may use. Pure.
+
+A node runs any image that the cluster has, whatever name its digest comes with, and asks no
+registry. So admission must keep a stack from the images of others. A stack may use:
+
+- what it runs or can roll back to, and what `--after` promotes;
+- what its repository has built;
+- what was pushed under its services' names or, for a preview or an environment, production's;
+- an external image, unless another stack pulls it with a login and this reference has none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from reconciler.errors import Malformed
+from reconciler.fsm.images import is_cluster_image_allowed, strip_cluster_registry_prefix
+from reconciler.fsm.project_membership import image_repositories_of_token
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.language.spec import Workload
+from reconciler.oci.image import ImageRef
+from reconciler.plan.releases.commit_deploys import list_released_changes, list_removed_services
+
+
+class ImageRights(NamedTuple):
+    """The images of a limited stack: those pushed under one of `names`, and those with one of these
+    digests or references.
+    """
+
+    names: frozenset[str]
+    digests: frozenset[str]
+    references: frozenset[str]
+
+
+class _ImageUse(NamedTuple):
+    spec: Workload
+    owner: str
+    digest: str
+
+
+class _PrivateImages(NamedTuple):
+    repositories: set[str]
+    images: set[tuple[str, str]]
+    """Pairs of a repository and a digest."""
+
+
+def find_rights_of_workloads(state: State, names: Collection[str]) -> ImageRights:
+    """Return the rights of a token that is limited to these services and tasks."""
+    uses = [use for use in _iter_image_uses(state) if use.spec.name in names]
+    return ImageRights(
+        frozenset(names),
+        frozenset(use.digest for use in uses),
+        frozenset(use.spec.image for use in uses),
+    )
+
+
+def find_rights_of_source(
+    state: State, source: Source, specs: Sequence[Workload]
+) -> ImageRights | None:
+    """Return the rights of a source that deploys `specs`, or None if it is not limited."""
+    preview = state.preview_sources.get(source.name)
+    if preview is None and not source.services:
+        return None
+    uses = list(_iter_image_uses(state))
+    pushed = {_first_component(n.repository) for i in state.images.values() for n in i.names}
+    if preview is None:
+        known = {*pushed, *(use.spec.name for use in uses), *(spec.name for spec in specs)}
+        # A dot marks the repositories of builds, which a pattern such as `*` must not match.
+        own = {name for name in known if "." not in name and _matches(name, source.services)}
+    else:
+        own = {use.spec.name for use in uses if use.owner == source.name}
+        own.update(spec.name for spec in specs)
+    rights = find_rights_of_workloads(state, own)
+    own_specs = [*specs, *(use.spec for use in uses if use.spec.name in own)]
+    if preview is not None:
+        production = [use for use in uses if use.owner == preview.parent_source]
+    else:
+        originals = {spec.name_in_production for spec in own_specs if spec.environment}
+        production = [use for use in uses if use.spec.name in originals]
+    family = own | {use.spec.name for use in production}
+    names = family | _list_pushed_names(use.spec for use in production)
+    # Anyone can put a name into a manifest, so it counts only if no other stack has a claim to it.
+    others = [
+        use.spec for use in uses if use.spec.name not in family and _is_stranger(use, source, state)
+    ]
+    claimed = _list_declared_names(others) | _list_pushed_names(others)
+    names |= _list_declared_names(own_specs) - claimed
+    promoted = [
+        image
+        for record in state.commit_images.get(source.gates.after if source.gates else "", ())
+        for image in record.images
+    ]
+    digests = {image.digest for image in promoted} | _list_builds_of_repository(state, source, uses)
+    return ImageRights(
+        frozenset(names),
+        rights.digests | digests,
+        rights.references | {image.image for image in promoted},
+    )
+
+
+def find_rights_of_build(state: State, origin: DeployTrigger, spec: Workload) -> ImageRights | None:
+    """Return the rights that limit a build's base images, or None if it is not limited."""
+    if token := state.tokens.get(origin.token):
+        names = image_repositories_of_token(state, token)
+        return find_rights_of_workloads(state, names) if names else None
+    source = state.sources.get(origin.source)
+    return find_rights_of_source(state, source, [spec]) if source else None
+
+
+def list_forbidden_images(
+    state: State, rights: ImageRights, specs: Iterable[Workload]
+) -> list[Workload]:
+    """Return the workloads whose `image` is beyond these rights."""
+    new = [spec for spec in specs if spec.build is None and spec.image not in rights.references]
+    if not new:
+        return []
+    private = _list_private_images(state, rights)
+    return [spec for spec in new if not _can_use_image(state, rights, spec, private)]
+
+
+def _can_use_image(
+    state: State, rights: ImageRights, spec: Workload, private: _PrivateImages
+) -> bool:
+    repository = image_repository(spec.image)
+    digest = spec.image.partition("@")[2]
+    if digest and digest in rights.digests:
+        return True
+    if strip_cluster_registry_prefix(spec.image):
+        return is_cluster_image_allowed(state.images, spec.image, rights.names, rights.digests)
+    if digest in state.images:
+        stored = state.images[digest].names
+        return any(_first_component(name.repository) in rights.names for name in stored)
+    holders = {name for name, other in private.images if other == digest}
+    if spec.registry_auth:  # a login to one repository is no right to the digests of another
+        return not holders or repository in holders
+    return not holders and repository not in private.repositories
+
+
+def _list_private_images(state: State, rights: ImageRights) -> _PrivateImages:
+    """Return the images that other stacks have deployed, and that are not known to be public.
+
+    A login may only be there for a higher rate limit. A tag that was resolved without one shows it.
+    """
+    private: set[tuple[str, str]] = set()
+    public: set[tuple[str, str]] = set()
+    for spec, _, digest in _iter_image_uses(state):
+        if spec.registry_auth or strip_cluster_registry_prefix(spec.image):
+            if digest and spec.image not in rights.references:
+                private.add((image_repository(spec.image), digest))
+        elif "@" not in spec.image:
+            public.add((image_repository(spec.image), digest))
+    repositories = {name for name, _ in private} - {name for name, _ in public}
+    return _PrivateImages(repositories, private - public)
+
+
+def _iter_image_uses(state: State) -> Iterator[_ImageUse]:
+    """Yield every image that runs, is being deployed, or that a rollback could restore."""
+    records: list[tuple[str, str, str]] = [
+        (revision.spec_hash, service.owner, revision.digest)
+        for service in (
+            *state.current_and_previous_service_records(),
+            *list_removed_services(state),
+        )
+        for revision in service.revisions
+    ]
+    tasks = list(state.tasks.values())
+    for deploy in state.deploys_in_post_deploy_watch():
+        tasks += deploy.before_tasks
+    records += [(task.spec_hash, task.owner, task.digest) for task in tasks]
+    for source in state.sources.values():
+        records += [(kept.spec_hash, source.name, kept.digest) for kept in source.kept_tasks]
+    for deploy in state.running_deploys():
+        records += [(c.spec_hash, c.owner, c.digest) for c in deploy.changes]
+        records += [(c.spec_hash, c.owner, c.digest) for c in deploy.tasks]
+    for key, owner, digest in records:
+        if spec := state.specs.get(key) or state.task_specs.get(key):
+            yield _ImageUse(spec, owner, digest)
+
+
+def _list_builds_of_repository(state: State, source: Source, uses: Iterable[_ImageUse]) -> set[str]:
+    """Return the digests that were built for the sources with the same URL."""
+    owners = {other.name for other in state.sources.values() if other.url == source.url}
+    digests = {use.digest for use in uses if use.spec.build and use.owner in owners}
+    changes = list_released_changes(state)
+    return digests | {c.digest for c in changes if c.built_spec_hash and c.owner in owners}
+
+
+def _is_stranger(use: _ImageUse, source: Source, state: State) -> bool:
+    """Return True unless a workload is another stage or preview of the same manifests."""
+    owner = state.sources.get(use.owner)
+    return owner is None or (owner.url, owner.path) != (source.url, source.path)
+
+
+def _list_declared_names(specs: Iterable[Workload]) -> set[str]:
+    """Return the names of these workloads before they got any suffix, and of their projects."""
+    return {
+        name
+        for spec in specs
+        for name in (spec.name_in_production, spec.name_in_manifest, spec.project_name)
+        if name
+    }
+
+
+def _list_pushed_names(specs: Iterable[Workload]) -> set[str]:
+    """Return the names under which these workloads' images were pushed to the cluster."""
+    images = (strip_cluster_registry_prefix(spec.image) for spec in specs)
+    names = {_first_component(image.partition("@")[0].partition(":")[0]) for image in images}
+    return {name for name in names if name and "." not in name}
+
+
+def _first_component(repository: str) -> str:
+    return repository.partition("/")[0]
+
+
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def image_repository(image: str) -> str:
+    """Return `REGISTRY/REPOSITORY`, or a malformed reference as it is."""
+    try:
+        return ImageRef.parse(image).name
+    except Malformed:
+        return image
