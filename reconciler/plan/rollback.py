@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import (
     Service,
     ServiceChange,
     Source,
+    Task,
     persistent_volumes,
 )
 from reconciler.language.spec import TaskSpec, Workload, container_secret_names
@@ -36,6 +37,7 @@ from reconciler.plan.releases.history import (
     list_deploys_of_source,
 )
 from reconciler.plan.releases.migrations import list_migration_warnings
+from reconciler.plan.releases.recorded_digests import describe_digest_change
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
@@ -410,6 +412,11 @@ def list_warnings_of_revert(
         if change.action == "update"
     ]
     warnings = list_rollback_warnings(state, [failed, *later], changes, secrets)
+    restored: list[ServiceChange | Task] = [*changes, *failed.before_tasks]
+    for version in (get_version(state, record) for record in restored):
+        if version.spec is not None:
+            text = describe_digest_change(state, version.spec, version.digest, has_moved=False)
+            warnings += (text,) if text else ()
     in_watch = list_changes_in_watch(state, failed)
     warnings += tuple(
         f"{change.service} is not rolled back, because it runs a hotfix"

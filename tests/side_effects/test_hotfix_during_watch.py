@@ -137,7 +137,7 @@ def test_failing_hotfix_is_rolled_back_alone_and_returns_to_the_watch(
 
 
 def test_errors_of_the_version_that_a_hotfix_is_replacing_roll_nothing_back(world: World) -> None:
-    release(world, "api:v2 → api:v2-500", "web:v2 → web:v2")
+    release(world, "api:v2 → api:v2-500")
     change(world, "api:v2-500 → api:h1")
     world.edit("shop/app.mill", 'watch = "10s"; bake = "100ms"', 'watch = "10s"; bake = "8s"')
     world.cluster.has_traffic = True
@@ -158,7 +158,7 @@ def test_watch_beside_a_hotfix_passes_and_leaves_no_old_container(world: World) 
 @pytest.mark.parametrize(
     ("committed", "hotfixed", "reason"),
     [
-        ('watch = "10s"; → ', "web:v2 → web:h1", "service api"),
+        ("api:v2 → api:v2", "web:v2 → web:h1", "service api"),
         ("report:v1 → report:v2", "report:v2 → report:h1", "task report"),
         (f'service "worker" → {CACHE}', 'env { → depends_on = ["cache"]; env {', "service cache"),
         ("shop.example → new.example", "api.example → shop.example", "host shop.example.com"),
@@ -172,7 +172,7 @@ def test_watch_ends_if_its_rollback_would_harm_the_hotfix(
         world.write({"shop/secrets.yaml": SOPS_FILES[OTHER_KEY].decode()})
         release(world)
     else:
-        release(world, committed.replace('watch = "10s";', 'watch_errors = 5; watch = "10s";'))
+        release(world, committed)
     output = hotfix(world, "api:v2 → api:h1", hotfixed)
     assert "ends the watch" in output
     assert f"because it changes {reason}" in output

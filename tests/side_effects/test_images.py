@@ -34,8 +34,33 @@ def test_moved_tag_takes_the_migration_along_and_names_what_stays(world: World, 
     world.registry.move_tags()
     edit_web(world, 2, 1)
     with world.expect(WEB_MOVED, in_history("web")):
-        world.deploy(way)
+        assert f"an earlier image of {APP_IMAGE} returns, so the image of web" in world.deploy(way)
     assert world.observe()["web:services.digest"] == make_digest(APP_IMAGE, 0)
+
+
+def test_flag_that_is_turned_off_after_another_change_is_no_revert(world: World) -> None:
+    world.edit("shop/app.mill", 'task "report" {', 'task "report" { env { REPORT = "1" };')
+    world.release()
+    world.registry.move_tags()
+    for edits in (
+        ('WEB = "1" → WEB = "2"', 'WORKER = "1" → WORKER = "2"', 'REPORT = "1" → REPORT = "2"'),
+        ("shop.example → new.example", "replicas = 1\n  bake → replicas = 2\n  bake", "0 3 → 0 4"),
+        ('WEB = "2" → WEB = "1"', 'WORKER = "2" → WORKER = "1"', 'REPORT = "2" → REPORT = "1"'),
+    ):
+        for edit in edits:
+            world.edit("shop/app.mill", *edit.split(" → "))
+        world.release()
+        seen = world.observe()
+        for key in ("web:services", "worker:services", "report:tasks", "migrate:tasks"):
+            assert seen[f"{key}.digest"] == world.registry.get_digest(APP_IMAGE), key
+
+
+def test_rollback_and_pull_always_name_the_digest_that_they_change(world: World) -> None:
+    world.edit("shop/db.mill", 'service "db" {', 'service "db" {\n pull = "always"')
+    assert "registry.test/db:15 has moved, so the image of db" in world.release()
+    returns = "an earlier image of registry.test/db:15 returns, so the image of db changes"
+    assert returns in world.run("mill rollback db --dry-run")
+    assert returns in world.run("mill git rollback prod")
 
 
 @either_way
@@ -102,6 +127,7 @@ def test_retried_commit_has_its_recorded_digests(world: World, undone_by: str) -
                     container.mark_exited(ContainerExit(1, oom=False))
         world.settle()
     assert world.observe()["migrate:tasks.digest"] == make_digest(APP_IMAGE, 0)
+    assert f"{APP_IMAGE} returns, so the image of " in world.reader.read("mill deploy-show")
     commands = ("mill git resume prod", "mill git sync prod --retry", "mill git approve prod")
     output = world.run(*commands, "mill git show prod", may_fail=True)
     for key in ("web:services.digest", "migrate:tasks.digest"):

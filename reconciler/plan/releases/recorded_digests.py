@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision
 from reconciler.language.spec import (
@@ -21,8 +22,9 @@ from reconciler.plan.diff import is_same_declared_spec
 def known_image_digest(spec: Workload, state: State, *, is_commit: bool = False) -> str:
     """Return the digest of a spec's image if it is known without a registry lookup, or "".
 
-    It is part of the image reference, or recorded for a revision that starts the same containers.
-    The live revision takes precedence, unless a commit returns from a manual change.
+    It is part of the image reference, or that of the live revision if the containers stay the same,
+    or that of an earlier revision with an equal spec: only that is a revert. The live revision
+    takes precedence, unless a commit returns from a manual change.
     """
     explicit = spec.image.partition("@")[2]
     if explicit or spec.pull == "always":
@@ -42,13 +44,17 @@ def known_image_digest(spec: Workload, state: State, *, is_commit: bool = False)
     matching = [
         revision
         for revision in service.revisions
-        if _has_same_containers(spec, state.specs.get(revision.spec_hash))
+        if is_same_declared_spec(spec, state.specs.get(revision.spec_hash))
+        or (
+            revision.number == service.live
+            and _has_same_containers(spec, state.live_spec(spec.name))
+        )
     ]
     return max(matching, key=rank).digest if matching else ""
 
 
 def find_reverted_task_digest(spec: Workload, specs: Sequence[Workload], state: State) -> str:
-    """Return the digest that a task last had with these settings, or "".
+    """Return the digest that a task last had with exactly this spec, or "".
 
     If services among `specs` share the task's tag, one of them must have that digest too: an old
     migration may fail on a newer schema.
@@ -67,7 +73,7 @@ def find_reverted_task_digest(spec: Workload, specs: Sequence[Workload], state: 
         if change.task == spec.name
         and deploy.outcome == "deployed"
         and (not shared or change.digest in shared)
-        and _has_same_containers(spec, state.task_specs.get(change.spec_hash))
+        and is_same_declared_spec(spec, state.task_specs.get(change.spec_hash))
     )
     return next(digests, "")
 
@@ -80,6 +86,15 @@ def was_task_digest_reverted(state: State, task: str, digest: str) -> bool:
         if deploy.reverted_by
         for change in deploy.tasks
     )
+
+
+def describe_digest_change(state: State, spec: Workload, digest: str, *, has_moved: bool) -> str:
+    """Return the warning for a workload that gets another digest under the same tag, or ""."""
+    image, old = workload_image_and_digest(state, spec.name)
+    if spec.build is not None or image != spec.image or digest in ("", old):
+        return ""
+    cause = f"the tag {image} has moved" if has_moved else f"an earlier image of {image} returns"
+    return f"{cause}, so the image of {spec.name} changes from {old[:19]} to {digest[:19]}"
 
 
 def _has_same_containers(spec: Workload, other: Workload | None) -> bool:

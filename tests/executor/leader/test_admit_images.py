@@ -42,8 +42,8 @@ async def test_moved_tag_applies_only_to_new_spec_or_pull_always(harness: Admiss
     assert [(ch.service, ch.digest) for ch in admitted.start.changes] == [("always", moved)]
     warnings = admitted.start.warnings
     assert warnings == (
-        "`v1` now points to a different image: plain keeps its current image "
-        f"({first[7:19]}); "
+        f"`{harness.host}/moving:v1` now points to a different image: plain keeps its current "
+        f"image ({first[7:19]}); "
         'set `pull = "always"` in its manifest to use the latest',
     )
     restart = (await harness.restart("plain", "always", origin=DeployTrigger(kind="restart"))).start

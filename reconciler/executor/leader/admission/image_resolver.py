@@ -195,12 +195,12 @@ def describe_kept_image(
     spec: Workload, digest: str, state: State, *, is_restart: bool = False
 ) -> str:
     """Return the warning for a workload that keeps `digest`, although its tag has moved."""
-    tag = spec.image.rpartition("/")[2].partition(":")[2] or "latest"
     is_running = digest == workload_image_and_digest(state, spec.name)[1]
     effect = "keeps its current image" if is_running else "returns to its earlier image"
     advice = _describe_image_update(spec, state, is_restart=is_restart)
     return (
-        f"`{tag}` now points to a different image: {spec.name} {effect} ({digest[7:19]}); {advice}"
+        f"`{spec.image}` now points to a different image: {spec.name} {effect} "
+        f"({digest[7:19]}); {advice}"
     )
 
 

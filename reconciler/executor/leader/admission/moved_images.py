@@ -1,4 +1,4 @@
-"""Keep a migration on the image of the workloads that share its tag, and announce moved tags. Pure.
+"""Keep a migration on the image of the workloads that share its tag, and name new digests. Pure.
 
 Only a plan tells which workloads move, because a commit may leave a hotfix running.
 """
@@ -18,12 +18,17 @@ from reconciler.executor.leader.admission.stage_types import ResolvedDeploy
 from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, ServiceDiff
-from reconciler.plan.releases.recorded_digests import was_task_digest_reverted
+from reconciler.plan.releases.recorded_digests import (
+    describe_digest_change,
+    was_task_digest_reverted,
+)
 from reconciler.plan.tasks import DesiredTask, TaskDiff
 
 
 def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeploy:
-    """Return the deploy with the migrations and warnings that its plan's new images require."""
+    """Return the deploy with the migrations that follow its plan's new images, and warnings about
+    the workloads that do not.
+    """
     state = deploy.state
     diffs: list[ServiceDiff | TaskDiff] = [*plan.diffs, *plan.task_diffs]
     moving = {
@@ -35,14 +40,14 @@ def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeplo
     }
     tags = {item.spec.image: item for name, item in moving.items() if name in deploy.looked_up}
     chosen = deploy.looked_up | deploy.promoted
-    announced = {name: moving[name].digest for name in moving.keys() & chosen}
+    announced = moving.keys() & chosen
     tasks, warnings = [], list(deploy.warnings)
     for task in deploy.tasks:
         if task.spec.run != "before" or task.spec.build or task.spec.name in chosen:
             tasks.append(task)
         elif (tag := tags.get(task.spec.image)) and tag.digest != task.digest:
             tasks.append(replace(task, digest=tag.digest, replaces_hotfix=True))
-            announced[task.spec.name] = tag.digest
+            announced.add(task.spec.name)
             outdated = describe_kept_image(task.spec, task.digest, state)
             warnings = [warning for warning in warnings if warning != outdated]
         else:
@@ -50,7 +55,6 @@ def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeplo
     if announced:
         removed = {diff.service for diff in plan.diffs if diff.spec is None}
         removed |= {diff.task for diff in plan.task_diffs if diff.spec is None}
-        warnings += _describe_moves(deploy, announced)
         warnings += _describe_kept_images(deploy, tags, {*moving, *announced, *removed})
     return replace(deploy, tasks=tasks, warnings=tuple(warnings))
 
@@ -86,14 +90,17 @@ def _return_with_workloads(
     return task
 
 
-def _describe_moves(deploy: ResolvedDeploy, digests: Mapping[str, str]) -> Iterator[str]:
-    for spec in deploy.intent.specs:
-        image, old = workload_image_and_digest(deploy.state, spec.name)
-        if digests.get(spec.name, old) != old and image == spec.image and spec.pull != "always":
-            yield (
-                f"the tag {image} has moved, so the image of {spec.name} changes "
-                f"from {old[:19]} to {digests[spec.name][:19]}"
-            )
+def announce_changed_digests(deploy: ResolvedDeploy, plan: DeployPlan) -> DeployPlan:
+    """Add a warning to a plan for each digest that changes under an unchanged tag."""
+    diffs: list[ServiceDiff | TaskDiff] = [*plan.diffs, *plan.task_diffs]
+    images = [(diff.spec, diff.digest) for diff in diffs if diff.spec]
+    chosen = deploy.looked_up | deploy.promoted
+    newest = {digest for spec, digest in images if spec.name in chosen}
+    warnings = (
+        describe_digest_change(deploy.state, spec, digest, has_moved=digest in newest)
+        for spec, digest in images
+    )
+    return replace(plan, warnings=(*plan.warnings, *filter(None, warnings)))
 
 
 def _describe_kept_images(

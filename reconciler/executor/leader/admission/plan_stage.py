@@ -9,7 +9,10 @@ from reconciler.executor.leader.admission.hotfix_review import (
     add_hotfix_warnings,
     renew_hotfixes_to_hold,
 )
-from reconciler.executor.leader.admission.moved_images import follow_moved_tags
+from reconciler.executor.leader.admission.moved_images import (
+    announce_changed_digests,
+    follow_moved_tags,
+)
 from reconciler.executor.leader.admission.stack_identity import stack_record_to_store
 from reconciler.executor.leader.admission.stage_types import (
     PlannedDeploy,
@@ -40,6 +43,7 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
         raise intent.error_if_unchanged
     if intent.origin.kind == "rollback":
         planned = add_rollback_warnings(state, planned, intent.undone)
+    planned = announce_changed_digests(deploy, planned)
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
     warnings = merge_warnings(planned.warnings, {*names, *state.services, *state.tasks})
     planned = replace(planned, warnings=warnings, view=replace(planned.view, warnings=warnings))
