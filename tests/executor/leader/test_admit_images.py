@@ -45,6 +45,8 @@ async def test_moved_tag_applies_only_to_new_spec_or_pull_always(harness: Admiss
         f"`{harness.host}/moving:v1` now points to a different image: plain keeps its current "
         f"image ({first[7:19]}); "
         'set `pull = "always"` in its manifest to use the latest',
+        f"the tag {harness.host}/moving:v1 has moved, so the image of always changes "
+        f"from {first[:19]} to {moved[:19]}",
     )
     restart = (await harness.restart("plain", "always", origin=DeployTrigger(kind="restart"))).start
     assert moved not in [change.digest for change in restart.changes]
@@ -71,7 +73,8 @@ async def test_redeploying_earlier_manifest_needs_no_registry(harness: Admission
         harness.cluster.state, request
     )
     assert admitted.start.changes[0].digest == first
-    assert admitted.start.warnings == ()
+    (warning,) = admitted.start.warnings
+    assert warning.startswith(f"an earlier image of {harness.host}/back:v1 returns")
 
 
 async def test_private_registry_is_queried_with_registry_auth_secret(
