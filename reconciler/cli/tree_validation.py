@@ -32,7 +32,7 @@ def validate_tree(
 ) -> tuple[list[ManifestReadResult], list[Problem]]:
     """Return the results, whose problems are the errors, and the warnings.
 
-    `named` are the files that `mill deploy` would read, and `nested` those in subdirectories.
+    `named` are the files that `mill deploy` would read, and `nested` are the others.
     """
     files = {**named, **nested}
     whole = read(files, values)

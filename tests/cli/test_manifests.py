@@ -85,7 +85,7 @@ def test_json_of_a_valid_manifest_has_hashes_in_the_order_of_the_file(offline: C
     assert document["tasks"] == [{"name": "a", "hash": spec_hash(specs[2])}]
 
 
-def test_default_input_is_mill_mill_or_else_every_manifest_in_the_directory(
+def test_default_input_is_every_manifest_in_the_directory(
     offline: CliRunner,
 ) -> None:
     offline.write("a.mill", VALID_MANIFEST)
@@ -93,7 +93,7 @@ def test_default_input_is_mill_mill_or_else_every_manifest_in_the_directory(
     offline.write("notes.txt", "not a manifest")
     assert offline("validate").out == "  valid: 2 services in 2 files\n"
     offline.write("mill.mill", VALID_MANIFEST.replace("web", "one"))
-    assert offline("validate").out == "  valid: 1 service in 1 file\n"
+    assert offline("validate").out == "  valid: 3 services in 3 files\n"
     assert "3 services in 3 files" in offline("validate", "-f", ".").out
 
 

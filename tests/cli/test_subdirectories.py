@@ -43,6 +43,15 @@ def test_error_in_a_subdirectory_fails_unless_only_a_file_is_named(
     assert offline("validate", "mill.mill").code == 0
 
 
+def test_error_beside_the_default_file_fails_unless_only_that_is_named(offline: CliRunner) -> None:
+    write_tree(offline, {"mill.mill": TAG + WEB, "blog.mill": BLOG})
+    assert offline("validate").out == "  valid: 2 services in 2 files\n"
+    write_tree(offline, {"blog.mill": BROKEN})
+    result = offline("validate")
+    assert (result.code, "blog.mill" in result.err) == (2, True)
+    assert offline("validate", "mill.mill").code == 0
+
+
 def test_directories_of_one_source_may_refer_to_each_other(offline: CliRunner) -> None:
     web = WEB.replace(" }", '; depends_on = ["blog"] }')
     write_tree(offline, {"app.mill": TAG + web, "blog/blog.mill": BLOG})

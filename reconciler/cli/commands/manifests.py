@@ -81,7 +81,7 @@ def validate_manifests(
     """Check manifests for errors.
 
     Reports all errors at once, each with its file and line, also those of a cluster file. Reads
-    subdirectories too, as a git source does. Needs no cluster.
+    the files beside mill.mill and in subdirectories too, as a git source does. Needs no cluster.
 
     Arguments:
       PATH: Manifest file or directory (default: mill.mill, or else every *.mill file here)
@@ -153,7 +153,7 @@ def validate_manifests(
 def _read_files_to_validate(
     paths: Sequence[str],
 ) -> tuple[dict[str, bytes], dict[str, bytes], list[str]]:
-    """Return the files that `mill deploy` reads, those in subdirectories, and the links."""
+    """Return the files that `mill deploy` reads, the others that a source reads, and links."""
     named: dict[str, bytes] = {}
     for arguments in [[path] for path in paths] or [[]]:
         # A directory may have all of its manifests in subdirectories.
@@ -161,7 +161,7 @@ def _read_files_to_validate(
         if has_own or not read_manifest_tree(arguments, ()).files:
             named |= read_manifest_files(arguments)
     files, links = read_manifest_tree(paths, named)
-    return named, {name: data for name, data in files.items() if os.path.dirname(name)}, links
+    return named, files, links
 
 
 def _list_linked_ignore_files(
