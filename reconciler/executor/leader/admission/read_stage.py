@@ -149,7 +149,7 @@ async def _read_manifest(
         sent, state, dependencies
     )
     stack = build_stack_record(reading, request)
-    takeovers = takeover_warnings(stack, state) if request.preview is None else ()
+    takeovers = takeover_warnings(stack, state, request) if request.preview is None else ()
     # This must precede the secrets, which would be generated under their new names.
     project_warnings = check_project(original, reading, stack, state, request)
     unseal = dependencies.unseal

@@ -23,6 +23,7 @@ from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import LiteralTextPart, ServiceSpec, Workload, referenced_resources
 from reconciler.language.suffixed_names import short_hash
 from reconciler.plan.diff import MANUAL_OWNER
+from reconciler.plan.releases.history import find_release_history
 
 MAX_STACK_RECORD_BYTES = 24 * 1024
 """A larger record is not stored, so that it never makes a deploy too large for the log."""
@@ -125,7 +126,7 @@ def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
-def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
+def takeover_warnings(stack: StackRecord, state: State, request: DeployRequest) -> tuple[str, ...]:
     """Return a warning for each other stack whose workloads or volumes a manifest takes over."""
     running = {name for name in stack.workloads if find_workload_owner(state, name)}
     if not running and state.volumes.keys().isdisjoint(stack.volumes):
@@ -142,6 +143,8 @@ def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
             continue  # a source gets another's workload only if that source hands it over
         if not (workloads or volumes) or not is_different_stack(stack, other):
             continue
+        if _is_checkout_of_source(stack, other.source, state, request):
+            continue  # a hotfix may deploy a part of the stack, and add a service to it
         taken = [format_names(workloads)] if workloads else []
         taken += [f"the data in volume {format_names(volumes)}"] if volumes else []
         advice = (
@@ -154,6 +157,17 @@ def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
             f"{describe_stack(other)}; to run both, {advice}"
         )
     return tuple(warnings)
+
+
+def _is_checkout_of_source(
+    stack: StackRecord, name: str, state: State, request: DeployRequest
+) -> bool:
+    """Return True if a manifest lies in a source's directory, in a checkout of its repository."""
+    source = state.sources.get(name)
+    if source is None or posixpath.basename(source.path.strip("/")) not in ("", stack.directory):
+        return False
+    deployed = {release.commit for release in find_release_history(state, name).commit_releases}
+    return any(item.source == name and item.base in deployed for item in request.checkouts)
 
 
 def _describe_specs(
