@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from reconciler.executor.builds.builder import BUILD_IMAGE_RPC
 from reconciler.fsm.commands import PushImage
+from reconciler.fsm.images import is_cluster_image_allowed
 from tests.releases.forge import FORGE_URL
 from tests.side_effects.outside import Registry, make_digest, running_cluster
 from tests.side_effects.world import QUICK, REPOSITORY, World
@@ -170,3 +172,27 @@ def test_environment_gets_productions_pushed_images_and_promotes_its_own(world: 
     assert is_deployed(world, 'image = "images.mill/unused:v1"', "staging")
     world.run("mill git sync prod")
     assert get_source(world, "prod")["applied"] == world.git("rev-parse", "HEAD")
+
+
+def test_build_gets_the_same_rule_for_its_base_images(world: World) -> None:
+    """The building node reads the Dockerfile, so it must be told what the deploy may use."""
+    own, foreign = (list_references(world, name)[:2] for name in ("photos-site", "ledger"))
+    user = world.create_user("ci", "--service photos --service photos-site")
+    requests = []
+    for process in world.cluster.processes.values():
+        build = process.handlers[BUILD_IMAGE_RPC]
+        process.handlers[BUILD_IMAGE_RPC] = lambda r, build=build: requests.append(r) or build(r)
+    world.write({"shop/site/page": "from git"})
+    world.push("Change the site")
+    world.run("mill git sync prod")
+    for text, caller in (("limited", user), ("unlimited", world.admin)):
+        world.write({"shop/site/page": text})
+        world.run("mill deploy", user=caller)
+    *limited, unlimited = requests
+    assert (len(limited), unlimited.bound) == (2, ())
+    images = world.cluster.processes[world.cluster.log.leader].node.ledger.state.images
+    kept = [*own, "images.mill/photos:v1"]
+    for request in limited:
+        for image in (*kept, *foreign, "images.mill/shop:v1"):
+            is_allowed = is_cluster_image_allowed(images, image, request.bound, request.own_digests)
+            assert is_allowed == (image in kept), image

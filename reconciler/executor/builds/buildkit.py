@@ -58,7 +58,7 @@ from reconciler.executor.storage.image_push import ImageCatalog
 from reconciler.fsm.images import (
     BaseImage,
     BuildInputs,
-    is_image_repository_named_after_service,
+    is_cluster_image_allowed,
     strip_cluster_registry_prefix,
 )
 from reconciler.language.spec import ImageBuildSpec
@@ -625,8 +625,8 @@ class BaseImageResolver:
 
     BuildKit does not request blobs that it has cached. `known_images` resolves the cluster's own
     tags. `auth` is for registries that require a login, limited to `registries` if that is set.
-    `allowed_services` limits which cluster images may be used; empty allows all. Blobs are written
-    to the content store of `client`, under `lease`.
+    If `allowed_services` is set, a cluster image must be named after one, or be in `own_digests`.
+    Blobs are written to the content store of `client`, under `lease`.
     """
 
     def __init__(
@@ -639,6 +639,7 @@ class BaseImageResolver:
         on_output: OutputCallback,
         allowed_services: tuple[str, ...] = (),
         registries: tuple[str, ...] = (),
+        own_digests: tuple[str, ...] = (),
     ) -> None:
         self.authenticated_registries: set[str] = set()
         """The registries that accepted the login."""
@@ -656,6 +657,7 @@ class BaseImageResolver:
         self._on_output = on_output
         self._allowed_services = allowed_services
         self._registries = registries
+        self._own_digests = own_digests
         self._stack = contextlib.AsyncExitStack()
         self._origins: dict[str, ImageSource] = {}
         self._mirrors: dict[str, ImageMirrors] = {}
@@ -675,13 +677,14 @@ class BaseImageResolver:
         image = shorten_image_reference(reference)
         try:
             if strip_cluster_registry_prefix(image):
-                if self._allowed_services and not is_image_repository_named_after_service(
-                    ImageRef.parse(image).repository, self._allowed_services
+                stored = self._known_images.ledger.state.images
+                if self._allowed_services and not is_cluster_image_allowed(
+                    stored, image, self._allowed_services, self._own_digests
                 ):
                     raise PushRejectedError(
-                        "the token used for this deploy has no access to the image",
-                        hint="use another token; this one is limited to "
-                        f"{', '.join(self._allowed_services)}",
+                        "the token or source of this deploy has no access to the image",
+                        hint="use an image that its repository has built, or that is named after "
+                        f"one of: {', '.join(self._allowed_services)}",
                     )
                 digest = await self._known_images.resolve_tag_to_digest(image, None)
                 origin = await self._stack.enter_async_context(

@@ -34,6 +34,7 @@ from reconciler.executor.leader.admission.authorization import (
     base_image_registries_for_secret,
 )
 from reconciler.executor.leader.admission.deploy_commands import set_rollback_target_revision
+from reconciler.executor.leader.admission.image_rights import find_rights_of_build
 from reconciler.executor.leader.container_start_request import encrypted_registry_credentials
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.requests import PreDeployBuildFailedError
@@ -49,7 +50,6 @@ from reconciler.fsm.image_build_inputs import (
     secrets_newer_than_build_cache,
 )
 from reconciler.fsm.images import strip_cluster_registry_prefix
-from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
@@ -307,7 +307,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
     ) -> BuildImageRequest:
         """Return the build request for a node, with the current secrets."""
         state = self._state_with_deploy_secrets()
-        token = state.tokens.get(self.origin.token)
+        rights = find_rights_of_build(state, self.origin, self.spec)
         auth = self.spec.registry_auth
         needed = [encrypted_registry_credentials(state, name) for name in build.secrets]
         return BuildImageRequest(
@@ -324,7 +324,8 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             secrets=tuple(filter(None, needed)),
             commit=self.origin.commit,
             no_cache_reason=self._no_cache_reason(node),
-            bound=image_repositories_of_token(state, token) if token else (),
+            bound=tuple(sorted(rights.names)) if rights else (),
+            own_digests=tuple(sorted(rights.digests & state.images.keys())) if rights else (),
             registries=base_image_registries_for_secret(state, auth, self.origin),
         )
 
