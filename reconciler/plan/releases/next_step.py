@@ -103,8 +103,10 @@ def _undoes_only_hotfixes(state: State, rollback: ManualRollback) -> bool:
         return False
     if target is not None:
         return (target.base or target).id == base.id
+    releases = find_release_history(state, base.deploy.origin.source).releases.values()
+    on_base = [base, *(item for item in releases if item.base and item.base.id == base.id)]
     return all(
-        name in base.services and base.services[name].is_same_at_any_scale(version)
+        any(name in r.services and r.services[name].is_same_at_any_scale(version) for r in on_base)
         for name, version in list_versions(state, rollback.deploy).items()
     )
 
