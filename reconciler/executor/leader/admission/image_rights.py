@@ -26,10 +26,11 @@ from reconciler.plan.releases.commit_deploys import list_released_changes, list_
 
 
 class ImageRights(NamedTuple):
-    """The images of a limited stack: those pushed under one of `names`, and those with one of these
-    digests or references.
+    """The images of a limited stack, which consists of `workloads`: those with one of these
+    `references`, and those in the cluster's registry with one of these `names` or `digests`.
     """
 
+    workloads: frozenset[str]
     names: frozenset[str]
     digests: frozenset[str]
     references: frozenset[str]
@@ -50,10 +51,12 @@ class _PrivateImages(NamedTuple):
 def find_rights_of_workloads(state: State, names: Collection[str]) -> ImageRights:
     """Return the rights of a token that is limited to these services and tasks."""
     uses = [use for use in _iter_image_uses(state) if use.spec.name in names]
+    pinned = (f"{image_repository(use.spec.image)}@{use.digest}" for use in uses)
     return ImageRights(
-        frozenset(names),
-        frozenset(use.digest for use in uses),
-        frozenset(use.spec.image for use in uses),
+        workloads=frozenset(names),
+        names=frozenset(names),
+        digests=frozenset(use.digest for use in uses),
+        references=frozenset((*pinned, *(use.spec.image for use in uses))),
     )
 
 
@@ -94,10 +97,10 @@ def find_rights_of_source(
         for image in record.images
     ]
     digests = {image.digest for image in promoted} | _list_builds_of_repository(state, source, uses)
-    return ImageRights(
-        frozenset(names),
-        rights.digests | digests,
-        rights.references | {image.image for image in promoted},
+    return rights._replace(
+        names=frozenset(names),
+        digests=rights.digests | digests,
+        references=rights.references | {image.image for image in promoted},
     )
 
 
@@ -121,18 +124,32 @@ def list_forbidden_images(
     return [spec for spec in new if not _can_use_image(state, rights, spec, private)]
 
 
+def guess_image_owner(state: State, rights: ImageRights, image: str) -> str:
+    """Return the workload that a forbidden image belongs to, for a message."""
+    digest = image.partition("@")[2]
+    for spec, _, deployed in _iter_image_uses(state):
+        is_same = spec.image == image or (digest and digest == deployed)
+        if is_same and spec.name not in rights.workloads:
+            return spec.name
+    stored = state.images[digest].names if digest in state.images else ()
+    name = stored[0].repository if stored else strip_cluster_registry_prefix(image)
+    name = _first_component(name).partition("@")[0].partition(":")[0]
+    return name if name in state.services or name in state.tasks else "none of its services"
+
+
 def _can_use_image(
     state: State, rights: ImageRights, spec: Workload, private: _PrivateImages
 ) -> bool:
     repository = image_repository(spec.image)
     digest = spec.image.partition("@")[2]
-    if digest and digest in rights.digests:
+    if digest and f"{repository}@{digest}" in rights.references:
         return True
     if strip_cluster_registry_prefix(spec.image):
         return is_cluster_image_allowed(state.images, spec.image, rights.names, rights.digests)
     if digest in state.images:
         stored = state.images[digest].names
-        return any(_first_component(name.repository) in rights.names for name in stored)
+        is_named = any(_first_component(name.repository) in rights.names for name in stored)
+        return is_named or digest in rights.digests
     holders = {name for name, other in private.images if other == digest}
     if spec.registry_auth:  # a login to one repository is no right to the digests of another
         return not holders or repository in holders
@@ -148,7 +165,7 @@ def _list_private_images(state: State, rights: ImageRights) -> _PrivateImages:
     public: set[tuple[str, str]] = set()
     for spec, _, digest in _iter_image_uses(state):
         if spec.registry_auth or strip_cluster_registry_prefix(spec.image):
-            if digest and spec.image not in rights.references:
+            if digest and spec.name not in rights.workloads:
                 private.add((image_repository(spec.image), digest))
         elif "@" not in spec.image:
             public.add((image_repository(spec.image), digest))
