@@ -99,7 +99,12 @@ def test_watch_rolls_back_the_other_services_and_keeps_the_hotfix(
     source = world.reader.get_json("/v1/sources/prod")
     assert (source["applied"], source["release"]["hotfix"]) == (first, ["api"])
     assert "api" in world.run("mill hotfix list")
-    world.run("mill git rollback prod")
+    if changes_leader:
+        world.run("mill git rollback prod")
+    else:
+        world.git("checkout", "-qf", first, "--", ".")
+        world.push("Revert the change")
+        world.run("mill git sync prod --discard-hotfix")
     assert list_tags(world) == "v1 v1 v1"
 
 
