@@ -51,7 +51,7 @@ def describe_undone_hotfixes(state: State, source: Source, deploy: Deploy) -> Al
     what = f"{describe_commit(deploy.origin)} has replaced {' and '.join(descriptions)}"
     who = f"the commit lacks the hotfix's changes{describe_changes(records)}"
     if any(record is None or record.unknown_reason for record in records):
-        who = "mill cannot tell whether the commit has the hotfix's changes"
+        who = "the commit may lack the hotfix's changes, whose list is unknown"
     return Alarm(
         kind=AlarmKind.SOURCE,  # receivers get the kind `hotfix` only if they ask for it
         subject=source.name,

@@ -147,7 +147,6 @@ async def test_the_next_leader_deploys_the_head_after_a_resume(
     )
     async with running_controller(new_leader):
         assert (await new_leader.wait_for_status("synced", sha)).resumed == ()
-    assert (idle_leader.executor.requested_commits, idle_leader.executor.discards) == (
-        [sha],
-        ("web",),
-    )
+    executor = idle_leader.executor
+    assert (executor.requested_commits, executor.options.rollbacks) == ([sha], ("web",))
+    assert not executor.discards

@@ -51,6 +51,7 @@ class Registry:
     def __init__(self) -> None:
         self.moves = 0
         self.fault = ""
+        self.build_s = 0.0
         self.built_digest = ""
         """If set, every build produces this image, as if its changed files were not copied."""
 
@@ -137,6 +138,8 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
             yield b"files"
 
         async def _build_image(self, request: BuildImageRequest) -> AsyncIterator[BuildProgress]:
+            if registry.build_s:
+                await asyncio.sleep(registry.build_s)
             digest = make_digest(request.build, registry.get_digest("registry.test/base:1"))
             digest = registry.built_digest or digest
             await _store_image(self.cluster, strip_cluster_registry_prefix(request.image), digest)

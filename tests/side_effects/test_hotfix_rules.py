@@ -190,6 +190,26 @@ def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
     assert not [text for text in shop.cluster.forge.notifications if "rolled back" in text]
 
 
+def test_commit_that_was_building_is_held(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.registry.build_s = 600
+    shop.admin.read("mill git sync prod")
+    shop.cluster.wait(5)
+    assert shop.source["status"] == "deploying"
+    shop.registry.build_s = 0
+    shop.hotfix()
+    assert "shop/cart.py" in shop.assert_held()
+
+
+def test_hotfix_without_the_forge_keeps_the_head_of_the_one_before(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.hotfix()
+    shop.cluster.forge.fault = "down"
+    shop.hotfix(cart="fixed again")
+    shop.cluster.forge.fault = ""
+    shop.assert_held()
+
+
 def test_newer_commit_replaces_a_hotfix_and_that_is_announced(shop: Shop) -> None:
     shop.hotfix()
     commit = shop.commit(tax="second")
@@ -211,7 +231,10 @@ def test_hold_lasts_until_a_commit_since_the_live_one_has_the_fix(
     shop = empty_shop
     shop.set_up(header, options)
     shop.write({"shop/notes.txt": "not for git"})
+    if header:
+        shop.admin = shop.create_user("ci", "--project shop")
     output = shop.hotfix("--hold" + " --environment staging" * bool(options))
+    shop.admin = shop.reader
     assert "ends only with a commit that has its changes" in output
     (shop.checkout / "shop/notes.txt").unlink()
     shop.commit(cart="another bug")

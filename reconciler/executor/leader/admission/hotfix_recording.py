@@ -34,6 +34,7 @@ from reconciler.plan.releases.hotfixes import (
     is_hotfix_held,
     join_with_limit,
     list_change_names,
+    list_hotfixed_workloads,
 )
 from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.releases.status import find_live_commit
@@ -138,7 +139,7 @@ class _SourceRecorder:
 
     async def _find_head(self) -> str:
         """Ask for the head of the branch, because the last poll may have missed a push."""
-        known = find_branch_head(self._source) or self._live
+        known = self._find_known_head()
         if self._dependencies.repositories is None or self._state.drill:
             return known
         head = ""
@@ -150,6 +151,14 @@ class _SourceRecorder:
                 f"repository cannot be read, so any commit after {known[:7]} counts as newer"
             )
         return head or known
+
+    def _find_known_head(self) -> str:
+        """Return the head of the last poll, or a later one that an earlier hotfix has seen."""
+        head = find_branch_head(self._source) or self._live
+        for hotfix in list_hotfixed_workloads(self._state, self._source.name):
+            if hotfix.record and hotfix.record.commit == head:
+                head = hotfix.record.head
+        return head
 
     def _is_silent(self) -> bool:
         until_ms = self._dependencies.hotfix_memory.silent_until_ms.get(self._source.name, 0)
@@ -194,8 +203,12 @@ class _SourceRecorder:
 
     def _may_deploy(self, spec: Workload) -> bool:
         """Return False if the caller may only plan a workload, and so may not list its files."""
-        allowed = self._request.allowed_services
-        return not self._request.is_untrusted and (not allowed or spec.name in allowed)
+        request = self._request
+        if request.is_untrusted:
+            return False
+        # The scope has already refused the workloads of other projects.
+        is_limited = request.allowed_services and not request.allowed_project
+        return not is_limited or spec.name in request.allowed_services
 
     def _find_listing(self, spec: Workload) -> CheckoutListing | None:
         if not self._may_deploy(spec):
