@@ -33,6 +33,8 @@ TASK = """task "%s" {
   build { context = "app"; dockerfile = "%s" }
   command = ["/unused"]
 }"""
+BUILDER = "node-1"
+"""Among idle nodes, the first one builds."""
 COPY_ALL = "FROM scratch\nCOPY . /\n"
 
 
@@ -89,25 +91,23 @@ async def test_builder_on_another_node_gets_changed_files_or_else_all(
         name = build_context_repository_name(context.content_hash)
         return set(image), await client.create_image_uploader(name, print).repository_exists()
 
-    async def list_builders() -> list[str]:
-        events = (await client.events()).events
-        return [str(row.data["node"]) for row in events if row.data.get("phase") == "building"]
-
     repository.commit({"app.mill": TASK % ("pushed", "Dockerfile")})
     repository.commit({f"app/{name}": data for name, data in files.items()})
+    if await cluster.leader() == BUILDER:  # a drain moves the leadership
+        async with cluster.client() as client:
+            _ = [step async for step in client.drain(BUILDER)]
+            await client.undrain(BUILDER)
     async with cluster.client() as client, follow(cluster, repository):
         await wait_for_image(cluster, repository.head())
-        builder = (await list_builders())[-1]
-        if builder == await cluster.leader():  # a drain moves the leadership
-            _ = [step async for step in client.drain(builder)]
-            await client.undrain(builder)
         assert await push(line=b"2") == ({"large", "line"}, False)
         assert await push(large=large[::-1]) == ({"large", "line"}, False)
         # BuildKit has never needed `later`, so it lacks that file.
         assert await push(Dockerfile=COPY_ALL.encode()) == (set(files), True)
         assert await push(line=b"3") == (set(files), False)
-        assert set((await list_builders())[-4:]) == {builder}
-    assert builder != await cluster.leader()
+        events = (await client.events()).events
+    builders = [row.data["node"] for row in events if row.data.get("phase") == "building"]
+    assert builders[-5:] == [BUILDER] * 5
+    assert await cluster.leader() != BUILDER
 
 
 @asynccontextmanager

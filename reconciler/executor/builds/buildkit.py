@@ -37,6 +37,7 @@ import msgspec
 from reconciler.errors import MillError
 from reconciler.executor.builds.file_transfer import send_context, send_dockerfile
 from reconciler.executor.builds.generated import control_pb2 as pb
+from reconciler.executor.builds.message_batches import BatchUnwrapper, pack_batch
 from reconciler.executor.builds.network_error_hints import (
     SERVICE_HINT,
     find_internal_service_hostname,
@@ -404,8 +405,10 @@ async def _relay_session(
     writer: asyncio.StreamWriter,
 ) -> None:
     async def outgoing() -> AsyncIterator[bytes]:
+        unwrapper = BatchUnwrapper()
         while data := await reader.read(CHUNK_BYTES):
-            yield pb.BytesMessage(data=data).SerializeToString()
+            if frames := unwrapper.feed(data):
+                yield pb.BytesMessage(data=frames).SerializeToString()
 
     start_session: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = control.stream_stream(
         f"{_CONTROL_SERVICE}/Session"
@@ -445,8 +448,11 @@ class _SessionHandler(grpc.GenericRpcHandler):
         method = handler_call_details.method
         if method not in _SESSION_METHODS:
             return None
+        if method.startswith(_FILES_SERVICE):
+            return grpc.stream_stream_rpc_method_handler(
+                self._serve_files, response_serializer=pack_batch
+            )
         handler = {
-            _FILES_SERVICE: self._serve_files,
             _HEALTH_SERVICE: self._serve_health,
             _SECRETS_SERVICE: self._serve_secret,
             _SSH_SERVICE: self._serve_ssh,
@@ -455,7 +461,7 @@ class _SessionHandler(grpc.GenericRpcHandler):
 
         async def handle(request: MessageStream, context: SessionContext) -> AsyncIterator[bytes]:
             async for message in handler(method.rpartition("/")[2], request, context):
-                yield message
+                yield pack_batch([message])
 
         return grpc.stream_stream_rpc_method_handler(handle)
 
@@ -465,21 +471,21 @@ class _SessionHandler(grpc.GenericRpcHandler):
         yield _HEALTH_SERVING_RESPONSE  # checked every 5 s; two failures end the build
 
     async def _serve_files(
-        self, _method: str, request: MessageStream, context: SessionContext
-    ) -> MessageStream:
+        self, request: MessageStream, context: SessionContext
+    ) -> AsyncIterator[list[bytes]]:
         metadata = list(context.invocation_metadata())
         if ("dir-name", "dockerfile") in metadata:
-            packets = send_dockerfile(self._job.context, request)
+            batches = send_dockerfile(self._job.context, request)
         else:
             sources = [value for key, value in metadata if key == "followpaths"]
             if ("followpaths-encoded", "1") in metadata:
                 sources = [
                     os.fsdecode(unquote_to_bytes(path.replace("+", " "))) for path in sources
                 ]
-            packets = send_context(self._job.context, sources, request)
+            batches = send_context(self._job.context, sources, request)
         try:
-            async for packet in packets:
-                yield packet
+            async for batch in batches:
+                yield batch
         except FileNotKeptError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.what)
 

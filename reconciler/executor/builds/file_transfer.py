@@ -1,7 +1,7 @@
 """Serve BuildKit's file transfer: list a directory, and send the files that BuildKit requests.
 
 BuildKit compares the listing with its copy, and requests each file that differs by its position.
-The protocol is that of the library fsutil.
+The protocol is that of the library fsutil. Packets are yielded in batches: see `message_batches`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from reconciler.executor.builds.generated import control_pb2 as pb
 from reconciler.executor.builds.received_context import ReceivedContext
 from reconciler.oci.build_context import SYMLINK_MODE, list_parent_directories
 
+MAX_LISTED_PER_BATCH = 1_000
+"""Keeps a batch below gRPC's size limit, even with the longest paths and link targets."""
 _REQUEST, _DATA, _END = 1, 2, 3
 _GO_DIRECTORY_MODE = 1 << 31 | 0o755
 _GO_SYMLINK_MODE = 1 << 27 | 0o777
@@ -24,7 +26,7 @@ _PATTERN_START_RE = re.compile(r"(?:^|/)[^/]*[*?\[\\].*", re.S)
 
 async def send_dockerfile(
     context: ReceivedContext, requests: AsyncIterator[bytes]
-) -> AsyncIterator[bytes]:
+) -> AsyncIterator[list[bytes]]:
     """Send a directory with the Dockerfile, and with an ignore file that has no rules.
 
     The listing of the context is filtered already, so BuildKit need not read its ignore file.
@@ -33,53 +35,55 @@ async def send_dockerfile(
     if context.dockerfile is not None:
         files[b"Dockerfile"] = context.dockerfile
     names = sorted(files)
-    for name in names:
-        yield _encode_stat(path=name, mode=0o644, size=len(files[name]))
-    async for packet in _send_requested(
-        requests, lambda index: filter(None, [files[names[index]]])
-    ):
-        yield packet
+    listing = [_encode_stat(path=name, mode=0o644, size=len(files[name])) for name in names]
+    async for batch in _transfer(listing, requests, lambda index: [files[names[index]]]):
+        yield batch
 
 
 async def send_context(
     context: ReceivedContext, sources: Sequence[str], requests: AsyncIterator[bytes]
-) -> AsyncIterator[bytes]:
+) -> AsyncIterator[list[bytes]]:
     """Send the context, or at least the `sources` that the Dockerfile's steps name, if any.
 
     Raises FileNotKeptError if BuildKit requests a file that the node has not received.
     """
     context.copy.is_complete = False
     paths, listing = await asyncio.to_thread(_list_context, context, sources)
-    for packet in listing:
-        yield packet
 
     def record_transfer() -> None:
         context.copy.files = context.list_files_to_keep()
         context.copy.is_complete = True
 
-    async for packet in _send_requested(
-        requests, lambda index: context.read(paths[index]), record_transfer
-    ):
-        yield packet
+    def read(index: int) -> Iterable[bytes]:
+        return context.read(paths[index])
+
+    async for batch in _transfer(listing, requests, read, record_transfer):
+        yield batch
 
 
-async def _send_requested(
+async def _transfer(
+    listing: list[bytes],
     requests: AsyncIterator[bytes],
     read: Callable[[int], Iterable[bytes]],
     on_success: Callable[[], None] = lambda: None,
-) -> AsyncIterator[bytes]:
-    """End a listing, and answer requests until BuildKit has all files or reports an error."""
-    yield pb.Packet().SerializeToString()
+) -> AsyncIterator[list[bytes]]:
+    """Send a listing, and answer requests until BuildKit has all files or reports an error."""
+    packets = [*listing, pb.Packet().SerializeToString()]
+    for start in range(0, len(packets), MAX_LISTED_PER_BATCH):
+        yield packets[start : start + MAX_LISTED_PER_BATCH]
     async for message in requests:
         request = pb.Packet.FromString(message)
         if request.type == _END:
             on_success()
-            yield message
+            yield [message]
         if request.type != _REQUEST:
             return
-        for chunk in read(request.ID):
-            yield pb.Packet(type=_DATA, ID=request.ID, data=chunk).SerializeToString()
-        yield pb.Packet(type=_DATA, ID=request.ID).SerializeToString()
+        batch = list[bytes]()
+        for chunk in filter(None, read(request.ID)):
+            if batch:
+                yield batch
+            batch = [pb.Packet(type=_DATA, ID=request.ID, data=chunk).SerializeToString()]
+        yield [*batch, pb.Packet(type=_DATA, ID=request.ID).SerializeToString()]
 
 
 def _list_context(
