@@ -32,13 +32,16 @@ def repair_local_images(settings: CliSettings) -> int:
     from reconciler.machine.installation import NodeInstallation
     from reconciler.machine.teardown import create_containerd_client
 
+    refusal = Conflict(
+        "cannot repair images: this needs root on a node that mill init or mill join set up",
+        hint="on the affected node, run: sudo mill images repair",
+    )
+    if os.geteuid() != 0:  # only root can read the node's context
+        raise refusal
     data = contexts.resolve_cluster_context(settings).data
     installation = NodeInstallation(Path(data or contexts.MACHINE_DATA_DIR))
-    if os.geteuid() != 0 or not installation.config_path.exists():
-        raise Conflict(
-            "cannot repair images: this needs root on a node that mill init or mill join set up",
-            hint="on the affected node, run: sudo mill images repair",
-        )
+    if not installation.config_path.exists():
+        raise refusal
     results: list[ImageRepair] = []
 
     async def repair() -> None:
