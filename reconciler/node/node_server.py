@@ -44,6 +44,7 @@ from reconciler.executor.agent.backups.jobs import (
     VolumeRestorer,
 )
 from reconciler.executor.agent.container_runtime import NodeContainerRuntime, find_tmpfs_directory
+from reconciler.executor.agent.container_secrets import ContainerSecrets
 from reconciler.executor.agent.dependency_gate import (
     HEALTHY_ALLOCS_RPC,
     DependencyGate,
@@ -61,6 +62,7 @@ from reconciler.executor.agent.server import (
     LeaderTermStore,
 )
 from reconciler.executor.agent.singleton_lease import link_lease_to
+from reconciler.executor.agent.start_request_store import load_start_requests
 from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts
 from reconciler.executor.builds.builder import ImageBuilder
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
@@ -383,7 +385,9 @@ class NodeServer:
                 await kill_orphaned_execs(client, self.data / name)
             self.exec_sessions = ExecSessionManager(client, pipes_dir / "exec")
             await self.exec_sessions.kill_leftover_commands()
-            self.piped_commands = BackupCommandRunner(client, pipes_dir / "piped")
+            adopted = load_start_requests(self.data / "allocs").values()
+            secrets = ContainerSecrets(self.cluster_key, adopted)
+            self.piped_commands = BackupCommandRunner(client, pipes_dir / "piped", secrets.get_mask)
             await self.piped_commands.kill_leftover_commands()
             store = PushedImageStore(client, DiskSpaceGuard(config.name, config.containerd_dir))
             self.images = ClusterImageRegistry(config.name, store, self.ledger, self.credentials)
@@ -404,6 +408,7 @@ class NodeServer:
                 HostDirectoryChecker([self.data, Path(config.run), config.containerd_dir]),
                 partial(isolate_for_drill, self.layout, self._is_dns_isolated),
                 lambda: NAME_SERVER_ADDRESS if self.dns.is_current else self.layout.gateway,
+                secrets,
             )
             await self._serve(self.runtime, stop)
 

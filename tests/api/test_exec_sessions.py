@@ -36,6 +36,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import create_ca
+from reconciler.util.secret_masking import build_mask
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import (
     TOKENS,
@@ -345,3 +346,8 @@ def test_exec_event_message_is_one_line_of_limited_length() -> None:
         describe_exec_request(CopyInRequest(alloc="a", path="/etc/app"))
         == "copies files to /etc/app"
     )
+
+
+def test_secret_in_an_argument_is_masked_before_it_is_quoted() -> None:
+    request = ExecRequest(alloc="a", command=("psql", "-c", "alter role a password 'it's'"))
+    assert "it" not in describe_exec_request(request, build_mask(["it's"]))

@@ -99,3 +99,27 @@ async def test_start_error_shows_no_secret(
     )
     assert reason in steps[-1][1].reason
     assert password not in str(steps)
+
+
+async def test_output_in_a_failure_shows_no_secret_but_the_log_does(
+    cluster: EndToEndCluster,
+) -> None:
+    password = "hunter2-" + "only-in-the-log" * 20
+    push_image(f"http://{cluster.registry}", "shell", "v1", shell_image())
+    async with cluster.client() as client:
+        await client.set_secret("long", password)
+    steps = await cluster.deploy("""service "app" {
+      image = "REG/shell:v1"; cpu = 0.1; stop_timeout = "1s"
+      command = ["sh", "-c", "echo starting with $PASSWORD; exec /bin/busybox sleep 999"]
+      env { PASSWORD = "${secret(long)}" }
+      health {
+        command = ["/bin/busybox", "sh", "-c", "echo refused $PASSWORD; exit 1"]; deadline = "2s"
+      }
+    }""")
+    failure = steps[-1][1]
+    assert "refused ***" in failure.reason
+    assert "starting with ***" in failure.logs
+    async with cluster.client() as client:
+        assert "hunter2" not in str(steps) + str(await client.events())
+    logs = (cluster.dev.data_dir / name / "logs" for name in cluster.dev.node_names)
+    assert find_files_containing(password, *logs)

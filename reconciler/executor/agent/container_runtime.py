@@ -26,6 +26,7 @@ from reconciler.executor.agent.container_runtime_interface import (
     ContainerStartError,
     ExistingContainer,
 )
+from reconciler.executor.agent.container_secrets import ContainerSecrets
 from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
@@ -92,7 +93,6 @@ from reconciler.net.probe_sockets import open_health_check_socket, open_probe_so
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.containment import contain
 from reconciler.util.processes import process_age_s
-from reconciler.util.secret_masking import mask_secrets
 from reconciler.versioned_structs import copy_shared_fields
 
 if TYPE_CHECKING:
@@ -167,7 +167,9 @@ class NodeContainerRuntime:
         folders: HostDirectoryChecker,
         isolate_for_drill: Callable[[], Awaitable[None]],
         get_name_server: Callable[[], str],
+        secrets: ContainerSecrets,
     ) -> None:
+        self._secrets = secrets
         self._client = client
         self._folders = folders
         self._isolate_for_drill = isolate_for_drill
@@ -204,10 +206,11 @@ class NodeContainerRuntime:
         """Prepare the image, network and logs and start the container, stopping any earlier
         incarnation. Raises ContainerStartError, whose message has none of the container's secrets.
         """
+        self._secrets.add_container(request)
         try:
             return await self._prepare_and_start(request)
         except ContainerStartError as error:
-            reason = self._mask_secrets(error.what, request)
+            reason = self._secrets.get_mask(request.alloc)(error.what)
             raise ContainerStartError(reason, node_fault=error.node_fault) from None
 
     async def _prepare_and_start(self, request: StartRequest) -> tuple[str, ...]:
@@ -429,6 +432,7 @@ class NodeContainerRuntime:
             shutil.rmtree(self._secrets_dir / alloc, ignore_errors=True)
         self._oom_killed.discard(alloc)
         self._exited.discard(alloc)
+        self._secrets.remove_container(alloc)
         return None if exit_status is None else ContainerExit(exit_status.code, oom=False)
 
     async def recover_containers(self) -> list[ExistingContainer]:
@@ -481,6 +485,7 @@ class NodeContainerRuntime:
 
         Probes run from the node's network namespace, or from the container's if it has no address.
         """
+        mask = self._secrets.get_mask(request.alloc)
 
         async def make_socket() -> socket.socket:
             if request.address:
@@ -490,11 +495,15 @@ class NodeContainerRuntime:
         async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
             try:
                 code, output = await run_probe_command(
-                    self._client, request.alloc, argv, timeout_s, self._exec_sessions.directory
+                    self._client,
+                    request.alloc,
+                    argv,
+                    timeout_s,
+                    self._exec_sessions.directory,
+                    mask,
                 )
             except ContainerRuntimeError as error:
-                reason = self._mask_secrets(translate_runc_error(error.what), request)
-                raise OSError(reason) from None
+                raise OSError(translate_runc_error(mask(error.what))) from None
             if code is None:
                 raise TimeoutError
             return code, output
@@ -516,15 +525,18 @@ class NodeContainerRuntime:
             limit_hits=lambda: _read_limit_hits(cgroup),
             can_poll_port=True,
             command_start_s=PROBE_COMMAND_START_S,
+            mask=mask,
         )
 
     async def read_last_log_lines(self, alloc: str, lines: int) -> tuple[str, ...]:
         """Return the last lines of an allocation's stdout and stderr, always including the last
-        lines of stderr.
+        lines of stderr. Its secrets are masked.
         """
+        mask = self._secrets.get_mask(alloc)
         if alloc in self._exited:
             await self._logs.wait_until_output_logged(alloc)
-        return tuple(line.line for line in await self._logs.tail_including_stderr(alloc, lines))
+        tail = await self._logs.tail_including_stderr(alloc, lines)
+        return tuple(mask(line.line) for line in tail)
 
     # -- for the agent server ----------------------------------------------------------------------
 
@@ -645,16 +657,6 @@ class NodeContainerRuntime:
 
     def _decrypt_auth(self, auth: EncryptedSecret | None) -> str | None:
         return decrypt_secret_value(self._key, auth.name, auth) if auth else None
-
-    def _mask_secrets(self, message: str, request: StartRequest) -> str:
-        parts = [part for variable in request.env for part in variable.value]
-        parts += [part for file in request.files for part in file.content]
-        values = []
-        for part in parts:
-            if isinstance(part, EncryptedSecret):
-                with contextlib.suppress(MillError):  # then the runtime never got the value
-                    values.append(self._resolve_value_part(part))
-        return mask_secrets(message, values)
 
     def _resolve_env(self, request: StartRequest) -> tuple[str, ...]:
         """Raise Unprocessable for a NUL, which runc would refuse by quoting the whole variable."""

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from reconciler.errors import printable
 from reconciler.executor.rpc.messages import ProbeConfig
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
+from reconciler.util.secret_masking import SecretMask, mask_nothing
 
 INITIAL_PROBE_TIMES_MS = (50, 100, 200, 400)
 """The times of the first probes after a start."""
@@ -118,7 +119,8 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     returns its listening sockets, or None if unknown. `limit_hits` reads the kernel's counters; it
     is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
     which the supervisor can wait for the port to open. `command_start_s`: the time that `run` may
-    take in addition to the timeout, which it then applies itself.
+    take in addition to the timeout, which it then applies itself. `mask` removes the container's
+    secrets from its responses; `run` has applied it already.
     """
 
     address: str
@@ -130,6 +132,7 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     limit_hits: Callable[[], ResourceLimitViolationCounts] | None = None
     can_poll_port: bool = False
     command_start_s: float = 0.0
+    mask: SecretMask = mask_nothing
 
 
 def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:
@@ -203,7 +206,8 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
             "HTTP, because the ingress terminates TLS",
         )
     except h11.RemoteProtocolError as error:
-        return ProbeResult(False, f"port {target.port} does not speak HTTP: {error}")
+        reason = target.mask(str(error))
+        return ProbeResult(False, f"port {target.port} does not speak HTTP: {reason}")
 
 
 def _describe_command(probe: ProbeConfig) -> str:
@@ -298,14 +302,15 @@ class _ProbeResponse(msgspec.Struct, frozen=True):
 async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool) -> ProbeResult:
     """Send a GET for `host` and follow its redirects. A redirect to another host passes."""
     host = host or f"{target.address}:{target.port}"
-    address, request_path = f"http://{host}{path}", path
+    address = f"http://{host}{path}"
+    request_path = shown_path = path
     for _ in range(1 + MAX_REDIRECTS):
         response = await _get(
             target, request_path, host, https=address.startswith("https:"), first=first
         )
         if response is None:
-            return ProbeResult(False, f"GET {request_path} received no response")
-        message = f"GET {request_path} returned {response.status}"
+            return ProbeResult(False, f"GET {shown_path} received no response")
+        message = f"GET {shown_path} returned {response.status}"
         if not 300 <= response.status < 400 or not response.location:
             break
         try:
@@ -315,16 +320,16 @@ async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool)
             return ProbeResult(False, f"{message}, a redirect to an invalid URL")
         if parts.hostname != urlsplit(f"//{host}").hostname:
             return ProbeResult(True, f"{message}, a redirect to another host")
-        request_path = quote(
-            f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}", safe=_SAFE_PATH_CHARS
-        )
+        location = f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}"
+        request_path = quote(location, safe=_SAFE_PATH_CHARS)
+        shown_path = quote(target.mask(location), safe=_SAFE_PATH_CHARS)
     else:
         return ProbeResult(
             False,
             f"GET {path} has too many redirects, the last to "
-            f"{printable(address)[:MAX_DETAIL_CHARS]}",
+            f"{printable(target.mask(address))[:MAX_DETAIL_CHARS]}",
         )
-    rejected = _HOST_REJECTED_RE.search(response.body)
+    rejected = _HOST_REJECTED_RE.search(target.mask(response.body))
     if rejected is not None:
         return ProbeResult(
             False,

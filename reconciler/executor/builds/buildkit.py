@@ -83,6 +83,7 @@ from reconciler.oci.registry import (
 )
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.disposable_processes import start_disposable_process
+from reconciler.util.secret_masking import SecretMask, build_mask
 
 CHUNK_BYTES = 1 << 20
 MAX_LINE_CHARS = 1_000
@@ -166,8 +167,9 @@ async def build_image(
             grpc.aio.insecure_channel(address, options=_GRPC_OPTIONS)
         )
         session = await stack.enter_async_context(_open_session(control, job, stack))
+        mask = build_mask(job.secrets.values())
         while True:
-            watcher = _StatusWatcher(on_output)
+            watcher = _StatusWatcher(on_output, mask)
             try:
                 digest = await _solve(control, session, job, watcher)
                 return digest, BuildInputs(
@@ -188,7 +190,7 @@ async def build_image(
                             is_external=True,
                         ) from error
                     raise explain_build_error(
-                        error.details() or "",
+                        mask(error.details() or ""),
                         watcher.failed_step,
                         watcher.last_lines,
                         [arg.value for arg in job.build.args],
@@ -269,7 +271,8 @@ def shorten_image_reference(reference: str) -> str:
 class _StatusWatcher:
     """Turns BuildKit's status stream into output lines: each step's name once, then its output."""
 
-    def __init__(self, on_output: OutputCallback) -> None:
+    def __init__(self, on_output: OutputCallback, mask: SecretMask) -> None:
+        self._mask = mask
         self.failed_step = ""
         """The name of the step that failed."""
         self.last_lines: deque[str] = deque(maxlen=_ERROR_CONTEXT_LINES)
@@ -316,15 +319,15 @@ class _StatusWatcher:
     def _handle_output(self, vertex: str, data: bytes) -> None:
         *lines, rest = (self._partial_lines.pop(vertex, b"") + data).split(b"\n")
         for line in lines:
-            self.last_lines.append(rendered := _render_line(line))
+            self.last_lines.append(rendered := _render_line(line, self._mask))
             self._on_output(rendered)
         if rest:
             self._partial_lines[vertex] = rest
 
 
-def _render_line(line: bytes) -> str:
+def _render_line(line: bytes, mask: SecretMask) -> str:
     """Decode a line, keeping only the last update of a progress bar that redraws it."""
-    text = line.decode(errors="replace").rstrip("\r")
+    text = mask(line.decode(errors="replace")).rstrip("\r")
     return _VARIABLE_IN_RUNC_ERROR_RE.sub(r'\1***"', text.rpartition("\r")[2][:MAX_LINE_CHARS])
 
 

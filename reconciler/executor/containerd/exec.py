@@ -49,6 +49,7 @@ from reconciler.executor.containerd.rootfs import (
     resolve_user,
 )
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
+from reconciler.util.secret_masking import SecretMask, mask_nothing
 
 PIPE_BUFFER_BYTES = 1024 * 1024
 HANGUP_GRACE_S = 5.0
@@ -549,10 +550,10 @@ class LastOutputLineReader:
         os.close(self._read_fd)
         os.close(self._write_fd)
 
-    def last_line(self) -> str:
+    def last_line(self, mask: SecretMask) -> str:
         """Return the last non-empty line of output."""
         self._drain()
-        lines = self._tail.decode(errors="replace").split("\n")
+        lines = mask(self._tail.decode(errors="replace")).split("\n")
         return next((printable(line.strip()) for line in reversed(lines) if line.strip()), "")[
             :MAX_LINE_CHARS
         ]
@@ -575,6 +576,7 @@ async def run_probe_command(
     args: tuple[str, ...],
     timeout_s: float,
     base_dir: Path | None = None,
+    mask: SecretMask = mask_nothing,
 ) -> tuple[int | None, str]:
     """Run a health check command in a container, and return its exit code and last line of output.
 
@@ -607,7 +609,7 @@ async def run_probe_command(
             await _force_delete_exec(client, container_id, exec_id)
             if base_dir:
                 shutil.rmtree(base_dir / exec_id, ignore_errors=True)
-        return code, errors.last_line() or output.last_line()
+        return code, errors.last_line(mask) or output.last_line(mask)
 
 
 async def _wait_or_kill(

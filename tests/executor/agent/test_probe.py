@@ -21,6 +21,7 @@ from reconciler.executor.agent.health_probes import (
 )
 from reconciler.executor.containerd.exec import list_tcp_listeners
 from reconciler.executor.rpc.messages import ProbeConfig
+from reconciler.util.secret_masking import build_mask
 from tests.support.ports import free_port
 
 
@@ -83,6 +84,23 @@ async def test_later_http_probes_judge_a_response_like_the_first(response: bytes
     probe = ProbeConfig(kind="http", path="/")
     async with serve_response(response) as target:
         assert await run_probe(probe, target) == await run_probe(probe, target, first=True)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"%s\r\n\r\n",
+        b"HTTP/1.1 302 Found\r\nlocation: /" + b"x" * 115 + b"?token=%s\r\n\r\n",
+        b"HTTP/1.1 400 Bad Request\r\n\r\nInvalid host header " + b"x" * 120 + b" %s",
+    ],
+)
+async def test_secret_in_a_response_is_masked_before_it_is_shortened(response: bytes) -> None:
+    secret = "hunter2-{and}-more-of-it"
+    async with serve_response(response % secret.encode()) as target:
+        masking = msgspec.structs.replace(target, mask=build_mask([secret]))
+        result = await run_probe(ProbeConfig(kind="http", path="/"), masking)
+    assert "***" in result.description
+    assert "hunt" not in result.description
 
 
 async def test_non_http_response_fails_with_reason() -> None:

@@ -253,7 +253,7 @@ async def test_image_is_built_on_base_image_stored_in_cluster(
     failed, output = await build_dockerfile(
         fresh_builder, tmp_path / "app", dockerfile, build, word="hello\n"
     )
-    assert "hello\ntell nobody" in output
+    assert "hello\n***" in output, "the secret is there, and masked"
     assert (failed.error, failed.outside) == ("RUN cat /none: exit status 1", False)
 
     dockerfile = dockerfile.replace("/none", "/proc/self/cgroup")

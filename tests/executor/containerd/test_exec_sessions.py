@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.executor.agent.backups.commands import BackupCommandError, BackupCommandRunner
 from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.containerd import pull
 from reconciler.executor.containerd.cgroups import freeze_cgroups
@@ -46,6 +47,7 @@ from reconciler.executor.rpc.messages import (
     ExecSessionRequest,
 )
 from reconciler.util.processes import iter_command_lines
+from reconciler.util.secret_masking import build_mask
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
 from tests.images.busybox import find_busybox
@@ -330,6 +332,24 @@ async def test_command_waits_for_a_container_that_a_backup_has_paused(
     process = await starting
     assert await process.wait() == 0
     await process.clean_up(has_exited=True)
+
+
+@pytest.mark.usefixtures("exec_sessions")
+async def test_backup_commands_errors_are_masked_also_where_they_are_cut(
+    client: ContainerdClient, tmp_path: Path
+) -> None:
+    secret = "".join(f"hunter{number}" for number in range(40))
+    runner = BackupCommandRunner(client, tmp_path / "exec", lambda _: build_mask([secret]))
+    script = f"for n in $(busybox seq 30); do echo $n: {secret}; done >&2; exit $0"
+
+    async def produce_nothing(_: object) -> None:
+        return
+
+    warning = await runner.run_with_input("one", ("sh", "-c", script, "0"), produce_nothing)
+    with pytest.raises(BackupCommandError, match=r"30: \*\*\*") as failure:
+        await runner.read_output("one", ("sh", "-c", script, "1"))
+    assert "more lines are omitted" in warning
+    assert "hunter" not in warning + str(failure.value)
 
 
 async def test_restarted_agent_kills_commands_of_the_previous_agent(

@@ -37,8 +37,11 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.secret_encryption import DecryptionError, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.language.spec import Workload, container_secret_names
+from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 MAX_EVENT_COMMAND_CHARS = 300
@@ -81,7 +84,7 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
             container=exec_request.alloc,
             node=container.node,
             by=by,
-            command=describe_exec_request(exec_request),
+            command=describe_exec_request(exec_request, _build_secret_mask(ctx, container)),
         )
     )
     return responses.json_response(ExecTarget(container.node, node.agent))
@@ -119,13 +122,30 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
     return exec_request
 
 
-def describe_exec_request(exec_request: ExecSessionRequest) -> str:
+def _build_secret_mask(ctx: RequestContext, container: Allocation | TaskRun) -> SecretMask:
+    """Return the mask for every version of a container's secrets."""
+    state = ctx.local_cluster_state
+    spec: Workload | None
+    if isinstance(container, TaskRun):
+        spec = state.task_specs.get(container.spec_hash)
+    else:
+        spec = state.spec_of_alloc(container)
+    values = []
+    for name in state.secrets.keys() & set(container_secret_names(spec) if spec else ()):
+        for version in state.secrets[name].versions:
+            with contextlib.suppress(DecryptionError):  # then no container has the value
+                key = ctx.server_dependencies.cluster_key
+                values.append(decrypt_secret_value(key, name, version))
+    return build_mask(values)
+
+
+def describe_exec_request(exec_request: ExecSessionRequest, mask: SecretMask = mask_nothing) -> str:
     """Describe an exec request for the event and the audit log. The session's input is never
     included.
     """
     match exec_request:
         case ExecRequest():
-            text = shlex.join(exec_request.command) or "a shell"
+            text = shlex.join(map(mask, exec_request.command)) or "a shell"
         case CopyInRequest():
             text = f"copies files to {exec_request.path}"
         case CopyOutRequest():

@@ -16,6 +16,7 @@ from reconciler.executor.containerd.exec import (
     start_exec,
 )
 from reconciler.language.dump_scripts import describe_command
+from reconciler.util.secret_masking import SecretMask, mask_nothing
 
 PIPE_CHUNK_BYTES = 1 << 20
 MAX_STDERR_BYTES = 500
@@ -36,10 +37,16 @@ class BackupCommandRunner:
     """Runs backup and restore commands in this node's containers. `directory` holds their pipes.
 
     Input and output are transferred completely, and the exit code is checked before a result
-    counts.
+    counts. `get_mask` returns the mask for a container's secrets, which applies to standard error.
     """
 
-    def __init__(self, client: ContainerdClient, directory: Path) -> None:
+    def __init__(
+        self,
+        client: ContainerdClient,
+        directory: Path,
+        get_mask: Callable[[str], SecretMask] = lambda _: mask_nothing,
+    ) -> None:
+        self._get_mask = get_mask
         self._client = client
         self._directory = directory
 
@@ -54,8 +61,7 @@ class BackupCommandRunner:
 
         Raises BackupCommandError at the end if the command failed or wrote nothing.
         """
-        process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
-        stderr = asyncio.ensure_future(_read_stderr(process))
+        process, stderr = await self._start(alloc, command)
         ended, output_bytes = False, 0
         try:
             await process.close_stdin()
@@ -86,8 +92,7 @@ class BackupCommandRunner:
 
         Raises BackupCommandError on failure.
         """
-        process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
-        stderr = asyncio.ensure_future(_read_stderr(process))
+        process, stderr = await self._start(alloc, command)
         stdout_task = asyncio.ensure_future(_discard_stdout(process))
         ended = False
 
@@ -118,8 +123,7 @@ class BackupCommandRunner:
         Yields a function that writes a request, and returns the output before an end mark. It
         raises BackupCommandError if the client exits.
         """
-        process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
-        stderr = asyncio.ensure_future(_read_stderr(process))
+        process, stderr = await self._start(alloc, command)
         chunks = process.read_output(process.output_fds[0], PIPE_CHUNK_BYTES)
         ended = False
 
@@ -148,19 +152,32 @@ class BackupCommandRunner:
 
         await self.run_with_input(alloc, command, produce_nothing)
 
+    async def _start(
+        self, alloc: str, command: tuple[str, ...]
+    ) -> tuple[ExecProcess, asyncio.Future[str]]:
+        """Start a command, and a task that returns its standard error."""
+        mask = self._get_mask(alloc)
+        process = await start_exec(self._client, alloc, ExecOptions(args=command), self._directory)
+        return process, asyncio.ensure_future(_read_stderr(process, mask))
+
 
 class _StdinClosedError(Exception):
     """The command no longer reads its standard input."""
 
 
-async def _read_stderr(process: ExecProcess) -> str:
+async def _read_stderr(process: ExecProcess, mask: SecretMask) -> str:
     """Return the command's standard error on one line; only its start and end if it is long."""
-    text, half = b"", MAX_WARNING_BYTES // 2
+    data = b""
+    total_bytes = 0
+    half = MAX_WARNING_BYTES // 2
     async for chunk in process.read_output(process.output_fds[1], PIPE_CHUNK_BYTES):
-        text += chunk
-        if len(text) > MAX_WARNING_BYTES:
-            text = text[:half] + b"\n[more lines are omitted]\n" + text[-half:]
-    lines = text.decode(errors="replace").strip().splitlines()
+        total_bytes += len(chunk)
+        data += chunk
+        if len(data) > MAX_WARNING_BYTES:
+            data = data[:half] + data[-half:]
+    parts = (data[:half], data[half:]) if total_bytes > len(data) else (data,)
+    texts = (mask(part.decode(errors="replace")) for part in parts)
+    lines = "\n[more lines are omitted]\n".join(texts).strip().splitlines()
     return " | ".join(printable(line) for line in lines if line.strip())
 
 
