@@ -294,7 +294,11 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         record = replace(record, recovery=recovery)
     allocations = _stop_allocs_using_volume(state, record.name)
     updated = replace(
-        backups, job=replace(job, swapped=True), lineage=command.line, made_ms=record.made_ms
+        backups,
+        job=replace(job, swapped=True),
+        lineage=command.line,
+        made_ms=record.made_ms,
+        kept_secrets=command.kept_secrets,
     )
     return _put_backups(
         replace(

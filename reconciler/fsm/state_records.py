@@ -1539,6 +1539,8 @@ class VolumeBackups(
     """Why a later test could not run."""
     migration_tested_ms: int = added_in_format(1, 0)
     """When a backup that follows a migration was last tested."""
+    kept_secrets: tuple[bytes, ...] = added_in_format(1, ())
+    """The nonces of the secret versions that were an account's password after the last restore."""
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:
