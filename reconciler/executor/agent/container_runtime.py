@@ -85,11 +85,13 @@ from reconciler.executor.rpc.messages import (
     ValuePart,
 )
 from reconciler.fsm.secret_encryption import decrypt_secret_value
+from reconciler.language.docker_health_check import DockerHealthCheck
 from reconciler.language.spec import ExtraHostsEntry
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.preview_isolation import isolate_preview_container
 from reconciler.net.probe_sockets import open_health_check_socket, open_probe_socket
+from reconciler.oci.image import ImageConfig
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.containment import contain
 from reconciler.util.processes import process_age_s
@@ -593,7 +595,15 @@ class NodeContainerRuntime:
                 )
             )
         else:
-            send_report(PullReport(image=image, digest=digest, state="done", cached=pulled.cached))
+            send_report(
+                PullReport(
+                    image=image,
+                    digest=digest,
+                    state="done",
+                    cached=pulled.cached,
+                    health_block=_format_health_block(pulled.config),
+                )
+            )
 
     async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes, None]:
         """Yield the requested tail of an allocation's log in blocks, then new lines
@@ -904,3 +914,15 @@ def _read_limit_hits(cgroup: str) -> ResourceLimitViolationCounts:
     oom_kills = count_oom_kills(cgroup)
     was_node_full = oom_kills > 0 and has_stayed_below_memory_limit(cgroup)
     return ResourceLimitViolationCounts(oom_kills, count_denied_forks(cgroup), was_node_full)
+
+
+def _format_health_block(config: ImageConfig) -> str:
+    check = config.health_check
+    return DockerHealthCheck(
+        test=check.test,
+        interval_s=check.interval / 1e9,
+        timeout_s=check.timeout / 1e9,
+        start_period_s=check.start_period / 1e9,
+        retries=check.retries,
+        shell=config.shell,
+    ).format_block()

@@ -301,6 +301,8 @@ class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     error: str = ""
     final: bool = False
     wait_s: float = added_in_format(2, 0.0)
+    health_block: str = added_in_format(1, "")
+    """The image's `HEALTHCHECK` as a `health` block, once the pull is done."""
     node_fault: bool = added_in_format(1, False)
     """The node's runtime or disk has failed, and not the image's source."""
 

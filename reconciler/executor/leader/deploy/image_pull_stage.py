@@ -28,6 +28,8 @@ class ImagePullStage(msgspec.Struct, frozen=True):
     """The deploy stage that pulls images onto their nodes."""
 
     ctx: DeployContext
+    _health_blocks: dict[str, str] = msgspec.field(default_factory=dict)
+    """The `HEALTHCHECK` of each pulled image as a `health` block or "", by digest."""
 
     async def run(self) -> None:
         """Pull all images of the deploy. Raises DeployFailedError inside an exception group."""
@@ -51,12 +53,28 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             for key in tuple(remaining):
                 group.create_task(pull(key))
         if not self.ctx.current_deploy_record.pulls_done:
+            last_records += self._warn_about_unused_health_checks()
             last_records.append(c.FinishPulls(self.ctx.deploy_id))
         await self.ctx.try_propose_commands(*last_records)
 
     async def pull_for_alloc(self, alloc: Allocation) -> None:
         """Pull the image of an allocation that was placed after this stage."""
         await self.ctx.try_propose_commands(*await self._pull(alloc))
+
+    def _warn_about_unused_health_checks(self) -> list[c.WarnDeploy]:
+        """Return a warning for each service that checks less than its image's `HEALTHCHECK`."""
+        state = self.ctx.ledger.state
+        warnings = set()
+        for alloc in state.allocs_of_deploy(self.ctx.deploy_id):
+            spec = state.spec_of_alloc(alloc)
+            block = self._health_blocks.get(alloc.digest)
+            if block and spec is not None and spec.health.kind in ("tcp", "running"):
+                checked = "its port" if spec.health.kind == "tcp" else "that it runs"
+                warnings.add(
+                    f"{spec.name} only checks {checked}, and not its image's HEALTHCHECK. To use "
+                    f"that, give the service this block: {block}"
+                )
+        return [c.WarnDeploy(self.ctx.deploy_id, text, keep=True) for text in sorted(warnings)]
 
     async def _pull(self, alloc: Allocation) -> list[c.RecordPull]:
         """Pull an allocation's image onto its node, retrying unless the registry rejects the
@@ -67,6 +85,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             if report is None:
                 break  # its allocations are rescheduled, and pull on their new nodes
             if report.state == "done":
+                self._health_blocks[alloc.digest] = report.health_block
                 return [c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, report.cached)]
             if report.final or report.wait_s or attempt == MAX_PULL_ATTEMPTS - 1:
                 raise DeployFailedError(
