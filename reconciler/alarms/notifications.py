@@ -9,6 +9,7 @@ import msgspec
 
 from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.fsm.state_records import SentNotification
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 
 WEBHOOK_LEVELS: dict[str, str] = {"now": "critical", "failed": "error", "soon": "warning"}
@@ -65,12 +66,19 @@ def sanitize_to_single_line(text: str, max_chars: int = MAX_FIELD_CHARS) -> str:
     return single_line if len(single_line) <= max_chars else f"{single_line[: max_chars - 1]}…"
 
 
+def _describe_past(record: SentNotification) -> str:
+    """Return a resolved alarm's text. Nobody must take that of an approval for a new request."""
+    if record.alarm.startswith(f"{AlarmKind.APPROVAL}:"):
+        return record.what.replace(" is waiting for ", " is no longer waiting for ", 1)
+    return record.what
+
+
 def format_notification_title(message: AlarmNotification) -> str:
     """Return a one-line title that names the notification's most severe alarm."""
     if message.began:
         summary = sanitize_to_single_line(message.began[0].root.what, 150)
     else:
-        summary = f"resolved: {sanitize_to_single_line(message.over[0].what, 150)}"
+        summary = f"resolved: {sanitize_to_single_line(_describe_past(message.over[0]), 150)}"
     count = len(message.began or message.over) + message.more - 1
     return f"{message.cluster}: {summary}" + (f" (and {count} more)" if count else "")
 
@@ -84,7 +92,7 @@ def format_notification_body(message: AlarmNotification, max_chars: int) -> str:
     if len(message.affected) > 1:
         names = format_name_list(list(message.affected), len(message.affected))
         sections.insert(1, f"may affect: {sanitize_to_single_line(names, max_chars // 3)}")
-    sections += [f"resolved: {item.what}" for item in message.over]
+    sections += [f"resolved: {_describe_past(item)}" for item in message.over]
     included: list[str] = []
     for index, section in enumerate(sections):
         omitted = len(sections) - index + message.more

@@ -87,3 +87,11 @@ def test_rollback_of_a_hotfix_advises_no_revert(world: World) -> None:
     output += "".join(world.cluster.forge.notifications)
     assert "only a hotfix was undone" in output
     assert "revert the commit" not in output
+
+
+def test_approved_commit_is_no_longer_said_to_wait(world: World) -> None:
+    world.cluster.wait(60)
+    world.run("mill git approve prod")
+    world.cluster.wait(330)
+    resolved = [text for text in world.cluster.forge.notifications if "resolved: " in text]
+    assert f"resolved: {world.waiting[:7]} is no longer waiting for approval" in resolved[-1]
