@@ -41,7 +41,7 @@ from reconciler.plan.releases.recorded_digests import describe_digest_change
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
-from reconciler.plan.releases.watch_scope import list_changes_in_watch
+from reconciler.plan.releases.watch_scope import list_changes_to_revert
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
 
@@ -401,7 +401,7 @@ def list_deploys_after(
 
 
 def list_warnings_of_revert(
-    state: State, failed: Deploy, changes: Sequence[ServiceChange]
+    state: State, failed: Deploy, changes: Sequence[ServiceChange], failed_service: str = ""
 ) -> tuple[str, ...]:
     """Return the warnings of the automatic rollback of `failed`."""
     services = {change.service for change in changes}
@@ -417,10 +417,10 @@ def list_warnings_of_revert(
         if version.spec is not None:
             text = describe_digest_change(state, version.spec, version.digest, has_moved=False)
             warnings += (text,) if text else ()
-    in_watch = list_changes_in_watch(state, failed)
+    reverted = list_changes_to_revert(state, failed, failed_service)
     warnings += tuple(
         f"{change.service} is not rolled back, because it runs a hotfix"
         for change in failed.changes
-        if change not in in_watch
+        if change not in reverted
     )
     return merge_warnings(warnings, {*state.services, *state.tasks})

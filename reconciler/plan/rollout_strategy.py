@@ -22,7 +22,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
-from reconciler.plan.releases.watch_scope import list_changes_in_watch, list_watched_services
+from reconciler.plan.releases.watch_scope import list_changes_to_revert, list_watched_services
 from reconciler.plan.same_version import is_same_version_and_scale
 
 if TYPE_CHECKING:
@@ -258,7 +258,7 @@ def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
 
 
 def plan_deploy_revert(
-    state: State, deploy: Deploy, healthy_ids: Collection[str]
+    state: State, deploy: Deploy, healthy_ids: Collection[str], failed_service: str = ""
 ) -> tuple[ServiceChange, ...]:
     """Return the service changes that revert a deploy to the previous revisions, but no hotfix.
 
@@ -268,7 +268,7 @@ def plan_deploy_revert(
     previous = {service.name: service for service in deploy.before}
     return tuple(
         _plan_service_revert(state, deploy, change, previous.get(change.service), healthy_ids)
-        for change in list_changes_in_watch(state, deploy)
+        for change in list_changes_to_revert(state, deploy, failed_service)
         if change.action != "unchanged"
         and (change.watch_ms or not _still_runs_as_before(state, previous.get(change.service)))
     )

@@ -40,8 +40,11 @@ from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_r
 from reconciler.plan.releases.rolled_back import find_rolled_back_build
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
+    PARTIAL_WATCH_FORMAT,
     is_hotfix_change,
     list_changes_in_watch,
+    list_watched_services,
+    overrides_change,
     takes_out_of_watch,
 )
 from reconciler.plan.resource_reservations import (
@@ -57,11 +60,6 @@ from reconciler.plan.rollout_strategy import (
     old_allocs_kept_for_revert,
     plan_deploy_revert,
 )
-
-PARTIAL_WATCH_FORMAT = 14
-"""The first format whose leader leaves a hotfix out of a revert. Nothing new is stored for that,
-but an older node could become the leader during the watch.
-"""
 
 
 def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeployWatch:
@@ -123,7 +121,11 @@ def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
     full_nodes = _list_overcommitted_nodes(state, deploy) if watched else set()
     commands: list[AnyCommand] = []
     for other in watched:
-        leaving = _list_services_leaving_watch(state, deploy, other)
+        leaving = [
+            change.service
+            for change, earlier in _list_spared_hotfixes(state, deploy, other)
+            if takes_out_of_watch(change, earlier)
+        ]
         kept = old_allocs_kept_for_revert(state, other)
         standbys = [a for a in kept if a.node in full_nodes and a.service not in leaving]
         if resource := find_conflict_with_watch(state, deploy, other):
@@ -150,9 +152,9 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
     "".
     """
     specs: dict[str, Workload] = {**state.specs, **state.task_specs}
-    leaving = _list_services_leaving_watch(state, deploy, watched)
-    staying = [change for change in deploy.changes if change.service not in leaving]
-    harmless = [c for c in staying if _spares_watch(state, deploy, c, watched)]
+    spared = {change.service for change, _ in _list_spared_hotfixes(state, deploy, watched)}
+    others = [change for change in deploy.changes if change.service not in spared]
+    harmless = [c for c in others if _spares_watch(state, deploy, c, watched)]
     claims = compute_deploy_resource_claims(
         [change for change in deploy.changes if change not in harmless],
         [change for change in deploy.tasks if _disturbs_task(state, deploy, change, watched)],
@@ -169,33 +171,33 @@ def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> s
     exclusive = claims.exclusive | new_addresses
     rotated = {secret.name for secret in watched.secrets if secret.action == "update"}
     for change in deploy.changes:
-        if change.service in leaving:  # it must run beside the previous version of everything else
+        if change.service in spared:  # it must run beside the previous version of everything else
             exclusive |= list_address_claims(specs.get(change.spec_hash))
             exclusive |= {f"secret {pin.name}" for pin in change.secrets if pin.name in rotated}
-    remaining = tuple(change for change in watched.changes if change.service not in leaving)
+    remaining = tuple(change for change in watched.changes if change.service not in spared)
     needed = resource_claims_for_reverting_deploy(replace(watched, changes=remaining), state)
     return replace(claims, exclusive=exclusive).first_conflict(needed)
 
 
-def _list_services_leaving_watch(state: State, deploy: Deploy, watched: Deploy) -> list[str]:
-    """Return the services that a running hotfix takes out of a watch, or that have left it already.
+def _list_spared_hotfixes(
+    state: State, deploy: Deploy, watched: Deploy
+) -> list[tuple[ServiceChange, ServiceChange]]:
+    """Return a running hotfix's changes that a revert would leave out, each with the watched one.
 
     The list is empty unless another service with `watch` remains.
     """
     if deploy.origin.kind != "manual" or not state.all_nodes_support_format(PARTIAL_WATCH_FORMAT):
         return []
-    in_watch = list_changes_in_watch(state, watched)
-    leaving = [
-        change.service
+    pairs = [
+        (change, earlier)
         for change in deploy.changes
         if is_hotfix_change(deploy, change)
         and (earlier := watched.find_service_change(change.service))
-        and (earlier not in in_watch or takes_out_of_watch(state, change, earlier))
+        and overrides_change(state, change, earlier)
     ]
-    remaining = (
-        state.live_spec(c.service) for c in in_watch if c.watch_ms and c.service not in leaving
-    )
-    return leaving if any(spec and spec.watch_ms for spec in remaining) else []
+    remaining = {*list_watched_services(state, watched)} - {change.service for change, _ in pairs}
+    specs = map(state.live_spec, remaining)
+    return pairs if any(spec and spec.watch_ms for spec in specs) else []
 
 
 def _disturbs_task(state: State, deploy: Deploy, change: TaskChange, watched: Deploy) -> bool:
@@ -247,8 +249,10 @@ def make_revert_commands(
     A later deploy that names the same workloads loses its watch first, because reverting that
     deploy would restore the failed version.
     """
-    changes = plan_deploy_revert(state, failed, healthy_ids)
-    has_warnings = state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+    changes = plan_deploy_revert(state, failed, healthy_ids, failure.service)
+    warnings: tuple[str, ...] = ()
+    if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
+        warnings = list_warnings_of_revert(state, failed, changes, failure.service)
     return [
         *(
             make_early_watch_end(state, other, f"{failed.id} is being rolled back")
@@ -261,7 +265,7 @@ def make_revert_commands(
             with_retained_revisions(changes, state, is_revert=True),
             failure,
             find_origin_of_automatic_rollback(state, failed),
-            list_warnings_of_revert(state, failed, changes) if has_warnings else (),
+            warnings,
         ),
     ]
 

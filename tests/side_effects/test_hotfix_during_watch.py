@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
-from reconciler.plan import watches
+from reconciler.fsm.commands import RegisterNode
 from tests.releases.forge import SOPS_FILES
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY
 from tests.side_effects.outside import Registry, running_cluster
@@ -116,6 +116,17 @@ def test_hotfix_that_keeps_unwatched_containers_survives_the_rollback(world: Wor
     assert len(world.cluster.list_versions("worker")) == 2
 
 
+@pytest.mark.parametrize(("failing", "tags"), [("web", "v1 v2 v1"), ("api", "v1 v1 v1")])
+def test_hotfix_that_keeps_watched_containers_is_undone_only_by_their_failure(
+    world: World, failing: str, tags: str
+) -> None:
+    release(world)
+    assert "the watch" not in hotfix(world, "api.example → fixed.example")
+    crash(world, failing, "v2")
+    assert list_tags(world) == tags
+    assert ("fixed.example" in world.run("mill routes")) == (failing == "web")
+
+
 def test_committed_hotfix_survives_the_rollback(world: World) -> None:
     release(world)
     hotfix(world, "api:v2 → api:h1")
@@ -183,9 +194,17 @@ def test_watch_ends_if_its_rollback_would_harm_the_hotfix(
     assert f"because it changes {reason}" in output
 
 
-def test_watch_ends_while_an_older_node_could_become_the_leader(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watches, "PARTIAL_WATCH_FORMAT", 1_000)
+def test_watch_ends_while_an_older_node_could_become_the_leader(world: World) -> None:
     release(world)
+    ledger = world.cluster.processes[world.cluster.log.leader].node.ledger
+    older = RegisterNode(
+        name="older",
+        number=9,
+        api="127.0.0.1:9",
+        agent="127.0.0.1:9",
+        cpu_milli=1,
+        memory_bytes=1,
+        format=13,
+    )
+    world.cluster.loop.run(ledger.propose_command(older))
     assert "ends the watch" in hotfix(world, "api:v2 → api:h1")
