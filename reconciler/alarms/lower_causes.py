@@ -50,7 +50,9 @@ def link_to_lower_causes(
         names = [name for name in (alarm.cause, *finder.iter_causes(alarm)) if name in by_id]
         known = [name for name in names if name == alarm.cause or alarm.subject in affected[name]]
         cause = _choose_cause(alarm, names, known, by_id, memory)
-        follows = set(known if alarm.kind in _WORKLOAD_KINDS else filter(None, [cause]))
+        if alarm.kind not in _WORKLOAD_KINDS:  # That a delivery needed a name server is a guess.
+            known = [cause] if cause and alarm.kind != AlarmKind.MESSAGE else []
+        follows = set(known)
         if alarm.scope and alarm.kind != AlarmKind.NODE:
             # A failing disk raises several alarms on its node, each after its own delay.
             siblings = finder.iter_faults([alarm.subject])

@@ -113,7 +113,7 @@ class Team:
             news = [n for n in names if n in failures and not self.is_known(n, failures[n])]
             # No fault under a service explains that it hits a limit of its own.
             is_own_limit = (
-                entry["kind"] in ("oom", "processes") and entry["id"] not in self.sent_ids
+                entry["kind"] in ("oom", "processes", "room") and entry["id"] not in self.sent_ids
             )
             assert news or is_own_limit or self.may_repeat & names, f"not news: {entry['what']}"
             self.sent_ids.add(entry["id"])
