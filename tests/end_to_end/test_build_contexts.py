@@ -137,7 +137,10 @@ def run(*argv: str | Path) -> bytes:
 async def test_image_has_the_files_that_buildctl_copies_from_a_checkout(
     registry: str, tmp_path: Path, seed: int, dockerfile: str
 ) -> None:
-    """Each commit changes a part of the last, so the builds also reuse kept files."""
+    """Each commit changes a part of the last, so the builds also reuse kept files.
+
+    MILL_ORACLE_COMMITS sets the number of commits.
+    """
     buildctl = await asyncio.to_thread(ensure_compiled, "buildctl")
     chance = random.Random(seed)
     repository = GitWorkTree(tmp_path / "files")

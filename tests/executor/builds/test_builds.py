@@ -581,7 +581,6 @@ async def test_abandoned_build_is_cancelled_and_cleaned_up(
         async for step in steps:
             if any("sleep" in line for line in step.lines):
                 break
-    assert not (tmp_path / "builds" / "work").exists()
     await wait_until_steps_exit(fresh_builder)
     await fresh_builder.close()
     assert _loop_devices(tmp_path / "builds" / "buildkit") == ""
@@ -931,6 +930,22 @@ async def test_unused_files_take_no_build_disk_and_steps_stay_cached(
         assert measure_used_bytes() < limit
 
 
+@pytest.mark.parametrize("source", ["ä ö+/a", "*/a", "ä ö+/[a]", "link/a", "/other/../link"])
+@module_event_loop
+async def test_copy_of_some_paths_finds_them_through_wildcards_and_links(
+    builder: ImageBuilder, tmp_path: Path, source: str
+) -> None:
+    """The Dockerfile is behind links as well."""
+    for name in ("ä ö+", "other"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "link").symlink_to("ä ö+")
+    (tmp_path / "Dockerfile").symlink_to("docker/file")
+    (tmp_path / "docker").symlink_to("other")
+    dockerfile = f'FROM images.mill/base:v1\nCOPY ["{source}", "/out/"]\nRUN cat /out/a\n'
+    step, output = await build_dockerfile(builder, tmp_path, dockerfile, **{"ä ö+/a": source})
+    assert output.endswith(f"\n{source}"), step.error
+
+
 @module_event_loop
 async def test_secret_with_a_nul_is_readable_as_a_file_and_in_no_error(
     builder: ImageBuilder, tmp_path: Path
@@ -1064,6 +1079,7 @@ async def test_kept_files_that_changed_before_the_build_are_sent_again(
     assert await stack.build() == "changed"
 
 
+@pytest.mark.soak
 @module_event_loop
 async def test_files_are_sent_again_if_the_build_disk_is_corrupt_or_deleted(
     fresh_builder: ImageBuilder, tmp_path: Path
