@@ -51,6 +51,17 @@ class VolumeBackupPolicy(NamedTuple):
         return infer_restore_method(self.backup.command) or RestoreMethod()
 
 
+def find_backup(state: State, volume: str, snapshot: str = "") -> BackupSnapshot | None:
+    """Return the listed backup whose id starts with `snapshot`, or for "" the one that a restore
+    uses by default.
+    """
+    backups = state.backups.get(volume, VolumeBackups())
+    if not snapshot and backups.newest_snapshot:
+        return backups.newest_snapshot
+    matches = (item for item in backups.snapshots if item.id.startswith(snapshot))
+    return max(matches, key=lambda item: item.at_ms, default=None)
+
+
 def find_backup_policy(state: State, name: str) -> VolumeBackupPolicy | None:
     """Return a volume's backup policy from the first service that configures one, or else from the
     first service that uses the volume. Return None if no service uses it.

@@ -26,7 +26,7 @@ from reconciler.plan.restore_warnings import (
     list_differences_from_backup,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.restored_passwords import find_outdated_passwords
+from reconciler.plan.restored_passwords import find_outdated_passwords, list_kept_secrets
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import start_blocked_reason
 
@@ -151,9 +151,10 @@ def list_data_mismatches(state: State) -> Iterator[str]:
                     f"it migrates this data: mill run {task}"
                 )
         if outcome.snapshot:
+            kept = list_kept_secrets(state, name)
             for warning in (
                 *list_differences_from_backup(state, name),
-                *warn_about_secrets_newer_than_backup(state, name, outcome.snapshot),
+                *warn_about_secrets_newer_than_backup(state, name, outcome.snapshot, kept),
             ):
                 yield f"volume {name}: {warning}"
 
@@ -210,7 +211,7 @@ def _assess_passwords(state: State, outcomes: Iterable[VolumeOutcome]) -> Iterat
     for outcome in outcomes:
         volume = outcome.volume
         if outcome.status == "restored" and outcome.data_ms:
-            for name in find_outdated_passwords(state, volume, outcome.snapshot, outcome.data_ms):
+            for name in find_outdated_passwords(state, volume, outcome.data_ms):
                 detail = (
                     f"the data of volume {volume} is older than this password, and so has the old "
                     f"password; on the real cluster, run: mill volume backup {volume}"

@@ -1,16 +1,14 @@
-"""Build warnings about objects that a database dump omits, and passwords that it restores."""
+"""Build warnings about objects that a database dump omits, and about dumps that may not load."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from reconciler.fsm.state import State
-from reconciler.fsm.state_records import VolumeBackups, persistent_volumes
+from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.backups import find_dump_engine, list_dump_omissions
 from reconciler.language.dump_obstacles import find_dump_obstacle
 from reconciler.language.host_paths import is_within_directory
 from reconciler.language.spec import LiteralTextPart, ServiceSpec, Template, Volume
-from reconciler.plan.backups import find_backup_policy
 
 
 def warn_about_incomplete_dumps(specs: Iterable[ServiceSpec]) -> Iterator[str]:
@@ -60,24 +58,3 @@ def warn_about_incomplete_dump(volume: Volume) -> Iterator[str]:
             f"the backup command of volume {volume.name} leaves out: {', '.join(omissions)}; "
             f'replace it with dump = "{find_dump_engine(command)}"'
         )
-
-
-def restore_keeps_own_passwords(
-    state: State, volume: str, snapshot: str = "", from_volume: str = ""
-) -> bool:
-    """Return True if a restore keeps the passwords that changed in the volume's manifest since the
-    backup. `snapshot` is a prefix of a backup's id, or "" for the newest.
-
-    A pg_dump holds no accounts. Other commands' backups keep their passwords if mill cannot log in.
-    """
-    policy = find_backup_policy(state, volume)
-    backups = state.backups.get(from_volume or volume, VolumeBackups())
-    chosen = (
-        next((item for item in backups.snapshots if item.id.startswith(snapshot)), None)
-        if snapshot
-        else backups.newest_snapshot
-    )
-    is_dump = chosen.dump if chosen else not snapshot
-    if policy is None or not is_dump:
-        return False
-    return bool(policy.backup.dump) or "roles" in list_dump_omissions(policy.backup.command)

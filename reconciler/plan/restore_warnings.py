@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_tasks import runs_of_workload
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import ServiceAddressRef, TaskSpec
-from reconciler.plan.dump_warnings import restore_keeps_own_passwords
-from reconciler.plan.restored_passwords import find_outdated_passwords
+from reconciler.plan.backups import find_backup
+from reconciler.plan.restored_passwords import list_secrets_of_data, list_unapplied_secrets
 from reconciler.util.clock import format_rfc3339
 
 
@@ -20,30 +22,38 @@ def list_differences_from_backup(state: State, volume: str) -> tuple[str, ...]:
 
 
 def warn_about_secrets_newer_than_backup(
-    state: State, volume: str, snapshot: str = ""
+    state: State,
+    volume: str,
+    snapshot: str = "",
+    kept: Set[str] = frozenset(),
+    from_volume: str = "",
 ) -> tuple[str, ...]:
-    """Return a warning for each secret of the volume's services, and each password of their
-    clients, that is newer than the backup.
+    """Return a warning for each secret that is newer than the backup, and that the data may hold.
 
     `snapshot` is a prefix of a backup's id, the directory of an older copy, or "" for the newest
-    backup. A backup that the cluster has not listed has no known time, and gives no warning.
+    backup, of `from_volume` if that is given. A backup that the cluster has not listed has no known
+    time, and gives no warning. The secrets in `kept` need none.
     """
-    taken_ms = _backup_time_ms(state, volume, snapshot)
+    taken_ms = _backup_time_ms(state, from_volume or volume, snapshot)
     if not taken_ms:
         return ()
-    revisions = filter(None, map(state.live_revision, services_using_volumes(state, [volume])))
-    names = {pin.name for revision in revisions for pin in revision.secrets}
-    if restore_keeps_own_passwords(state, volume, snapshot):
-        names.clear()
-    names.update(find_outdated_passwords(state, volume, snapshot, taken_ms))
-    return tuple(
-        f"secret {name} was set at {format_rfc3339(set_ms)[:19]}Z, after this backup "
-        f"({format_rfc3339(taken_ms)[:19]}Z). If the data stores that value, as a database stores "
-        "its "
-        "passwords, the restore brings the old value back: change it there again afterwards"
-        for name in sorted(names & state.secrets.keys())
-        if (set_ms := state.secrets[name].versions[-1].at_ms) > taken_ms
-    )
+    backup = find_backup(state, from_volume or volume, snapshot)
+    unapplied = list_unapplied_secrets(state, volume) if backup and backup.dump else set()
+    warnings = []
+    for name in sorted(list_secrets_of_data(state, volume) - kept):
+        set_ms = state.secrets[name].versions[-1].at_ms
+        if set_ms > taken_ms:
+            when = f"after this backup ({format_rfc3339(taken_ms)[:19]}Z)"
+        elif name in unapplied:
+            when = "after the database started, and this dump has no accounts"
+        else:
+            continue
+        warnings.append(
+            f"secret {name} was set at {format_rfc3339(set_ms)[:19]}Z, {when}. If the data stores "
+            "that value, as a database stores its passwords, the restore brings the old value "
+            "back: change it there again afterwards"
+        )
+    return tuple(warnings)
 
 
 def warn_about_migrations_newer_than_data(
@@ -108,15 +118,7 @@ def _named_services(spec: TaskSpec) -> set[str]:
 
 def _backup_time_ms(state: State, volume: str, snapshot: str) -> int:
     copy = find_volume_copy(state, volume, snapshot)
-    return (
-        copy.since_ms
-        if copy
-        else max(
-            (
-                backup.at_ms
-                for backup in state.backups.get(volume, VolumeBackups()).snapshots
-                if backup.id.startswith(snapshot)
-            ),
-            default=0,
-        )
-    )
+    if copy:
+        return copy.since_ms
+    backup = find_backup(state, volume, snapshot)
+    return backup.at_ms if backup else 0

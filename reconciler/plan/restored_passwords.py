@@ -1,7 +1,7 @@
-"""Find the passwords that a restored volume holds in an older version than its users have. Pure.
+"""Find the secrets that a restored volume may hold in an older version than its users have. Pure.
 
-mill cannot see inside the data, so it goes by the names of secrets and variables. Any other secret
-that is newer than a backup only causes a warning; see `restore_warnings.py`.
+mill cannot see inside the data. A restore therefore names every secret that may be in it. Only a
+drill, which must fail or pass, goes by the names of secrets and variables.
 """
 
 from __future__ import annotations
@@ -10,16 +10,18 @@ import re
 
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PinnedSecretVersion, VolumeBackups
 from reconciler.language.backups import find_dump_engine, list_dump_omissions
 from reconciler.language.spec import (
     LiteralTextPart,
     SecretRef,
     ServiceSpec,
+    TaskSpec,
+    Workload,
     container_secret_names,
     referenced_service_names,
 )
 from reconciler.plan.backups import find_backup_policy
-from reconciler.plan.dump_warnings import restore_keeps_own_passwords
 
 _PASSWORD_RE = re.compile(r"(?i)pass(word|wd|phrase)?(?![a-z])|pwd")
 _URL_RE = re.compile(r"(?i)(url|uri|dsn)(?![a-z])")
@@ -29,12 +31,58 @@ _NOT_IN_DATA_RE = re.compile(r"(?i)smtp|mail|redis|valkey")
 """Matches passwords for other systems, and those that are only a setting."""
 
 
-def find_outdated_passwords(state: State, volume: str, snapshot: str, taken_ms: int) -> list[str]:
-    """Return the secrets that were set after a volume's backup, and that its data must match."""
-    servers = list(filter(None, map(state.live_spec, services_using_volumes(state, [volume]))))
+def list_kept_secrets(state: State, volume: str) -> set[str]:
+    """Return the secrets whose current value a volume's last restore left as a password."""
+    nonces = state.backups.get(volume, VolumeBackups()).kept_secrets
+    return {name for name, secret in state.secrets.items() if secret.versions[-1].nonce in nonces}
+
+
+def list_secrets_of_data(state: State, volume: str) -> set[str]:
+    """Return the secrets of a volume's services, and of the services and tasks that may use them.
+
+    A client may have the address in a secret. So all workloads of the same project and environment
+    count, if they have the same source or the volume holds a database's accounts.
+    """
+    servers = _list_servers(state, volume)
+    names = {spec.name for spec in servers}
+    namespaces = {spec.dns_namespace for spec in servers}
+    owners = {state.services[name].owner for name in names}
+    is_database = _holds_database_accounts(state, volume, servers)
+    workloads: list[tuple[str, ServiceSpec | TaskSpec | None]] = [
+        *((service.owner, state.live_spec(name)) for name, service in state.services.items()),
+        *((task.owner, state.task_specs.get(task.spec_hash)) for task in state.tasks.values()),
+    ]
+    secrets = {pin.name for pin in _list_pins(state, volume)}
+    for owner, spec in workloads:
+        if spec is None:
+            continue
+        is_neighbour = spec.dns_namespace in namespaces and (is_database or owner in owners)
+        if is_neighbour or _is_client(spec, names):
+            secrets.update(container_secret_names(spec))
+    return secrets & state.secrets.keys()
+
+
+def list_unapplied_secrets(state: State, volume: str) -> set[str]:
+    """Return the secrets that a volume's services run with in an earlier version, if its dumps have
+    no accounts. A restore creates the accounts from that version.
+    """
+    if not _has_dumps_without_accounts(state, volume):
+        return set()
+    return {
+        pin.name
+        for pin in _list_pins(state, volume)
+        if pin.name in state.secrets and state.secrets[pin.name].versions[-1].version != pin.version
+    }
+
+
+def find_outdated_passwords(state: State, volume: str, taken_ms: int) -> list[str]:
+    """Return the secrets that were set after a restored volume's backup, and that its data must
+    match but does not.
+    """
+    servers = _list_servers(state, volume)
     newer = {name for name, secret in state.secrets.items() if secret.versions[-1].at_ms > taken_ms}
     own = newer & {name for spec in servers for name in _list_own_passwords(state, spec)}
-    outdated = set() if restore_keeps_own_passwords(state, volume, snapshot) else set(own)
+    outdated = own - list_kept_secrets(state, volume)
     if _holds_database_accounts(state, volume, servers):
         newer -= {name for spec in servers for name in container_secret_names(spec)}
         outdated |= {
@@ -48,6 +96,15 @@ def find_outdated_passwords(state: State, volume: str, snapshot: str, taken_ms: 
             and (_is_password(words) or (_URL_RE.search(words) and not own))
         }
     return sorted(outdated)
+
+
+def _list_servers(state: State, volume: str) -> list[ServiceSpec]:
+    return list(filter(None, map(state.live_spec, services_using_volumes(state, [volume]))))
+
+
+def _list_pins(state: State, volume: str) -> list[PinnedSecretVersion]:
+    revisions = filter(None, map(state.live_revision, services_using_volumes(state, [volume])))
+    return [pin for revision in revisions for pin in revision.secrets]
 
 
 def _is_password(words: str) -> bool:
@@ -64,7 +121,7 @@ def _describe_secrets(spec: ServiceSpec) -> dict[str, str]:
     return words
 
 
-def _mentions(spec: ServiceSpec, service: str) -> bool:
+def _mentions(spec: Workload, service: str) -> bool:
     """Return True if a variable has the service as a host."""
     host_re = re.compile(rf"(^|[@/=]){re.escape(service)}(\.mill)?($|[:/ ;])")
     return any(
@@ -89,11 +146,16 @@ def _list_own_passwords(state: State, spec: ServiceSpec) -> set[str]:
     }
 
 
+def _has_dumps_without_accounts(state: State, volume: str) -> bool:
+    policy = find_backup_policy(state, volume)
+    omissions = list_dump_omissions(policy.backup.command) if policy else ()
+    return any(item.startswith(("roles", "users")) for item in omissions)
+
+
 def _holds_database_accounts(state: State, volume: str, servers: list[ServiceSpec]) -> bool:
     policy = find_backup_policy(state, volume)
     if policy is not None and find_dump_engine(policy.backup.command):
-        omissions = list_dump_omissions(policy.backup.command)
-        return not any(item.startswith(("roles", "users")) for item in omissions)
+        return not _has_dumps_without_accounts(state, volume)
     return (policy is not None and bool(policy.backup.dump)) or any(
         _DATABASE_SERVER_KEY_RE.match(variable.key) and not spec.routes
         for spec in servers
@@ -103,9 +165,9 @@ def _holds_database_accounts(state: State, volume: str, servers: list[ServiceSpe
 
 def _list_clients(state: State, servers: set[str]) -> list[ServiceSpec]:
     specs = filter(None, map(state.live_spec, sorted(state.services.keys() - servers)))
-    return [
-        spec
-        for spec in specs
-        if servers & {*spec.depends_on, *referenced_service_names(spec)}
-        or any(_mentions(spec, server) for server in servers)
-    ]
+    return [spec for spec in specs if _is_client(spec, servers)]
+
+
+def _is_client(spec: ServiceSpec | TaskSpec, servers: set[str]) -> bool:
+    named = {*spec.depends_on, *referenced_service_names(spec)}
+    return any(server in named or _mentions(spec, server) for server in servers)

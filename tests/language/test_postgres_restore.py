@@ -73,6 +73,7 @@ class PostgresServer:
             )
             load.login_output = b"trusted\n"
             await load_postgres_dump(load)
+        self.kept_secrets = load.kept_secrets
         return [message for message in messages if message.startswith("warning")]
 
     def start(self, template: PostgresServer) -> None:
@@ -172,11 +173,16 @@ async def test_dump_with_roles_replaces_those_of_the_image_except_for_a_changed_
     )
     app_password = "select rolpassword from pg_authid where rolname = 'app'"
     rotated, data = new.run_sql(app_password), old.run(*dump).encode()
-    origin = DumpOrigin({"A": b"manifest", "B": b"new"}, frozenset({b"new"}))
+    origin = DumpOrigin(
+        {"A": b"manifest", "B": b"new"},
+        frozenset({b"new"}),
+        secrets={b"a": b"manifest", b"b": b"new"},
+    )
     assert await new.load(data, origin) == [
         "warning: account app gets the manifest's password, which changed since the backup"
     ]
     assert new.run_sql(app_password) == rotated
+    assert new.kept_secrets == (b"b",)
     everything = """select to_jsonb(r) - 'oid' - case rolname when 'app' then 'rolpassword' else ''
           end, shobj_description(oid, 'pg_authid') from pg_authid r order by rolname;
         select roleid::regrole::text, member::regrole::text from pg_auth_members order by 1, 2;
@@ -202,8 +208,9 @@ async def test_dump_of_another_environment_brings_roles_but_not_the_passwords_of
     expected = [*new.run_sql(passwords).split(), old.run_sql(passwords).split()[1]]
     data = old.run(*build_dump_command("postgres", 5432)).encode()
     origin = DumpOrigin(is_other_environment=True)
-    (warning,) = await new.load(data, origin)
-    assert "account me keeps" in warning
+    kept, arrived = await new.load(data, origin)
+    assert "account me keeps" in kept
+    assert "account reports arrived with the other environment's password" in arrived
     assert new.run_sql(passwords).split() == expected
     assert new.run_sql("set role reports; select name from genres", database="shop") == "crime\n"
     assert new.run_sql("show work_mem") == "7MB\n"

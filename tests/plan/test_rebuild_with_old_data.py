@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator
 
 import pytest
@@ -20,6 +21,7 @@ from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, Task
 from reconciler.language.spec import (
+    EnvironmentAlias,
     EnvVar,
     SecretRef,
     ServiceSpec,
@@ -29,7 +31,10 @@ from reconciler.language.spec import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
-from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data
+from reconciler.plan.restore_warnings import (
+    warn_about_migrations_newer_than_data,
+    warn_about_secrets_newer_than_backup,
+)
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import PlanningCluster, make_service
 from tests.plan.test_cluster_rebuild import start, statuses
@@ -65,7 +70,9 @@ def back_up(cluster: PlanningCluster, *, is_dump: bool = True) -> None:
     cluster.submit(c.EndBackupJob(volume="db", job="b", snapshots=(snapshot,)))
 
 
-def rebuild(old: PlanningCluster, *, drill: bool = False) -> PlanningCluster:
+def rebuild(
+    old: PlanningCluster, *, drill: bool = False, kept: tuple[bytes, ...] = ()
+) -> PlanningCluster:
     """Return a new cluster that has restored the volume `db`, and started its service."""
     cluster = PlanningCluster(State(cluster="new", time_ms=old.state.time_ms, drill=drill))
     cluster.add_node("node-1", 1)
@@ -73,7 +80,8 @@ def rebuild(old: PlanningCluster, *, drill: bool = False) -> PlanningCluster:
     restore = ClusterRestore(is_rebuild=True, taken_ms=old.state.time_ms)
     cluster.submit(c.RestoreState(backup_digest(data), 0, 1, data, restore))
     begin_restore(cluster, "db")
-    cluster.submit(c.ActivateRestoredVolume("db", "r", backup=old.state.backups["db"].snapshots[0]))
+    backup = old.state.backups["db"].snapshots[0]
+    cluster.submit(c.ActivateRestoredVolume("db", "r", backup=backup, kept_secrets=kept))
     cluster.submit(c.EndBackupJob(volume="db", job="r"))
     start(cluster, "db")
     return cluster
@@ -186,20 +194,24 @@ def with_secret(spec: ServiceSpec, key: str, secret: str) -> ServiceSpec:
 FILES, OWN_DUMP = VolumeBackupSpec(), VolumeBackupSpec(dump="postgres")
 
 
+OLD_NONCE, NEW_NONCE = b"n" * 12, b"m" * 12
+
+
 @pytest.mark.parametrize(
-    ("backup", "rotated", "passes"),
+    ("backup", "rotated", "kept", "passes"),
     [
-        (FILES, "admin", False),
-        (VolumeBackupSpec(command=("pg_dumpall",)), "admin", False),
-        (VolumeBackupSpec(command=("pg_dump", "app")), "admin", True),
-        (OWN_DUMP, "admin", True),
-        (OWN_DUMP, "role", False),
-        (OWN_DUMP, "mail", True),
-        (FILES, "license", True),
+        (FILES, "admin", (), False),
+        (VolumeBackupSpec(command=("pg_dumpall",)), "admin", (), False),
+        (VolumeBackupSpec(command=("pg_dump", "app")), "admin", (NEW_NONCE,), True),
+        (OWN_DUMP, "admin", (NEW_NONCE,), True),
+        (OWN_DUMP, "admin", (OLD_NONCE,), False),
+        (OWN_DUMP, "role", (), False),
+        (OWN_DUMP, "mail", (), True),
+        (FILES, "license", (), True),
     ],
 )
-def test_drill_fails_only_if_the_data_holds_a_password_that_has_changed(
-    backup: VolumeBackupSpec, rotated: str, passes: bool
+def test_rebuild_names_a_newer_secret_unless_kept_and_a_drill_fails_for_a_password(
+    backup: VolumeBackupSpec, rotated: str, kept: tuple[bytes, ...], passes: bool
 ) -> None:
     db = database("db", volumes=(volume("db", backup=backup),))
     db = with_secret(with_secret(db, "POSTGRES_PASSWORD", "admin"), "LICENSE_KEY", "license")
@@ -210,9 +222,42 @@ def test_drill_fails_only_if_the_data_holds_a_password_that_has_changed(
         old.set_secret(name)
     old.deploy(db, web)
     back_up(old, is_dump=backup is not FILES)
-    old.submit(c.SetSecret(rotated, b"n" * 12, b"new"))
-    cluster = rebuild(old, drill=True)
+    old.submit(c.SetSecret(rotated, NEW_NONCE, b"new"))
+    cluster = rebuild(old, drill=True, kept=kept)
     start(cluster, "web")
     assert is_complete(assess_rebuild(cluster.state, cluster.state.time_ms)) == passes
-    if not passes:
-        assert f"secret {rotated} was set" in "".join(list_data_mismatches(cluster.state))
+    steps = "".join(list_data_mismatches(cluster.state))
+    assert re.findall(r"secret (\w+) was set", steps) == ([] if NEW_NONCE in kept else [rotated])
+
+
+def test_restore_names_secrets_of_undeclared_clients_but_not_of_other_environments() -> None:
+    cluster = running()
+    cluster.set_secret("conn")
+    cluster.set_secret("conn-staging")
+    cluster.deploy(
+        database("db", volumes=(volume("db", backup=OWN_DUMP),)),
+        with_secret(make_service("web"), "CONN", "conn"),
+        with_secret(
+            make_service("web-staging", environment=EnvironmentAlias("staging", "web")),
+            "CONN",
+            "conn-staging",
+        ),
+    )
+    back_up(cluster)
+    cluster.set_secret("conn")
+    cluster.set_secret("conn-staging")
+    (warning,) = warn_about_secrets_newer_than_backup(cluster.state, "db")
+    assert warning.startswith("secret conn was set")
+
+
+@pytest.mark.parametrize(("program", "count"), [("pg_dump", 1), ("pg_dumpall", 0)])
+def test_dump_without_accounts_names_an_older_secret_that_the_database_does_not_run_with(
+    program: str, count: int
+) -> None:
+    db = database("db", volumes=(volume("db", backup=VolumeBackupSpec(command=(program,))),))
+    cluster = running()
+    cluster.set_secret("admin")
+    cluster.deploy(with_secret(db, "POSTGRES_PASSWORD", "admin"))
+    cluster.submit(c.SetSecret("admin", NEW_NONCE, b"new"))
+    back_up(cluster)
+    assert len(warn_about_secrets_newer_than_backup(cluster.state, "db")) == count

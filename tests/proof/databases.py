@@ -187,7 +187,7 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
             print(f"{name}: automatic verification passed")
 
             is_mysql = "MYSQL" in engine.env
-            exempt = {"healthcheck"} if is_mysql else set()
+            exempt: set[str] = set()
             await site.administer(engine.spoil)
             assert await site.restore("data") == exempt
             assert await site.inspect() == before
@@ -201,14 +201,17 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
             print(f"{name}: verify passed")
 
             await site.administer(engine.spoil)
-            assert await site.restore("data") == exempt
+            output = await site.mill("volume", "restore", "data", "--yes")
+            assert _find_named_accounts(output) == exempt
+            assert ("secret app.password was set" in output) is not bool(engine.login)
             assert await site.inspect() == before
             await site.check_logins("app:rotated legacy:strong")
             await site.check_application()
             print(f"{name}: restore after a rotation passed")
 
             await site.add_staging()
-            assert await site.restore("data-staging", "--from", "data") >= exempt
+            by_hand = {"reports"} if engine.login else set()
+            assert await site.restore("data-staging", "--from", "data") >= exempt | by_hand
             locked = " locked:changeme" if "POSTGRES" in engine.env else ""
             await site.check_logins(
                 f"app:app-staging demo:demo legacy:changeme{locked}", "-staging"

@@ -850,3 +850,5 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """Whether the backup or its service caused a restore's `error`; None if that is unknown."""
     warnings: tuple[str, ...] = added_in_format(1, ())
     """What a dump leaves out, or how restored data differs from its backup."""
+    kept_secrets: tuple[bytes, ...] = added_in_format(1, ())
+    """The nonces of the secrets that are an account's password in the restored data."""

@@ -11,7 +11,7 @@ from reconciler.executor.leader.volumes.backup_scheduler import (
 )
 from reconciler.executor.rpc.messages import VolumeBackupRequest, VolumeRestoreRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import BackupJobKind, BackupStore, EncryptedText
+from reconciler.fsm.state_records import BackupJobKind, BackupSnapshot, BackupStore, EncryptedText
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
@@ -90,3 +90,12 @@ def test_missing_store_error_hints_how_to_configure_one() -> None:
     with pytest.raises(Unprocessable) as caught:
         start_job_and_get_request(machine_with_backup(VolumeBackupSpec(), store=False), "backup")
     assert "mill volume store LOCATION" in caught.value.hint
+
+
+@pytest.mark.parametrize(("is_dump", "check"), [(True, ("psql",)), (False, ())])
+def test_check_of_a_dump_is_skipped_for_a_copy_of_files(is_dump: bool, check: tuple) -> None:
+    machine = machine_with_backup(VolumeBackupSpec(dump="postgres", check=("psql",)))
+    assert not machine.submit(c.BeginBackupJob(job="b", kind="backup", volume="db", node="node-1"))
+    snapshot = BackupSnapshot(id="aa", at_ms=1, dump=is_dump)
+    assert not machine.submit(c.EndBackupJob(volume="db", job="b", snapshots=(snapshot,)))
+    assert start_job_and_get_request(machine, "verify").check == check

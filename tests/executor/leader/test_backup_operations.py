@@ -69,11 +69,13 @@ async def submit(operations: BackupOperations, *commands: c.AnyCommand) -> None:
         await operations.ledger.propose_command(command)
 
 
-async def record_backup(operations: BackupOperations, volume: str) -> None:
+async def record_backup(operations: BackupOperations, volume: str, dump: bool = False) -> None:
     await submit(
         operations,
         c.BeginBackupJob(job="b", kind="backup", volume=volume, node="node-1"),
-        c.EndBackupJob(job="b", volume=volume, snapshots=(BackupSnapshot(id="aa", at_ms=1),)),
+        c.EndBackupJob(
+            job="b", volume=volume, snapshots=(BackupSnapshot(id="aa", at_ms=1, dump=dump),)
+        ),
     )
 
 
@@ -392,8 +394,9 @@ async def test_seeding_from_another_environment_warns_only_if_the_secrets_differ
     )
     with pytest.raises(Unprocessable, match="files has no backup"):
         await operations.start_job("restore", "db", from_volume="files")
-    await record_backup(operations, "files")
+    await record_backup(operations, "files", dump=bool(command))
     job = await operations.start_job("restore", "db", from_volume="files")
+    await submit(operations, c.ActivateRestoredVolume("db", job.id))
     warnings = list_warnings(await follow_to_end(operations, job))
     assert [text.partition(" the passwords of files")[0] for text in warnings] == [
         f"warning: the {subject}" for subject in subjects

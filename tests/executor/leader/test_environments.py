@@ -244,8 +244,9 @@ async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
     await deploy_both(harness, DB.replace("shared = true", dump))
     record_backup(harness, "db", "/mnt/production")
     check_can_restore_from_other_volume(harness.cluster.state, "db-staging", "db", "")
+    node = harness.cluster.state.volumes["db-staging"].node
     state = harness.cluster.submit(
-        c.BeginBackupJob(job="r", kind="restore", volume="db-staging", node="node-1", like="db")
+        c.BeginBackupJob(job="r", kind="restore", volume="db-staging", node=node, like="db")
     )
     request = build_backup_job_request(state, "db-staging", state.backups["db-staging"].job, 1)
     assert isinstance(request, VolumeRestoreRequest)
@@ -253,6 +254,10 @@ async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
     assert request.trial.service == "db-staging"
     assert request.is_other_environment
     assert "password-staging" in repr(request.trial.env)
+    (warning,) = restore_from_other_volume_warnings(state, "db-staging", "db")
+    assert "secret password-staging" in warning
+    kept = (state.secrets["password-staging"].versions[-1].nonce,)
+    state = harness.cluster.submit(c.ActivateRestoredVolume("db-staging", "r", kept_secrets=kept))
     assert restore_from_other_volume_warnings(state, "db-staging", "db") == ()
 
 

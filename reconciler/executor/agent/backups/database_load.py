@@ -33,6 +33,9 @@ _MISSING_ROLE_HINT = (
     "pg_dump saves no roles: deploy a `restore_command` that creates the role first, or that runs "
     'pg_restore with --no-owner and --no-acl; for complete backups, use dump = "postgres"'
 )
+_FOREIGN_PASSWORD_WARNING = (
+    "arrived with the other environment's password: change it here, or drop the account"  # noqa: S105
+)
 
 
 class AccountExemption(enum.Enum):
@@ -61,6 +64,7 @@ class DatabaseLoad:
 
     `is_built_in`: the dump was made by `dump`. `command`: the manifest's restore command, if it
     applies to the dump. `login_output`: the output of the login test, or None if that failed.
+    `kept_secrets`: the nonces of the secrets that are an account's password after the load.
     """
 
     commands: BackupCommandRunner
@@ -72,6 +76,7 @@ class DatabaseLoad:
     origin: DumpOrigin
     command: tuple[str, ...] = ()
     login_output: bytes | None = None
+    kept_secrets: tuple[bytes, ...] = ()
 
     async def run(
         self, default: tuple[str, ...], chunks: AsyncIterator[bytes], lenient: tuple[str, ...]
@@ -148,9 +153,26 @@ class DatabaseLoad:
                 exemptions[account] = AccountExemption.LOGIN
         return exemptions
 
-    def report_exemptions(self, exemptions: Mapping[Account, AccountExemption]) -> None:
+    async def report_accounts(
+        self,
+        own: Mapping[Account, bytes],
+        saved: Mapping[Account, bytes],
+        exemptions: Mapping[Account, AccountExemption],
+    ) -> None:
+        """Name the accounts whose password a user may not expect, and set `kept_secrets`.
+
+        The arguments are those of `find_exemptions`, and its result. For a dump without accounts,
+        `saved` equals `own`.
+        """
         for account in sorted(exemptions, key=str):
-            self.on_progress(f"warning: account {account} {exemptions[account].value}")
+            if exemptions[account] != AccountExemption.HEALTH_CHECK:  # nobody else uses it
+                self.on_progress(f"warning: account {account} {exemptions[account].value}")
+        if self.origin.is_other_environment:
+            for account in sorted(saved.keys() - own.keys(), key=str):
+                if saved[account]:
+                    self.on_progress(f"warning: account {account} {_FOREIGN_PASSWORD_WARNING}")
+        hashes = {key: own[key] if key in exemptions else saved.get(key, b"") for key in own}
+        self.kept_secrets = await asyncio.to_thread(_find_kept_secrets, self.origin.secrets, hashes)
 
 
 async def pipe_to_command(
@@ -175,3 +197,13 @@ async def _find_password(
 ) -> bytes | None:
     matches = (value for value in candidates if is_password_of(value, account.user, stored))
     return await asyncio.to_thread(next, matches, None)
+
+
+def _find_kept_secrets(
+    secrets: Mapping[bytes, bytes], hashes: Mapping[Account, bytes]
+) -> tuple[bytes, ...]:
+    return tuple(
+        nonce
+        for nonce, value in sorted(secrets.items())
+        if any(is_password_of(value, account.user, stored) for account, stored in hashes.items())
+    )

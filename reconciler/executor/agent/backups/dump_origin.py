@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from reconciler.executor.agent.backups.restic import ResticSnapshot
+from reconciler.executor.agent.container_secrets import list_container_secrets
 from reconciler.executor.rpc.messages import (
     EncryptedSecret,
     StartRequest,
@@ -30,12 +31,14 @@ class DumpOrigin:
 
     `values`: the service's variables, files and secrets, by name. `changed_values`: those that it
     did not have at the backup. `is_built_in`: whether `dump` made the backup, or None if unknown.
+    `secrets`: the service's secrets, by the nonce that identifies their version.
     """
 
     values: Mapping[str, bytes] = field(default_factory=dict)
     changed_values: frozenset[bytes] = frozenset()
     is_built_in: bool | None = None
     is_other_environment: bool = False
+    secrets: Mapping[bytes, bytes] = field(default_factory=dict)
 
 
 def build_origin_tags(
@@ -72,6 +75,11 @@ def read_dump_origin(
         frozenset(value for name, value in values.items() if has_changed(name, value)),
         _BUILT_IN_TAG in snapshot.tags if tag else None,
         request.is_other_environment,
+        {
+            secret.nonce: value
+            for secret in (list_container_secrets(request.trial) if request.trial else ())
+            if (value := values.get(f"secret {secret.name}"))
+        },
     )
 
 

@@ -479,7 +479,9 @@ class BackupJobRunner:
         )
         try:
             origin = read_dump_origin(request, snapshot, self._key, repository.password)
-            await self._restorer.restore(request, repository, snapshot, job.report_progress, origin)
+            kept_secrets = await self._restorer.restore(
+                request, repository, snapshot, job.report_progress, origin
+            )
         except MillError as error:  # report which backup failed
             log.warning("restore_failed", job=request.job, reason=str(error))
             return BackupJobReport(
@@ -504,6 +506,7 @@ class BackupJobRunner:
             snapshot=snapshot.short_id,
             line=get_snapshot_lineage(snapshot),
             owner=owner,
+            kept_secrets=kept_secrets,
             snapshots=to_snapshot_records(
                 snapshots, lineage=get_snapshot_lineage(current) if request.owner else ""
             ),
@@ -672,14 +675,15 @@ class VolumeRestorer:
         snapshot: restic.ResticSnapshot,
         on_progress: Callable[[str], None],
         origin: DumpOrigin,
-    ) -> None:
-        """Restore a backup snapshot as the volume directory `request.into`.
+    ) -> tuple[bytes, ...]:
+        """Restore a backup snapshot as the volume directory `request.into`. Return the nonces of
+        the secrets that are known to be passwords in the restored data.
 
         With `request.verify`, the backup is only tested and the restored data is discarded.
         """
         target_dir = self._volumes_dir / request.into
         if target_dir.is_dir() and not request.verify:
-            return  # an earlier agent finished the restore but exited before reporting it
+            return ()  # an earlier agent finished the restore but exited before reporting it
         staged_dir = self._volumes_dir / STAGING_DIR / request.into
         await _remove_tree(staged_dir)
         staged_dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -689,7 +693,7 @@ class VolumeRestorer:
         if request.file or not is_dump:
             min_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
         try:
-            await self._room.run(
+            kept_secrets = await self._room.run(
                 lambda: restore(request, repository, snapshot, staged_dir, on_progress),
                 min_bytes,
                 repository.state_dir,
@@ -701,6 +705,7 @@ class VolumeRestorer:
                 await asyncio.to_thread(sync_directory, self._volumes_dir)
         finally:
             await _remove_tree(staged_dir)
+        return kept_secrets
 
     async def _restore_files(
         self,
@@ -709,7 +714,7 @@ class VolumeRestorer:
         snapshot: restic.ResticSnapshot,
         staged_dir: Path,
         on_progress: Callable[[str], None],
-    ) -> None:
+    ) -> tuple[bytes, ...]:
         warn_of_unused_command(request, "this backup is a copy of files", on_progress)
         parts = staged_dir.with_name(f"{staged_dir.name}.parts")
         await _remove_tree(parts)
@@ -720,6 +725,7 @@ class VolumeRestorer:
         finally:
             await _remove_tree(parts)
         await self._loader.check_files(request, on_progress)
+        return ()
 
     async def _restore_dump(
         self,
@@ -729,11 +735,11 @@ class VolumeRestorer:
         snapshot: restic.ResticSnapshot,
         staged_dir: Path,
         on_progress: Callable[[str], None],
-    ) -> None:
+    ) -> tuple[bytes, ...]:
         async def produce(consume: ChunkConsumer) -> None:
             await restic.restore_stream(repository, snapshot.id, consume)
 
-        await self._loader.load_dump(request, produce, staged_dir, on_progress, origin)
+        return await self._loader.load_dump(request, produce, staged_dir, on_progress, origin)
 
 
 async def _remove_tree(directory: Path) -> None:

@@ -110,8 +110,9 @@ class BackupLoader:
         staged_dir: Path,
         on_progress: Callable[[str], None],
         origin: DumpOrigin,
-    ) -> None:
-        """Create `staged_dir` from a dump, and prove that the service starts on it.
+    ) -> tuple[bytes, ...]:
+        """Create `staged_dir` from a dump, and prove that the service starts on it. Return
+        `DatabaseLoad.kept_secrets`.
 
         An instance that does not start with read-only folders, as with a directory for its socket,
         starts again without the writable ones, and then without any.
@@ -136,10 +137,10 @@ class BackupLoader:
         staged_dir: Path,
         on_progress: Callable[[str], None],
         origin: DumpOrigin,
-    ) -> None:
+    ) -> tuple[bytes, ...]:
         if request.file:
             await self._restore_as_file(request, produce, staged_dir, on_progress)
-            return
+            return ()
         if request.trial is None:
             raise BackupCheckNotRunError(
                 "cannot restore this backup, which is a dump: no service defines a restore command "
@@ -175,6 +176,7 @@ class BackupLoader:
                 "the backup was loaded, but `restore_command` may have skipped parts of it",
                 hint="add a `check` to the `backup` block, or remove `restore_command`",
             )
+        return load.kept_secrets if load else ()
 
     async def _load(
         self,

@@ -38,10 +38,13 @@ async def load_mongodb_archive(load: DatabaseLoad) -> None:
     name, _, documents = (load.login_output or b"").partition(b"\0")
     admin, own = Account(name, b"admin"), _index_users(split_documents(documents))
     exemptions: dict[Account, AccountExemption] = {}
+    own_hashes = saved_hashes = _list_hashes(own)
 
     async def merge_users(users: list[BsonFields]) -> list[BsonFields]:
+        nonlocal saved_hashes
         saved = _index_users(users)
-        exemptions.update(await load.find_exemptions(_list_hashes(own), _list_hashes(saved), admin))
+        saved_hashes = _list_hashes(saved)
+        exemptions.update(await load.find_exemptions(own_hashes, saved_hashes, admin))
         if admin in own and admin not in saved:
             exemptions.setdefault(admin, AccountExemption.LOGIN)
         for account in exemptions:
@@ -64,7 +67,7 @@ async def load_mongodb_archive(load: DatabaseLoad) -> None:
         archive.read_with_users(merge_users),
         dump_scripts.build_lenient_mongorestore_command(port, has_login=bool(name)),
     )
-    load.report_exemptions(exemptions)
+    await load.report_accounts(own_hashes, saved_hashes, exemptions)
 
 
 async def _drop_initial_data(load: DatabaseLoad) -> None:

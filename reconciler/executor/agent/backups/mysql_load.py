@@ -78,6 +78,7 @@ async def load_mysql_dump(load: DatabaseLoad) -> None:
 
         saved = await grants.list_accounts()
         if saved == own and not is_whole:
+            await load.report_accounts(own, saved, {})
             return
         exemptions = await load.find_exemptions(own, saved, None) | {
             account: AccountExemption.HEALTH_CHECK
@@ -92,7 +93,7 @@ async def load_mysql_dump(load: DatabaseLoad) -> None:
         except BackupCommandError:
             exemptions[admin] = AccountExemption.LOGIN
             await grants.put_back(admin, AccountExemption.LOGIN)
-    load.report_exemptions(exemptions)
+    await load.report_accounts(own, saved, exemptions)
 
 
 class _GrantTables:

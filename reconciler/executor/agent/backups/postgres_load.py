@@ -68,6 +68,7 @@ async def load_postgres_dump(load: DatabaseLoad) -> None:
         await load.run(command, chunks, _LENIENT_COMMAND)
         async with load.open_sql_session() as query:
             await query(b"".join(_set_password(*item) for item in own.items() if item[1]))
+        await load.report_accounts(own, own, {})
         return
 
     preamble, rest = await _read_preamble(chunks)
@@ -103,7 +104,7 @@ async def load_postgres_dump(load: DatabaseLoad) -> None:
                 await query(b"create database postgres template template0;")
         for account in own.keys() - saved.keys() - exemptions.keys() if roles else ():
             await _drop_role(query, account.user)
-    load.report_exemptions(exemptions)
+    await load.report_accounts(own, saved if roles else own, exemptions)
 
 
 async def _read_preamble(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], bytes]:

@@ -7,12 +7,15 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import TypeVar
 
 from reconciler.errors import MillError
 from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.executor.storage.mount_table import find_file_system
 from reconciler.language.value_formatting import format_approximate_size
+
+T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
 """A fast disk writes 40 MB in this time, which is less than the reserve of the smallest disk."""
@@ -38,8 +41,8 @@ class RestoreRoomGuard:
         self._released = asyncio.Event()
 
     async def run(
-        self, restore: Callable[[], Awaitable[None]], min_bytes: int, scratch_dir: Path
-    ) -> None:
+        self, restore: Callable[[], Awaitable[T]], min_bytes: int, scratch_dir: Path
+    ) -> T:
         """Run a restore that writes at least `min_bytes`, and temporary files to the disk of
         `scratch_dir`.
 
@@ -59,7 +62,7 @@ class RestoreRoomGuard:
                 await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
                 if shortage := await asyncio.to_thread(_describe_shortage, watched):
                     raise NoRoomForRestoreError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
-            task.result()
+            return task.result()
         finally:
             self._claimed_bytes -= min_bytes
             self._released.set()

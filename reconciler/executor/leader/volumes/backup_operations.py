@@ -40,6 +40,7 @@ from reconciler.fsm.apply_backups import (
 )
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
@@ -65,6 +66,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.restored_passwords import list_kept_secrets
 from reconciler.plan.volumes import advise_on_volume_of_down_node, volume_not_found_error
 
 # Set the backup location, and start a backup, restore or verification.
@@ -253,18 +255,14 @@ class BackupOperations(msgspec.Struct, frozen=True):
             migration_warnings = warn_about_migrations_newer_than_data(
                 state, volume, job.snapshot, is_seeded=bool(job.seed_volume)
             )
-            for warning in (
-                restore_from_other_volume_warnings(state, volume, job.seed_volume, job.snapshot)
-                if job.seed_volume
-                else warn_about_secrets_newer_than_backup(state, volume, job.snapshot)
-            ):
-                yield BackupJobProgress(phase="doing", volume=volume, message=f"warning: {warning}")
         while True:
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
             if backups.last is not None and backups.last.id == job.id:
                 snapshot_owner = self.ledger.state.backups.get(job.seed_volume or volume, backups)
                 # These come last, because their commands must not run before the data is back.
                 advice = () if backups.last.error else migration_warnings
+                if backups.last.swapped:  # an old password may be why a service is not healthy
+                    advice = (*_warn_about_secrets(self.ledger.state, volume, job), *advice)
                 for warning in (*backups.last.warnings, *advice):
                     yield BackupJobProgress(
                         phase="doing", volume=volume, message=f"warning: {warning}"
@@ -469,6 +467,14 @@ def _find_job(backups: VolumeBackups, job: str) -> BackupJob | None:
         ),
         None,
     )
+
+
+def _warn_about_secrets(state: State, volume: str, job: BackupJob) -> tuple[str, ...]:
+    """Return the warnings about secrets after a restore has replaced a volume's data."""
+    if job.seed_volume:
+        return restore_from_other_volume_warnings(state, volume, job.seed_volume, job.snapshot)
+    kept = list_kept_secrets(state, volume)
+    return warn_about_secrets_newer_than_backup(state, volume, job.snapshot, kept)
 
 
 def describe_finished_job(

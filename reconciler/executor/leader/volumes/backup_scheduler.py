@@ -84,7 +84,9 @@ from reconciler.plan.backup_verification import (
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
+    VolumeBackupPolicy,
     backup_schedule_start_ms,
+    find_backup,
     find_backup_in_previous_store,
     find_backup_location,
     find_backup_policy,
@@ -588,7 +590,7 @@ def _activation_command(
     """Return the command that makes the data of a finished restore job the volume's."""
     # Another volume's lineage is in another repository, and means nothing in this one.
     line = restored_lineage_id(state, volume) if _is_seeded_by_user(job) else report.line
-    command = c.ActivateRestoredVolume(volume, job.id, line)
+    command = c.ActivateRestoredVolume(volume, job.id, line, kept_secrets=report.kept_secrets)
     if not state.all_nodes_support_format(LINEAGE_FORMAT):
         return command
     if report.owner == cluster_backup_lineage_id(state) and not job.seed_volume:
@@ -885,6 +887,17 @@ def _build_backup_request(
     )
 
 
+def _choose_check(
+    state: State, volume: str, job: BackupJob, policy: VolumeBackupPolicy
+) -> tuple[str, ...]:
+    """Return the `check` of a test. That of a dump needs a server, which a copy of files lacks."""
+    if job.kind != "verify":
+        return ()
+    backup = find_backup(state, volume, job.snapshot)
+    needs_server = policy.backup.dump or policy.restore_method.command
+    return () if needs_server and backup and not backup.dump else policy.backup.check
+
+
 def _build_restore_request(
     state: State, volume: str, job: BackupJob, place: ResticRepositoryConfig, term: int
 ) -> VolumeRestoreRequest:
@@ -909,7 +922,7 @@ def _build_restore_request(
         like=record.folder if record else "",
         command=restore_settings.command,
         file=restore_settings.file,
-        check=config.backup.check if config and job.kind == "verify" else (),
+        check=_choose_check(state, volume, job, config) if config else (),
         trial=backup_verification_start_request(
             state,
             config.service,

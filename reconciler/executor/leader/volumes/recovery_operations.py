@@ -34,6 +34,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.restored_passwords import list_kept_secrets
 from reconciler.plan.unprotected_volumes import mounts_by_volume
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import volume_not_found_error
@@ -264,7 +265,9 @@ def _find_recovery_result(
 def _find_warnings(state: State, volume: str, snapshot: str) -> Iterator[BackupJobProgress]:
     for warning in (
         *list_differences_from_backup(state, volume),
-        *warn_about_secrets_newer_than_backup(state, volume, snapshot),
+        *warn_about_secrets_newer_than_backup(
+            state, volume, snapshot, list_kept_secrets(state, volume)
+        ),
         *warn_about_migrations_newer_than_data(state, volume, snapshot),
     ):
         yield _note(volume, f"warning: {warning}")

@@ -14,8 +14,9 @@ from reconciler.fsm.state_records import (
     VolumeRecord,
 )
 from reconciler.language.spec import container_secret_names
-from reconciler.plan.backups import find_backup_policy
-from reconciler.plan.dump_warnings import restore_keeps_own_passwords
+from reconciler.plan.backups import find_backup
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.restored_passwords import list_kept_secrets
 from reconciler.versioned_structs import DataFormatRequirement
 
 SEEDING_FORMAT = 7
@@ -58,18 +59,24 @@ def check_can_restore_from_other_volume(
 def restore_from_other_volume_warnings(
     state: State, volume: str, from_volume: str, snapshot: str = ""
 ) -> tuple[str, ...]:
-    """Return a warning if the seeded data may contain passwords that differ from the secrets of
-    the volume's services.
+    """Return the warnings after a restore from another volume: about the secrets that only this
+    volume's services have, and about the others that are newer than the backup.
     """
-    differing = _secrets_of_volume(state, volume) - _secrets_of_volume(state, from_volume)
-    if not differing or restore_keeps_own_passwords(state, volume, snapshot, from_volume):
-        return ()
-    policy = find_backup_policy(state, volume)
-    subject = "dump may keep" if policy and policy.restore_method.command else "files keep"
+    kept = list_kept_secrets(state, volume)
+    differing = _secrets_of_volume(state, volume) - _secrets_of_volume(state, from_volume) - kept
+    newer = warn_about_secrets_newer_than_backup(
+        state, volume, snapshot, kept | differing, from_volume
+    )
+    if not differing:
+        return newer
+    backup = find_backup(state, from_volume, snapshot)
+    is_dump = backup is not None and backup.dump
+    subject = "dump may keep" if is_dump else "files keep"
     return (
         f"the {subject} the passwords of {from_volume}. If the data stores the value of secret "
         f"{' or '.join(sorted(differing))}, as a database stores its passwords, change it there "
         "afterwards",
+        *newer,
     )
 
 
