@@ -221,6 +221,17 @@ async def test_simultaneous_alarms_are_batched_into_one_notification(
         assert alarm_ids(await webhook.next_payload()) == ["service:last"]
 
 
+async def test_faults_under_a_thousand_services_each_are_recorded(
+    harness: NotifierHarness, webhook: FakeWebhookServer
+) -> None:
+    names = frozenset(f"{number:063}" for number in range(1_000))
+    faults = [sample_alarm(f"node-{number}", kind="node") for number in range(10)]
+    harness.active_alarms = [msgspec.structs.replace(fault, affects=names) for fault in faults]
+    async with harness.run_notifier():
+        assert len((await webhook.next_payload())["affected"]) == 1_000
+        await harness.wait_until(lambda: len(harness.ledger.state.sent_notifications) == 10)
+
+
 async def test_silenced_and_unsubscribed_alarms_are_not_sent(
     harness: NotifierHarness, webhook: FakeWebhookServer
 ) -> None:
