@@ -255,14 +255,20 @@ class BackupOperations(msgspec.Struct, frozen=True):
             migration_warnings = warn_about_migrations_newer_than_data(
                 state, volume, job.snapshot, is_seeded=bool(job.seed_volume)
             )
+        secret_warnings: tuple[str, ...] = ()
         while True:
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
+            # These do not wait for the end: an old password may be why a service stays unhealthy.
+            if not secret_warnings and _has_replaced_data(backups, job):
+                secret_warnings = _warn_about_secrets(self.ledger.state, volume, job)
+                for warning in secret_warnings:
+                    yield BackupJobProgress(
+                        phase="doing", volume=volume, message=f"warning: {warning}"
+                    )
             if backups.last is not None and backups.last.id == job.id:
                 snapshot_owner = self.ledger.state.backups.get(job.seed_volume or volume, backups)
                 # These come last, because their commands must not run before the data is back.
                 advice = () if backups.last.error else migration_warnings
-                if backups.last.swapped:  # an old password may be why a service is not healthy
-                    advice = (*_warn_about_secrets(self.ledger.state, volume, job), *advice)
                 for warning in (*backups.last.warnings, *advice):
                     yield BackupJobProgress(
                         phase="doing", volume=volume, message=f"warning: {warning}"
@@ -467,6 +473,12 @@ def _find_job(backups: VolumeBackups, job: str) -> BackupJob | None:
         ),
         None,
     )
+
+
+def _has_replaced_data(backups: VolumeBackups, job: BackupJob) -> bool:
+    if backups.last is not None and backups.last.id == job.id:
+        return job.kind == "restore" and (backups.last.swapped or not backups.last.error)
+    return backups.job is not None and backups.job.id == job.id and backups.job.swapped
 
 
 def _warn_about_secrets(state: State, volume: str, job: BackupJob) -> tuple[str, ...]:
