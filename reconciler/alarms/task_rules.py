@@ -106,6 +106,8 @@ def _find_failure(state: State, task: Task, runs: list[TaskRun]) -> TaskRun | No
     for run in reversed(runs):
         if run.has_succeeded or (run.is_unknown and blocks_deploys(state, run)):
             return None
+        if run.node_fault and not runs[-1].has_ended:
+            continue  # it never started, and another run has taken its place
         if (
             run.status in ("failed", "lost")
             and run.cause != "manual"

@@ -867,6 +867,8 @@ class NodeServer:
             unleased_interval_s=UNLEASED_HEARTBEAT_INTERVAL_S,
             on_ingress_lag=self.edge.fail_health_until,
         )
+        assert self.images is not None, "created with the runtime"
+        self.images.store.client.on_image_removed = agent.report_removed_image
         with contain("cleanup of", "incomplete-copies"):
             self.volumes.discard_incomplete_copies()
         await supervisor.adopt_existing_containers(group)

@@ -591,7 +591,11 @@ class NodeContainerRuntime:
         except (MillError, OSError) as error:
             send_report(
                 PullReport(
-                    image=image, digest=digest, state="failed", error=format_start_error(error)
+                    image=image,
+                    digest=digest,
+                    state="failed",
+                    error=format_start_error(error),
+                    node_fault=True,
                 )
             )
         else:

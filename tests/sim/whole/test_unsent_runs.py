@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from reconciler.alarms.task_rules import evaluate_task_alarms
 from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
 from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm.state import State
@@ -65,6 +66,8 @@ class RunStory:
             self.victim.freeze(40.0, 0.0)
 
     def check_ran_once_elsewhere(self, fault: str) -> None:
+        self.recorder.until(lambda: any(run.started_ms for run in self.list_runs()))
+        assert list(evaluate_task_alarms(self.state)) == []
         self.recorder.until(lambda: any(run.has_succeeded for run in self.list_runs()))
         *given_up, succeeded = self.list_runs()
         assert succeeded.node != self.victim.name
