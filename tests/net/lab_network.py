@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import secrets
 import socket
+import subprocess
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -72,6 +74,31 @@ class LabNetwork:
             self.run_on(
                 number, network_namespace_setup.remove_all_namespaces(self.nodes[number].tag)
             )
+
+
+def _list_nftables_objects(netns_path: str) -> Iterator[tuple[str, dict[str, str]]]:
+    argv = ["nsenter", f"--net={netns_path}", "nft", "--json", "list", "ruleset"]
+    for row in json.loads(subprocess.check_output(argv))["nftables"][1:]:
+        yield from row.items()
+
+
+def list_names(*netns_paths: str) -> set[str]:
+    """Return the name of every table, chain, set, map and other object."""
+    return {
+        row["name"]
+        for path in netns_paths
+        for _, row in _list_nftables_objects(path)
+        if "name" in row
+    }
+
+
+def list_chains_with_rules(*netns_paths: str) -> set[str]:
+    return {
+        row["chain"]
+        for path in netns_paths
+        for _, row in _list_nftables_objects(path)
+        if "chain" in row
+    }
 
 
 def bind_socket(

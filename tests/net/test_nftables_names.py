@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -23,7 +21,14 @@ from reconciler.net.nftables import run_nft_transaction
 from reconciler.net.preview_isolation import load_preview_rules
 from reconciler.net.service_nat import ServiceNat, ensure_service_nat
 from tests.machines.lab import OUTSIDE_ADDRESS
-from tests.net.lab_network import LabNetwork, bind_socket, connect_from, open_tcp_connection
+from tests.net.lab_network import (
+    LabNetwork,
+    bind_socket,
+    connect_from,
+    list_chains_with_rules,
+    list_names,
+    open_tcp_connection,
+)
 from tests.upgrade.versions import ROOT, extract_release
 
 NAME_RE = re.compile(r"mill_\w+|mill-[0-9a-z]+")
@@ -68,21 +73,6 @@ STRICT_NFT = r"""#!/bin/sh
 sed -E 's/(^|[ @])(services|networks|previews|drill|tunnel|peers)( |$)/\1limit\3/g' | {nft} -f -
 """
 """An nft for which some of the former names are keywords."""
-
-
-def list_objects(netns_path: str) -> Iterator[tuple[str, dict[str, str]]]:
-    argv = ["nsenter", f"--net={netns_path}", "nft", "--json", "list", "ruleset"]
-    for row in json.loads(subprocess.check_output(argv))["nftables"][1:]:
-        yield from row.items()
-
-
-def list_names(*netns_paths: str) -> set[str]:
-    """Return the name of every table, chain, set, map and other object."""
-    return {row["name"] for path in netns_paths for _, row in list_objects(path) if "name" in row}
-
-
-def list_chains_with_rules(*netns_paths: str) -> set[str]:
-    return {row["chain"] for path in netns_paths for _, row in list_objects(path) if "chain" in row}
 
 
 def run_version(network: LabNetwork, tree: Path, script: str, programs: Path = Path()) -> str:

@@ -30,7 +30,7 @@ BASE_PACKAGES = "ca-certificates,git,make,python3"
 """What a user installs to get a checkout and run `make`."""
 NODE_PACKAGES = (
     "ca-certificates,python3-venv,containerd,runc,nftables,iproute2,wireguard-tools,wireguard-go,"
-    "tini,curl,docker-registry"
+    "mount,tini,curl,docker-registry"
 )
 UNUSED_DIRECTORIES = ("doc", "info", "locale", "man", "zoneinfo")
 HOST_SETTINGS = ("etc/hosts", "etc/resolv.conf", "etc/pip.conf")
@@ -88,6 +88,12 @@ def find_debian_mirror() -> list[str]:
     return subprocess.check_output(query, text=True).split()[:1]
 
 
+def list_mirror_options() -> list[str]:
+    """Return this machine's own apt settings about dates, which a mirror of a snapshot needs."""
+    query = ["apt-config", "dump", "Acquire::Check-Valid-Until", "Acquire::Check-Date"]
+    return subprocess.check_output(query, text=True).splitlines()
+
+
 def install_minimal_debian(suite: str, root: Path) -> None:
     """Install a Debian release into `root`, with this machine's network settings and a clone."""
     options = ["--variant=minbase", f"--include={BASE_PACKAGES}"]
@@ -103,6 +109,7 @@ def install_node_system(suite: str, root: Path) -> None:
     """Install a Debian release with a node's packages into `root`, and the sources of HEAD."""
     options = ["--variant=apt", f"--include={NODE_PACKAGES}"]
     options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in UNUSED_DIRECTORIES]
+    options += [f"--aptopt={option}" for option in list_mirror_options()]
     subprocess.run(["mmdebstrap", *options, suite, root, *find_debian_mirror()], check=True)
     copy_network_settings(root)
     paths = ("reconciler", "pyproject.toml", "README.md")
