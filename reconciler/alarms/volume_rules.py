@@ -174,12 +174,12 @@ def evaluate_held_volume_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
 
 
 def _is_move_still_needed(state: State, volume: str, now_ms: int) -> bool:
-    """Return whether a failed volume move should raise an alarm: while its node drains, and for a
-    day after.
+    """Return whether a failed volume move should raise an alarm: while a user drains its node, and
+    for a day after the failure.
     """
     node = state.nodes.get(state.volumes[volume].node)
     return node is not None and (
-        node.draining
+        (node.draining and node.shutdown_volumes is None)
         or any(
             note.kind == "volume_stays" and volume in note.subject.split(", ")
             for _, note in list_recent_notes(state, now_ms - ROLLBACK_ALARM_DURATION_MS)

@@ -85,6 +85,8 @@ class Node(ImmutableRecord, frozen=True, kw_only=True):
     labels: tuple[str, ...] = added_in_format(6, ())
     cdi_devices: tuple[str, ...] = added_in_format(6, ())
     reached_by: tuple[str, ...] = added_in_format(12, ())
+    shutdown_volumes: tuple[str, ...] | None = added_in_format(1, None)
+    """If it drains because its machine shuts down, the volumes that are small enough to move."""
 
     @property
     def is_schedulable(self) -> bool:
@@ -1287,6 +1289,8 @@ class VolumeMove(ImmutableRecord, frozen=True, kw_only=True):
     folder: str
     names: tuple[str, ...] = ()
     since_ms: int = 0
+    is_optional: bool = added_in_format(1, False)
+    """A machine's shutdown has started it, so its failure is no fault."""
 
 
 VolumeRecoveryStatus = Literal["held", "requested", "failed", "restored", "empty"]

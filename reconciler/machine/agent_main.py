@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import subprocess
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -13,7 +14,9 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from reconciler.api.calls.nodes import SHUTDOWN_PREFIX, DrainNode
 from reconciler.errors import Conflict, MillError, NotFound
+from reconciler.executor.agent.volumes import measure_disk_usage
 from reconciler.executor.containerd import containers
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
@@ -42,6 +45,7 @@ from reconciler.node.process_lifecycle import (
     set_up_node_process,
 )
 from reconciler.plan.dependency_order import group_allocs_by_dependency_level
+from reconciler.plan.volumes import volumes_moving_together
 from reconciler.raft import disk_and_quorum_recovery
 from reconciler.raft.settings_and_members import RaftMember
 from reconciler.util.files import write_private_file
@@ -59,6 +63,12 @@ MIGRATION_STEP_TIMEOUT_S = 10.0
 """How long to wait for the next drain step: enough to start a container whose image is present."""
 STUCK_MIGRATION_TIMEOUT_S = 2.0
 """The wait for the next drain step after a warning that an allocation fits on no other node."""
+MAX_MOVED_VOLUME_BYTES = 100_000_000
+"""The most data that moves with one service: one step copies that much at 100 Mbit/s."""
+MAX_MOVED_VOLUMES = 50
+"""Volumes move one at a time, so no more would be reached. It also bounds the request's header."""
+MEASURE_TIMEOUT_S = 2.0
+"""A volume that takes longer to measure has too many files to move."""
 ROUTE_REMOVAL_TIMEOUT_S = 3.0
 """How long to wait for the leader to remove the remaining allocations from the routes."""
 CONNECTION_DRAIN_TIMEOUT_S = 5.0
@@ -201,13 +211,14 @@ class MachineShutdownHandler:
             return
         log.info("machine_goes_down", node=self._config.name)
         extend_systemd_timeout(
-            MIGRATION_TIMEOUT_S
+            MEASURE_TIMEOUT_S
+            + MIGRATION_TIMEOUT_S
             + ROUTE_REMOVAL_TIMEOUT_S
             + CONNECTION_DRAIN_TIMEOUT_S
             + SHUTDOWN_MARGIN_S
         )
         if _can_migrate(ledger.state, self._config.name):
-            await self._migrate_allocations()
+            await self._migrate_allocations(await list_small_volumes(ledger.state, self._config))
         self._waves = plan_alloc_stop_order(ledger.state, self._config.name)
         local_allocs = [ledger.state.allocations[alloc] for wave in self._waves for alloc in wave]
         agent.begin_shutdown()
@@ -226,15 +237,18 @@ class MachineShutdownHandler:
         """
         await tear_down_node(self._config, self._waves, extend_systemd_timeout)
 
-    async def _migrate_allocations(self) -> None:
-        """Drain this node like `mill drain`, but do not wait for allocations that cannot move."""
+    async def _migrate_allocations(self, volumes: Iterable[str]) -> None:
+        """Drain this node like `mill drain`, but move only `volumes`, and do not wait for
+        allocations that cannot move.
+        """
         name = self._config.name
+        call = DrainNode(name, f"{MIGRATION_TIMEOUT_S:.0f}s", SHUTDOWN_PREFIX + ",".join(volumes))
         write_private_file(self._drain_marker, b"")
         try:
             async with (
                 asyncio.timeout(MIGRATION_TIMEOUT_S),
                 create_cluster_client(self._config) as api,
-                contextlib.aclosing(api.drain(name, f"{MIGRATION_TIMEOUT_S:.0f}s")) as steps,
+                contextlib.aclosing(api.follow_job(call)) as steps,
             ):
                 moving: set[str] = set()
                 stuck = False
@@ -277,6 +291,33 @@ class MachineShutdownHandler:
             for state in states
             if state.pid and state.id in ports
         )
+
+
+async def list_small_volumes(state: State, config: NodeConfig) -> list[str]:
+    """Return the node's volumes that can move before its machine shuts down.
+
+    They are measured now, because the last measurement may be minutes old. A volume of unknown size
+    stays.
+    """
+    sizes: dict[str, int] = {}
+
+    async def measure(name: str) -> None:
+        with contextlib.suppress(OSError, TimeoutError):
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                size = await measure_disk_usage(
+                    Path(config.data, "volumes", state.volumes[name].folder)
+                )
+            if size >= 0:
+                sizes[name] = size
+
+    names = sorted(name for name, volume in state.volumes.items() if volume.node == config.name)
+    await asyncio.gather(*map(measure, names[:MAX_MOVED_VOLUMES]))
+    return [
+        name
+        for name in sorted(sizes)
+        if sum(sizes.get(other, math.inf) for other in volumes_moving_together(state, name))
+        <= MAX_MOVED_VOLUME_BYTES
+    ]
 
 
 def plan_alloc_stop_order(state: State, node: str) -> list[dict[str, float]]:

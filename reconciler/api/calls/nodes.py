@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route, Stream
+from reconciler.api.calls import Call, Header, Query, Route, Stream
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.progress import ProgressEventData
 from reconciler.api.types.rows import NodeList, NodeResponse, NodeTrafficEncryptionResponse
@@ -16,12 +16,26 @@ class ListNodes(Call[NodeList], frozen=True):
     route = Route("GET", "/v1/nodes", role="read")
 
 
+SHUTDOWN_PREFIX = "volumes="
+# A header, because older nodes reject an unknown query parameter.
+_SHUTDOWN_HEADER = Header(
+    "shutdown",
+    "mill-shutdown",
+    "shutdown",
+    f"Set by an agent whose machine shuts down: `{SHUTDOWN_PREFIX}` and the volumes that may move, "
+    "separated by commas",
+)
+
+
 class DrainNode(Stream[ProgressEventData], frozen=True):
     """Drain a node."""
 
-    route = Route("POST", "/v1/nodes/{id}/drain", role="admin", streams="drain")
+    route = Route(
+        "POST", "/v1/nodes/{id}/drain", role="admin", streams="drain", headers=(_SHUTDOWN_HEADER,)
+    )
     id: str
     timeout: Annotated[str, Query("Timeout for the drain, such as 10m", is_duration=True)] = ""
+    shutdown: str = ""
 
 
 class ConfigureEncryption(Call[NodeTrafficEncryptionResponse], frozen=True):

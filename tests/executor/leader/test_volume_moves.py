@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.volume_rules import evaluate_volume_alarms
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.agent import volumes as agent_volumes
 from reconciler.executor.agent.container_runtime_interface import ContainerNotRemovedError
@@ -261,6 +263,50 @@ async def test_drain_retries_move_soon_after_node_returns(
         assert volume_record(w).node != source
         assert read_rows(w)[0] == first
         assert (await draining)[-1].phase == "done"
+
+
+def list_volume_alarms(w: ExecutorCluster) -> list[str]:
+    alarms = evaluate_volume_alarms(w.ledger.state, AlarmEvaluationInputs(), w.clock.wall_ms())
+    return [alarm.what for alarm in alarms]
+
+
+@pytest.mark.parametrize("shutdown_volumes", [None, ("data",)], ids=["drain", "shutdown"])
+async def test_move_that_a_shutdown_cuts_short_is_no_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shutdown_volumes: tuple[str, ...] | None
+) -> None:
+    async with world(tmp_path, timings=FAST_NODE_DOWN_TIMINGS) as w:
+        first = await deploy_db(w)
+        source = volume_record(w).node
+        async with stalled_copy(tmp_path, monkeypatch):
+            await w.ledger.propose_command(c.DrainNode(source, "", shutdown_volumes))
+        await w.nodes[source].down()
+        await w.until(lambda s: s.volumes["data"].move is None)
+        assert bool(list_volume_alarms(w)) == (shutdown_volumes is None)
+        await w.ledger.propose_command(c.UndrainNode(source))
+        await w.nodes[source].up()
+        await w.until(
+            lambda s: any(a.status == "healthy" for a in s.active_allocs_of_service("db"))
+        )
+        assert (volume_record(w).node, read_rows(w)[0]) == (source, first)
+        assert bool(list_volume_alarms(w)) == (shutdown_volumes is None)
+
+
+async def test_shutdown_leaves_a_large_volume_in_place_but_a_later_drain_moves_it(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        volumes = {
+            name: VolumeRecord(name=name, node="node-2", folder=f"{name}.1", fault="long ago")
+            for name in ("cache", "data")
+        }
+        w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+        await w.ledger.propose_command(c.DrainNode("node-2", "", ("cache",)))
+        await w.until(lambda s: s.volumes["cache"].node != "node-2")
+        await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert (volume_record(w), list_volume_alarms(w)) == (volumes["data"], [])
+        await w.ledger.propose_command(c.UndrainNode("node-2"))
+        await w.ledger.propose_command(c.DrainNode("node-2"))
+        await w.until(lambda s: s.volumes["data"].node != "node-2")
 
 
 async def test_log_decides_which_of_two_volume_copies_is_current(tmp_path: Path) -> None:

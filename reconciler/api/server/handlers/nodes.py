@@ -75,10 +75,15 @@ async def list_nodes(ctx: RequestContext, _call: calls.ListNodes) -> NodeList:
 async def drain_node(ctx: RequestContext, call: calls.DrainNode) -> Response:
     """Drain a node, and stream the progress until it is empty or the timeout expires."""
     node = _require_node(ctx, call.id)
+    shutdown_volumes = None
+    if call.shutdown:
+        names = call.shutdown.removeprefix(calls.SHUTDOWN_PREFIX).split(",")
+        shutdown_volumes = tuple(sorted(ctx.local_cluster_state.volumes.keys() & set(names)))
     steps = _require_node_operations(ctx).drain(
         node.name,
         parse_bounded_duration_ms(call.timeout) or DEFAULT_DRAIN_TIMEOUT_MS,
         ctx.caller_name,
+        shutdown_volumes,
     )
     return responses.job_progress_stream_response(ctx, steps, await anext(aiter(steps)))
 

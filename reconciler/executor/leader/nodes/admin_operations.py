@@ -43,7 +43,11 @@ class NodeOperations(msgspec.Struct, frozen=True):
     _removal_lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
 
     async def drain(
-        self, name: str, timeout_ms: int, by: str = ""
+        self,
+        name: str,
+        timeout_ms: int,
+        by: str = "",
+        shutdown_volumes: tuple[str, ...] | None = None,
     ) -> AsyncIterator[NodeDrainProgress]:
         """Start or follow a node's drain, and yield its progress until `done` or `failed`.
 
@@ -52,7 +56,7 @@ class NodeOperations(msgspec.Struct, frozen=True):
         state = self._require_node(name)
         if not state.nodes[name].draining:
             try:
-                await self.ledger.propose_command(c.DrainNode(name, by))
+                await self.ledger.propose_command(c.DrainNode(name, by, shutdown_volumes))
             except ProposalRejectedError:
                 if not self._require_node(name).nodes[name].draining:
                     raise  # otherwise a concurrent request started the drain
