@@ -36,7 +36,7 @@ def test_only_the_running_versions_rules_are_in_force(
     old_chains = list_chains_with_rules(*namespaces)
     new_chains = {f"mill_{name}" for name in old_chains}
     (steady,) = (alloc for alloc in machines.allocations() if alloc.startswith("steady"))
-    address = machines.allocations()[steady]["address"]
+    address = machines.allocations()[steady]["address"].partition(":")[0]
     netns = layout.container_netns_path(steady)
     with open_tcp_connection(namespaces[0], netns, address) as transfer:
         for number, (tree, chains) in enumerate([(ROOT, new_chains), (old, old_chains)], 1):
