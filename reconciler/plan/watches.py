@@ -202,7 +202,8 @@ def _list_spared_hotfixes(
 
 def _disturbs_task(state: State, deploy: Deploy, change: TaskChange, watched: Deploy) -> bool:
     """Return True if a task's change is in the way of a revert, which restores all of its tasks."""
-    if not is_hotfix_change(deploy, change):
+    is_hotfix = is_hotfix_change(deploy, change)
+    if not is_hotfix or not state.all_nodes_support_format(PARTIAL_WATCH_FORMAT):
         return change.action in ("create", "remove")
     version = get_version(state, change)
     return any(

@@ -329,9 +329,11 @@ async def test_rollback_restores_spec_and_image_with_latest_secrets(harness: Adm
     [change] = admitted.start.changes
     assert change.digest == first
     assert change.secrets == (PinnedSecretVersion("key", 2),)
-    assert admitted.start.warnings == (
-        "web will use the latest version of secret key, not the version from revision 1",
+    secret, image = admitted.start.warnings
+    assert (
+        secret == "web will use the latest version of secret key, not the version from revision 1"
     )
+    assert image.startswith(f"an earlier image of {harness.host}/rolled:v1 returns")
     assert (change.from_revision, change.to_revision) == (2, 3)
     assert admitted.store_commands == ()
     assert harness.resolved_images == []

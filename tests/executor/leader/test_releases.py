@@ -573,6 +573,7 @@ async def test_commit_deploys_while_an_older_node_remains(shop: Shop, data_forma
 
 
 async def test_revert_leaves_the_hotfix_of_a_workload_that_its_deploy_did_not_change(shop: Shop):
+    set_format(shop.harness, 13)  # later, a hotfix of the watched task ends the watch
     for user in (1, 2):
         await shop.push(app(user) + report(user), FILES[FIRST])
     await shop.harness.deploy(service_manifest("worker", extra='user = "7"') + report(7))

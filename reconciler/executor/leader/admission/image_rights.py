@@ -87,7 +87,9 @@ def find_rights_of_source(
     names = family | _list_pushed_names(use.spec for use in production)
     # Anyone can put a name into a manifest, so it counts only if no other stack has a claim to it.
     others = [
-        use.spec for use in uses if use.spec.name not in family and _is_stranger(use, source, state)
+        use.spec
+        for use in uses
+        if use.spec.name not in family and _has_other_manifests(use, source, state)
     ]
     claimed = _list_declared_names(others) | _list_pushed_names(others)
     names |= _list_declared_names(own_specs) - claimed
@@ -205,7 +207,7 @@ def _list_builds_of_repository(state: State, source: Source, uses: Iterable[_Ima
     return digests | {c.digest for c in changes if c.built_spec_hash and c.owner in owners}
 
 
-def _is_stranger(use: _ImageUse, source: Source, state: State) -> bool:
+def _has_other_manifests(use: _ImageUse, source: Source, state: State) -> bool:
     """Return True unless a workload is another stage or preview of the same manifests."""
     owner = state.sources.get(use.owner)
     return owner is None or (owner.url, owner.path) != (source.url, source.path)
