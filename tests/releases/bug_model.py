@@ -402,7 +402,8 @@ class HotfixTableWorld(World):
                 repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=("node-1",)
             )
         )
-        request = DeployRequest(files=files, listings={"f" * 64: listing}, hold=kind == "hold")
+        listings = {} if kind == "unlisted" else {"f" * 64: listing}
+        request = DeployRequest(files=files, listings=listings, hold=kind == "hold")
         deploy = await self.start(request)
         self.last_hotfix = Hotfix(deploy, base.number, self.commits[-1].number, request.hold)
         self.is_hotfixed = True

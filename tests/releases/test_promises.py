@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 import structlog
+from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from tests.releases.bug_model import (
@@ -17,7 +18,7 @@ from tests.releases.bug_model import (
     run_events,
 )
 from tests.releases.exhaust import drop_event
-from tests.releases.model import BrokenPromiseError, create_world, explore
+from tests.releases.model import HOTFIX, BrokenPromiseError, create_world, explore
 from tests.releases.mutants import MUTANTS
 
 pytestmark = pytest.mark.asyncio
@@ -96,6 +97,19 @@ async def test_every_commit_follows_the_table_for_hotfixes_in_any_order() -> Non
     result = await explore(start, 4, max_commits=3)
     assert not result.failure
     assert result.worlds > 150
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+async def test_older_clients_hotfix_holds_and_an_older_leaders_does_not(is_recorded: bool) -> None:
+    world = await create_world(is_gated=False, kind=HotfixTableWorld)
+    for event in ("suspend prod", "push feature", "hotfix unlisted"):
+        await world.run_event(event)
+    if not is_recorded:
+        deploys = {key: replace(item, hotfixes=()) for key, item in world.state.deploys.items()}
+        world.state = replace(world.state, deploys=deploys)
+    await world.resume("prod")
+    await world.poll_sources("prod")
+    assert world.find_running("prod") == (HOTFIX if is_recorded else 1)
 
 
 async def test_bug_stays_out_while_commits_pass_the_gates_in_any_order() -> None:
