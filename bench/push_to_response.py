@@ -75,8 +75,8 @@ REAL_DOCKERFILE = """\
 FROM BASE
 WORKDIR /app
 COPY requirements.txt .
-RUN ["busybox", "sh", "-c", "busybox mkdir /deps && \
-  busybox head -c 100000000 /dev/urandom | busybox split -b 100000 -a 3 - /deps/"]
+RUN ["busybox", "sh", "-c", "busybox mkdir /deps && for n in $(busybox seq 1000); do \
+  busybox head -c 100000 /dev/urandom >/deps/$n || exit 1; done"]
 COPY . .
 ENV VERSION={version} READY_AFTER_MS={ready}
 ENTRYPOINT ["/bin/server"]
