@@ -114,7 +114,9 @@ FIGURES = [
     (TROUBLESHOOTING, f"After {LeaderTimings().node_down_timeout_s:g} s without a heartbeat"),
     (
         TROUBLESHOOTING,
-        "restarts: " + "{:g}, {:g}, {:g}, then {:g} s".format(*LeaderTimings().restart_backoff_s),
+        "waits {:g}, {:g} and {:g} s before the first three restarts, and then {:g} s".format(
+            *LeaderTimings().restart_backoff_s
+        ),
     ),
     (TROUBLESHOOTING, f"A deploy waits {pipeline.EDGE_CONFIRM_TIMEOUT_S:g} s for the Envoy"),
     (TROUBLESHOOTING, f"did not stop within {pipeline.ROLLBACK_TIMEOUT_S:g} s"),

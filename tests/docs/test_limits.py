@@ -38,7 +38,7 @@ _SINGLETON_GRACE_S = alloc_supervisor.LEASE_EXPIRY_GRACE_S
 
 PHRASES_BY_PAGE = {
     "start/git": [f"the branch `main` every {_POLL_S} s"],
-    "guides/previews": [f"ends {_PREVIEWS.lifetime_ms // _DAY_MS} days after its last commit"],
+    "guides/previews": [f"a preview {_PREVIEWS.lifetime_ms // _DAY_MS} days after its last commit"],
     "troubleshooting/failures": [
         f"the limit of {oci_runtime_spec.MAX_PIDS:,} processes",
         f"each service's last {apply_deploys.RETAINED_REVISIONS} revisions",
