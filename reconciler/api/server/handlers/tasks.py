@@ -120,7 +120,9 @@ async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun)
     )
     # Only rejects a reused key; the run is deduplicated by name.
     find_idempotent_request_result(ctx, request_id)
-    run = await _task_operations(ctx).start_on_demand_run(
+    deploys = ctx.server_dependencies.deploys
+    operations = TaskOperations(deploys.ledger, deploys.admission, deploys.agents())
+    run = await operations.start_on_demand_run(
         body, ctx.token_id, f"{ctx.token_id} {key}", request_id
     )
     warnings = _list_overlap_warnings(ctx.local_cluster_state, run)
@@ -239,7 +241,7 @@ def _newest_first_key(run: TaskRun) -> tuple[int, str]:
 
 def _task_operations(ctx: RequestContext) -> TaskOperations:
     deploys = ctx.server_dependencies.deploys
-    return TaskOperations(deploys.ledger, deploys.admission, deploys.agents())
+    return TaskOperations(deploys.ledger, deploys.admission)
 
 
 CALLS = bind(
