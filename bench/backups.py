@@ -21,7 +21,7 @@ from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
-from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
+from tests.end_to_end.volume_jobs import list_volume_dirs, run_volume_job
 from tests.executor.agent.backup_node import BackupTestNode
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry

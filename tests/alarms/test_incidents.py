@@ -21,9 +21,9 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AlarmReceiver
 from reconciler.language.spec import AlarmSpec, Volume
 from reconciler.util.clock import FakeClock
-from tests.alarms.test_http_errors import Site
-from tests.alarms.test_lifetime import TASK, deploy_task, end_run, start_run
-from tests.alarms.test_rules import crash_allocation
+from tests.alarms.active_alarms import crash_allocation
+from tests.alarms.http_error_site import Site
+from tests.alarms.task_runs import TASK, deploy_task, end_run, start_run
 from tests.plan.cluster import make_service
 
 DNS = ReportedNodeHealth(failed_checks=(MachineFault("dns", "no DNS server works"),))

@@ -24,13 +24,13 @@ from reconciler.fsm.state_records import (
     SentNotification,
     Source,
     SourceStatus,
-    TaskChange,
 )
 from reconciler.git.reader.reader_messages import BranchOrPathMissing, CommitManifests
 from reconciler.git.sources.cancel_outdated_builds import make_supersede_deploy_command
 from reconciler.git.sources.sync_decisions import decide_sync_action, format_error_with_hint
-from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
-from tests.alarms.test_rules import active_alarms
+from reconciler.language.spec import Volume, encode_canonical_spec, spec_hash
+from tests.alarms.active_alarms import active_alarms
+from tests.alarms.task_runs import TASK, deploy_task, end_run, start_run, start_task_deploy
 from tests.plan.cluster import (
     GIB,
     PlanningCluster,
@@ -148,63 +148,6 @@ def test_repository_without_a_push_raises_no_alarm(cluster: PlanningCluster, url
 # -- tasks ----------------------------------------------------------------------------------------
 
 
-def start_task_deploy(
-    cluster: PlanningCluster, spec: TaskSpec, origin: DeployTrigger | None = None
-) -> str:
-    task = cluster.state.tasks.get(spec.name)
-    revision = task.revision if task else 0
-    cluster.submit(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec), kind="task"))
-    change = TaskChange(
-        task=spec.name,
-        action="update" if task else "create",
-        run=spec.run,
-        spec_hash=spec_hash(spec),
-        from_revision=revision,
-        to_revision=revision + 1,
-    )
-    return cluster.submit(
-        c.StartDeploy(
-            changes=(), tasks=(change,), origin=origin or DeployTrigger(), budget_ms=60_000
-        )
-    ).active_deploy
-
-
-def deploy_task(cluster: PlanningCluster, spec: TaskSpec) -> None:
-    deploy = start_task_deploy(cluster, spec)
-    for command in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-        cluster.submit(command(deploy))
-
-
-def start_run(
-    cluster: PlanningCluster, spec: TaskSpec, cause: str = "schedule", deploy: str = ""
-) -> str:
-    run = f"{spec.name}-{cluster.state.index}"
-    cluster.submit(
-        c.StartRun(
-            run=run,
-            name=spec.name,
-            spec_hash=spec_hash(spec),
-            digest="",
-            node="node-1",
-            cause=cause,
-            deploy=deploy,
-        )
-    )
-    return run
-
-
-def end_run(cluster: PlanningCluster, run: str, exit_code: int) -> None:
-    cluster.submit(
-        c.SetRunStatus(
-            run=run,
-            status="failed" if exit_code else "stopped",
-            was="pending",
-            exit_code=exit_code,
-            reason=f"exited with code {exit_code}",
-        )
-    )
-
-
 def fail_migration(cluster: PlanningCluster, origin: DeployTrigger) -> str:
     spec = replace(TASK, image="job:bad", run="before")
     deploy = start_task_deploy(cluster, spec, origin)
@@ -212,9 +155,6 @@ def fail_migration(cluster: PlanningCluster, origin: DeployTrigger) -> str:
     cluster.submit(c.RollBackDeploy(deploy, DeployFailure(reason="exited with code 1")))
     cluster.submit(c.EndRollback(deploy, "rolled_back"))
     return deploy
-
-
-TASK = TaskSpec(name="job", image="job:v1", schedule="0 3 * * *")
 
 
 def test_git_revert_of_a_failed_migration_clears_its_alarm(cluster: PlanningCluster) -> None:

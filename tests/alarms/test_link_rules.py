@@ -23,7 +23,7 @@ from reconciler.node.link_monitor import MAX_FAILED_CONNECTS, LinkMonitor
 from reconciler.node.network_sync import TunnelController
 from reconciler.util.clock import RealClock
 from reconciler.versioned_structs import FORMAT
-from tests.alarms.test_rules import active_alarms
+from tests.alarms.active_alarms import active_alarms
 from tests.executor.world import memory_ledger
 from tests.plan.cluster import PlanningCluster, make_three_node_cluster
 

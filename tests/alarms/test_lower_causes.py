@@ -11,7 +11,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state_records import Source
 from reconciler.language.spec import Volume
-from tests.alarms.test_rules import active_alarms
+from tests.alarms.active_alarms import active_alarms
 from tests.plan.cluster import PlanningCluster, make_routes, make_service, make_three_node_cluster
 
 

@@ -19,8 +19,8 @@ from reconciler.alarms.notification_channels import NotificationDeliveryError, s
 from reconciler.alarms.notifications import AlarmNotification, RootCauseAlarmGroup
 from reconciler.fsm import commands as c
 from reconciler.language.spec import AlarmSpec
+from tests.alarms.notifier_harness import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
 from tests.alarms.receivers import FakeSmtpServer, FakeWebhookServer, TrackedReceiver, smtp_server
-from tests.alarms.test_notifier import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
 
 __all__ = ["harness", "webhook"]
 

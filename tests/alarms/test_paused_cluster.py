@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from reconciler.fsm import commands as c
 from reconciler.language.spec import AlarmSpec
+from tests.alarms.notifier_harness import NotifierHarness, alarm_ids, sample_alarm
 from tests.alarms.receivers import webhook_server
-from tests.alarms.test_notifier import NotifierHarness, alarm_ids, sample_alarm
-from tests.executor.leader.test_restore_pause import NEWEST_IN_STORE, restore
+from tests.executor.leader.restore_requests import NEWEST_IN_STORE, restore
 
 
 async def test_restored_copy_notifies_nobody_until_its_restore_is_finished() -> None:

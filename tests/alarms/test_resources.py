@@ -14,7 +14,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state_records import DeployFailure
 from reconciler.language.spec import EnvVar, ServiceAddressRef, Volume
-from tests.alarms.test_rules import active_alarms, crash_allocation
+from tests.alarms.active_alarms import active_alarms, crash_allocation
 from tests.plan.cluster import GIB, PlanningCluster, make_routes, make_service
 
 ROOMY = FileSystemUsage(

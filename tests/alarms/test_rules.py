@@ -7,7 +7,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.alarm import Alarm, group_by_root_cause
+from reconciler.alarms.alarm import group_by_root_cause
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.machine_rules import CLOCK_SKEW_THRESHOLD_MS
 from reconciler.alarms.rules import RULES, evaluate_alarms
@@ -17,6 +17,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
+from tests.alarms.active_alarms import active_alarms, crash_allocation
 from tests.docs.pages import ROOT
 from tests.plan.cluster import (
     GIB,
@@ -25,32 +26,6 @@ from tests.plan.cluster import (
     make_service,
     make_three_node_cluster,
 )
-
-
-def active_alarms(
-    cluster: PlanningCluster, observed: AlarmEvaluationInputs | None = None, later_ms: int = 0
-) -> dict[str, Alarm]:
-    observed = observed or AlarmEvaluationInputs(
-        nodes={name: ReportedNodeHealth() for name in cluster.state.nodes}
-    )
-    return {
-        alarm.id: alarm
-        for alarm in evaluate_alarms(cluster.state, observed, cluster.state.time_ms + later_ms)
-    }
-
-
-def crash_allocation(cluster: PlanningCluster, alloc: str, reason: str) -> None:
-    """Record that the allocation exited and is restarting, without becoming healthy."""
-    record = cluster.state.allocations[alloc]
-    cluster.submit(
-        c.SetAllocStatus(
-            alloc=alloc,
-            status="starting",
-            was=record.status,
-            reason=reason,
-            restarts=record.restarts + 1,
-        )
-    )
 
 
 @pytest.mark.parametrize(

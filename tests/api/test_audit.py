@@ -19,7 +19,7 @@ from reconciler.api.types.tokens import AuditRow
 from reconciler.util.clock import FakeClock
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
-from tests.api.test_webhooks import PUSH_BODY, add_source, signature_headers
+from tests.api.helpers import PUSH_BODY, add_source, signature_headers
 
 
 @pytest.fixture

@@ -28,22 +28,7 @@ from tests.api.cluster import (
     iter_events,
     upgrade_node_format,
 )
-
-
-async def move_allocation(cluster: ApiTestCluster, alloc: str, to: str) -> None:
-    """Move an allocation as the leader would: start a replacement on node `to`, then stop the
-    original.
-    """
-    propose, state = cluster.nodes[0].ledger.propose_command, cluster.nodes[0].state
-    old = state.allocations[alloc]
-    new = f"{old.service}-moved{len(state.allocations)}"
-    await propose(
-        c.ScheduleAlloc(alloc=new, service=old.service, node=to, slot=old.slot, replaces=alloc)
-    )
-    for was, status in (("pending", "starting"), ("starting", "running"), ("running", "healthy")):
-        await propose(c.SetAllocStatus(alloc=new, status=status, was=was))
-    await propose(c.StopReplacedAlloc(alloc=alloc, successor=new, was="healthy"))
-    await propose(c.SetAllocStatus(alloc=alloc, status="stopped", was="stopping"))
+from tests.api.helpers import move_allocation
 
 
 def event_data(message: SseMessage) -> dict[str, object]:

@@ -2,95 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-
 import pytest
-import pytest_asyncio
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.preview_removal import remove_preview
-from reconciler.executor.leader.previews import preview_namespace
-from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source, TaskChange
+from reconciler.fsm.state_records import DeployTrigger, TaskChange
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
 from reconciler.plan.preview_names import plan_volume_release
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     TEXT_HEADERS,
-    AdmissionCluster,
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import WAIT_TIMEOUT_S, upgrade_node_format
+from tests.api.preview_shop import IMAGE, WEB, Shop, shop
 
-__all__ = ["admission_cluster", "parser_pool"]
+__all__ = ["admission_cluster", "parser_pool", "shop"]
+
 pytestmark = MODULE_EVENT_LOOP
 
-IMAGE = 'image = "r.test/a:1"; cpu = 0.05; memory = "16M"'
-WEB = f"""
-service "web" {{
-  {IMAGE}; port = 80
-  route "shop.test" {{ }}
-  volume "data" {{ path = "/data"; size = "1G" }}
-}}
-task "job" {{ {IMAGE} }}
-"""
 USES_VOLUME = f'service "store" {{ {IMAGE}; volume "data-v2" {{ path = "/d"; size = "1G" }} }}'
-
-
-class Shop:
-    """The source `shop`, on a cluster whose deploys finish by themselves."""
-
-    def __init__(self, cluster: AdmissionCluster) -> None:
-        self.cluster, node = cluster, cluster.cluster.nodes[0]
-        self.ledger, self.api = node.ledger, cluster.api
-        self.deploys = node.server.api.server_context.backend.deploys
-
-    async def execute(self) -> None:
-        async for state in self.ledger.watch_state():
-            for deploy in self.ledger.state.running_deploys():
-                await self.cluster.finish_deploy(deploy.id)
-            for alloc in state.allocations.values():
-                if self.ledger.state.allocations.get(alloc.id, alloc).status == "stopping":
-                    stop = c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
-                    await self.ledger.propose_command(stop)
-
-    async def deploy(self, source: str, text: str) -> None:
-        state = self.ledger.state
-        request = DeployRequest(
-            files={"app.mill": text.encode()},
-            owner=source,
-            prune=True,
-            preview=preview_namespace(state, source) if source in state.preview_sources else None,
-            origin=DeployTrigger(kind="git", source=source, commit=f"{state.index:040}"),
-        )
-        async with asyncio.timeout(WAIT_TIMEOUT_S):
-            await self.deploys.start(request)
-            await self.ledger.wait_until(lambda now: not now.running_deploys())
-
-    async def begin_preview(self, slug: str) -> None:
-        source = Source(name=f"shop-{slug}", url="/srv/shop")
-        preview = Preview(parent_source="shop", ref=f"refs/heads/{slug}", slug=slug)
-        await self.ledger.propose_command(c.BeginPreview(source, preview))
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def shop(admission_cluster: AdmissionCluster) -> AsyncIterator[Shop]:
-    """Yield production and the preview of the branch `v2`, both running `WEB`."""
-    shop = Shop(admission_cluster)
-    await upgrade_node_format(shop.ledger)
-    executor = asyncio.create_task(shop.execute())
-    await shop.ledger.propose_command(c.PutSource(Source(name="shop", url="/srv/shop")))
-    await shop.ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="p.test")))
-    await shop.begin_preview("v2")
-    for source in ("shop", "shop-v2"):
-        await shop.deploy(source, WEB)
-    yield shop
-    executor.cancel()
-    await asyncio.gather(executor, return_exceptions=True)
 
 
 @pytest.mark.parametrize(

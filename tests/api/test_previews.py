@@ -10,7 +10,7 @@ from reconciler.fsm.state_records import Preview, Source
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.versioned_structs import copy_shared_fields
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
-from tests.api.test_webhooks import add_source, signature_headers
+from tests.api.helpers import add_source, signature_headers
 
 PREVIEWS_PATH = "/v1/sources/shop/previews"
 

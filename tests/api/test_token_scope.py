@@ -16,7 +16,7 @@ from tests.api.admission_cluster import (
     parser_pool,
 )
 from tests.api.cluster import upgrade_node_format
-from tests.api.test_preview_names import IMAGE, Shop, shop
+from tests.api.preview_shop import IMAGE, Shop, shop
 
 __all__ = ["admission_cluster", "parser_pool", "shop"]
 pytestmark = MODULE_EVENT_LOOP

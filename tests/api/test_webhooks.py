@@ -2,28 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-
 import httpx
 
 from reconciler.fsm.codec import encode_state_snapshot
 from tests.api.cluster import ApiTestCluster
-
-PUSH_BODY = b'{"ref": "refs/heads/main"}'
-
-
-def signature_headers(secret: str, body: bytes = PUSH_BODY) -> dict[str, str]:
-    return {
-        "x-hub-signature-256": "sha256="
-        + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()
-    }
-
-
-async def add_source(api: httpx.AsyncClient, name: str = "shop") -> str:
-    response = await api.post("/v1/sources", json={"name": name, "url": "https://git.test/x.git"})
-    secret: str = response.json()["webhook_secret"]
-    return secret
+from tests.api.helpers import PUSH_BODY, add_source, signature_headers
 
 
 async def test_signed_push_to_any_node_triggers_a_source_poll(two_nodes: ApiTestCluster) -> None:

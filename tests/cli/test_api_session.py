@@ -32,7 +32,7 @@ from tests.api.cluster import (
     running_cluster,
 )
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy import spawn_mill
+from tests.cli.mill_process import spawn_mill
 
 UNUSED_ADDRESS = "127.98.76.54"
 """A loopback address on which nothing listens."""

@@ -12,8 +12,8 @@ from reconciler.executor.agent.metrics import ContainerUsageSample, NodeMetrics
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import running_cluster
 from tests.cli.conftest import CliRunner
+from tests.ui.page_helpers import read_main, sign_in
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_detail_pages import read_main, sign_in
 
 
 @pytest.fixture

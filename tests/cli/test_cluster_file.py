@@ -5,18 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.server.audit_log import AuditLog
-from reconciler.api.server.git_source_operations import GitSourceOperations
-from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
-from reconciler.executor.leader.admission.deploy_operations import DeployOperations
-from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Preview, Source, SourceDeployHold
 from reconciler.versioned_structs import FORMAT
@@ -26,11 +20,13 @@ from tests.api.admission_cluster import (  # noqa: F401
     decrypt_secret,
     parser_pool,
 )
-from tests.api.cluster import TOKENS, ApiTestCluster, running_cluster
-from tests.cli.conftest import CliResult, CliRunner
+from tests.cli.cluster_file_connection import connect
+from tests.cli.conftest import CliRunner
 from tests.executor.admission_harness import PINNED
-from tests.git.test_example_repository import EXAMPLE_REPO_DIR
+from tests.git.helpers import EXAMPLE_REPO_DIR
 from tests.ui.oidc_provider import run_oidc_provider
+
+__all__ = ["connect"]
 
 pytestmark = MODULE_EVENT_LOOP
 
@@ -53,60 +49,6 @@ source "staging" {
   previews { host = "*.preview.example.com"; max = 3 }
 }
 """
-
-
-class Admin:
-    """Runs commands through the follower of a cluster of two nodes."""
-
-    def __init__(self, cluster: ApiTestCluster, cli: CliRunner) -> None:
-        self.cluster, self.cli = cluster, cli
-
-    @property
-    def state(self):
-        return self.cluster.nodes[0].ledger.state
-
-    async def run(self, *words: str, token: str = "admin", stdin: bytes = b"") -> CliResult:
-        connection = ("--address", self.cluster.nodes[1].url, "--token", TOKENS.get(token, token))
-        return await self.cli.run_async(*connection, *words, stdin=stdin)
-
-    async def check(self, *words: str) -> CliResult:
-        result = await self.run(*words)
-        assert result.code == 0, (words, result.err)
-        return result
-
-    async def apply(self, text: str, *options: str) -> CliResult:
-        self.cli.write("cluster.mill", text)
-        return await self.run("cluster", "apply", "--yes", *options)
-
-    async def export(self) -> str:
-        return (await self.check("cluster", "export")).out
-
-    async def drift(self) -> list[dict]:
-        alarms = (await self.cluster.client().get("/v1/alarms")).json()["alarms"]
-        return [alarm for alarm in alarms if alarm["id"] == "drift:cluster"]
-
-
-@asynccontextmanager
-async def running_admin(cli: CliRunner, pool: ParserPool) -> AsyncIterator[Admin]:
-    async with running_cluster(2, format=FORMAT) as cluster:
-        for node in cluster.nodes:
-            ledger, backend = node.ledger, node.server.api.server_context.backend
-            admission = DeployAdmission(
-                ledger.read_linearizable, pool, None, decrypt_secret, now_ms=cluster.clock.wall_ms
-            )
-            deploys = DeployOperations(ledger, admission, lambda: None)
-            sources = GitSourceOperations(ledger, deploys, lambda: None, None, lambda: None, None)
-            force_setattr(backend, "deploys", deploys)
-            force_setattr(backend, "sources", sources)
-        cluster.add_token("read")
-        cluster.add_token("deploy")
-        await cluster.client().put("/v1/secrets/token", json={"value": "hunter2"})
-        yield Admin(cluster, cli)
-
-
-@pytest.fixture
-def connect(offline: CliRunner, parser_pool: ParserPool):  # noqa: F811
-    return lambda: running_admin(offline, parser_pool)
 
 
 async def test_apply_is_one_entry_in_which_a_new_source_gets_its_gates(connect) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.api.admission_cluster import MODULE_EVENT_LOOP, parser_pool  # noqa: F401
-from tests.cli.test_cluster_file import connect  # noqa: F401
+from tests.cli.cluster_file_connection import connect  # noqa: F401
 from tests.ui.oidc_provider import FakeOidcProvider
 
 pytestmark = MODULE_EVENT_LOOP

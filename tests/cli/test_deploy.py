@@ -9,8 +9,6 @@ import os
 import pty
 import re
 import signal
-import sys
-from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 
 import pytest
@@ -19,43 +17,11 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.commands import RollBackDeploy
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange
 from reconciler.language.spec import Route
-from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
+from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
 from tests.cli.fake_executor import complete_deploy as to_the_end
 from tests.cli.fake_executor import fail_deploy, finish_rollback, wait_for_new_deploy
-
-MILL_COMMAND = (sys.executable, "-m", "reconciler.cli.main")
-DEPLOY_FAILURE = DeployFailure(
-    reason="web-x exited with code 3",
-    service="web",
-    alloc="web-x",
-    node="node-1",
-    logs=("\x1b[31mred\x1b[0m", "\tindented"),
-)
-
-
-@contextlib.asynccontextmanager
-async def spawn_mill(
-    mill: CliRunner, *arguments: str, **streams: int
-) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run mill in a subprocess, and kill it on exit if it is still running."""
-    child = await asyncio.create_subprocess_exec(
-        *MILL_COMMAND,
-        "--address",
-        mill.address,
-        "--token",
-        TOKENS["admin"],
-        *arguments,
-        cwd=mill.work_dir,
-        **{"stdout": PIPE, "stderr": PIPE, **streams},
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "TERM": "xterm"},
-    )
-    try:
-        yield child
-    finally:
-        if child.returncode is None:
-            child.kill()
-        await child.wait()
+from tests.cli.mill_process import DEPLOY_FAILURE, spawn_mill
 
 
 @contextlib.asynccontextmanager

@@ -12,10 +12,10 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy_history import SECOND_MANIFEST, deploy_manifest
+from tests.cli.deploy_history import SECOND_MANIFEST, deploy_manifest
 
 # a fixture
-from tests.cli.test_deploy_history import cluster_with_history as cluster_with_history  # noqa: PLC0414
+from tests.cli.deploy_history import cluster_with_history as cluster_with_history  # noqa: PLC0414
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from msgspec.structs import force_setattr
 from reconciler.api.server.audit_log import AuditLog
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy import spawn_mill
+from tests.cli.mill_process import spawn_mill
 
 
 async def test_audit_shows_caller_action_and_reason(

@@ -6,7 +6,7 @@ from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
-from tests.cli.test_out_of_sync import GOOD_COMMIT, deploy_new_digest, deploy_two_commits
+from tests.cli.source_commits import GOOD_COMMIT, deploy_new_digest, deploy_two_commits
 from tests.ui.conftest import sign_in
 
 __all__ = ["empty_cluster", "fast_key_derivation"]

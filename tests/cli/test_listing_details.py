@@ -15,7 +15,7 @@ from reconciler.fsm.state_records import DeployTrigger, Source, Task
 from reconciler.language.spec import Route, TaskSpec
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy_history import FIRST_MANIFEST, deploy_manifest
+from tests.cli.deploy_history import FIRST_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
 from tests.ui.sample_cluster import SampleCluster
 

@@ -13,7 +13,7 @@ from reconciler.cli.commands.logs import follow_logs
 from reconciler.fsm import commands as c
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy, iter_events
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy import spawn_mill
+from tests.cli.mill_process import spawn_mill
 
 STOPPED_ALLOC = "web-zzzzzz"
 

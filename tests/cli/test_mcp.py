@@ -19,7 +19,7 @@ from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_d
 from tests.cli.conftest import CliRunner
 from tests.cli.fake_executor import complete_deploy as to_the_end
 from tests.cli.fake_executor import fail_deploy, wait_for_new_deploy
-from tests.cli.test_deploy import DEPLOY_FAILURE, MILL_COMMAND
+from tests.cli.mill_process import DEPLOY_FAILURE, MILL_COMMAND
 
 MUTATING_TOOLS = {"deploy", "rollback", "scale"}
 

@@ -14,7 +14,7 @@ from reconciler.cli.commands.nodes import format_drain_step
 from reconciler.fsm import commands as c
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
-from tests.api.test_nodes import move_allocation
+from tests.api.helpers import move_allocation
 from tests.cli.conftest import CliRunner
 
 

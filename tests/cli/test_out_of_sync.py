@@ -5,51 +5,12 @@ from __future__ import annotations
 import json
 
 from reconciler.api.types.rows import RollbackServiceRequest
-from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source, SourceDeployHold
+from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
 from reconciler.ui.form_actions import build_form_call
-from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
+from tests.cli.source_commits import BAD_COMMIT, GOOD_COMMIT, deploy_new_digest, deploy_two_commits
 from tests.ui.conftest import sign_in
-
-GOOD_COMMIT, BAD_COMMIT = "a" * 40, "b" * 40
-
-
-async def deploy_new_digest(
-    cluster: ApiTestCluster, digit: str, origin: DeployTrigger, hold: SourceDeployHold | None = None
-) -> None:
-    """Deploy `web` with another digest."""
-    ledger = cluster.nodes[0].ledger
-    live = ledger.state.live_revision("web")
-    assert live is not None
-    change = ServiceChange(
-        service="web",
-        action="update",
-        spec_hash=live.spec_hash,
-        digest="sha256:" + digit * 64,
-        from_revision=live.number,
-        to_revision=live.number + 1,
-        owner="shop",
-        diverged=origin.kind != "git",
-    )
-    index = await ledger.propose_command(
-        c.StartDeploy(changes=(change,), origin=origin, budget_ms=1000, hold=hold)
-    )
-    for command in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-        await ledger.propose_command(command(f"d-{index}"))
-
-
-async def deploy_two_commits(cluster: ApiTestCluster) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
-    await complete_deploy(cluster)
-    ledger = cluster.nodes[0].ledger
-    await ledger.propose_command(c.PutSource(Source(name="shop", url="file:///shop")))
-    for sha, subject in ((GOOD_COMMIT, "Add prices"), (BAD_COMMIT, "Break prices")):
-        origin = DeployTrigger(kind="git", source="shop", commit=sha, subject=subject)
-        await deploy_new_digest(cluster, sha[0], origin)
-    await ledger.propose_command(
-        c.RecordSourcePoll(name="shop", status="synced", head=BAD_COMMIT, applied=BAD_COMMIT)
-    )
 
 
 async def test_rollback_is_shown_as_out_of_sync(mill: CliRunner, cluster: ApiTestCluster) -> None:

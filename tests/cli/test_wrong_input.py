@@ -13,7 +13,7 @@ from reconciler.api.token_formats import JoinToken, format_join_token
 from reconciler.cli import contexts
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster
 from tests.cli.conftest import CliRunner
-from tests.cli.test_deploy import MILL_COMMAND
+from tests.cli.mill_process import MILL_COMMAND
 
 ADDRESS_HINT = (
     "hint: use the form 10.0.0.1:4400 or http://127.0.0.1:4400; separate several with commas"

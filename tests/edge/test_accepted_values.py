@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import random
-import subprocess
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import click
 import httpx
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
@@ -28,6 +26,7 @@ from reconciler.pki.certificates import CertificateError
 from reconciler.pki.pem import parse_host_certificate
 from tests.edge.backends import EchoBackend
 from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
+from tests.edge.helpers import certificate_warnings
 from tests.edge.hosts import FakePublicCa, serial_number
 from tests.edge.nodes import HOST, EdgeNode
 from tests.edge.states import (
@@ -38,7 +37,13 @@ from tests.edge.states import (
     with_live_service,
     with_secret,
 )
-from tests.edge.test_host_certificates import certificate_warnings
+from tests.edge.unusual_certificates import (
+    NAMES,
+    P256,
+    create_certificate,
+    create_with_openssl,
+    create_with_wrong_rsa_key,
+)
 from tests.language.manifests import read_texts
 from tests.support.accepted_values import PRINTABLE, generate_accepted_services, quote, random_text
 from tests.support.fuzz import EXAMPLE_MULTIPLIER
@@ -217,33 +222,6 @@ async def test_envoy_accepts_the_logins_of_every_secret() -> None:
     assert [(reason, route.users[:5]) for (_, route), reason in rejected.items()] == []
 
 
-def create_with_openssl(*options: str) -> str:
-    command = f"openssl req -x509 -nodes -subj /CN={HOST} -keyout - -out - -newkey".split()
-    command += [*options, "-addext", f"subjectAltName=DNS:{HOST}"]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
-
-
-def create_certificate(
-    key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey,
-    values: list[x509.ExtensionType],
-    subject: str = f"CN={HOST}",
-    form: serialization.PrivateFormat = serialization.PrivateFormat.PKCS8,
-) -> str:
-    name, now = x509.Name.from_rfc4514_string(subject), datetime.now(UTC).replace(tzinfo=None)
-    extensions = [x509.Extension(value.oid, False, value) for value in values]
-    builder = x509.CertificateBuilder(
-        name, name, key.public_key(), 1, now, now + timedelta(days=90), extensions
-    )
-    pem = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-    return (
-        pem + key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption())
-    ).decode()
-
-
-NAMES = x509.SubjectAlternativeName([x509.DNSName(HOST)])
-P256 = ("ec", "-pkeyopt", "ec_paramgen_curve:P-256")
-
-
 @pytest.mark.parametrize(
     ("create", "reason"),
     [
@@ -342,18 +320,6 @@ async def test_rejected_route_is_closed_and_reported_while_other_routes_are_serv
     await node.wait_until(lambda edge: "Envoy rejected" in edge.last_error)
     assert await fetch_status(node, HOST, "/admin") == 503
     assert await fetch_status(node, "shop4.test", "/") == 200
-
-
-def create_with_wrong_rsa_key() -> str:
-    """Return a pair whose key has a wrong private part. mill skips that check, which is slow."""
-    key = rsa.generate_private_key(65537, 2048)
-    good = key.private_numbers()
-    numbers = (good.p, good.q, good.d + 2, good.dmp1 + 2, good.dmq1, good.iqmp, good.public_numbers)
-    wrong = rsa.RSAPrivateNumbers(*numbers).private_key(unsafe_skip_rsa_key_validation=True)
-    pem = wrong.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return create_certificate(key, [NAMES]).partition("-----BEGIN PRIVATE")[0] + pem.decode()
 
 
 async def test_rejected_certificate_is_reported_and_the_previous_one_stays(

@@ -5,26 +5,17 @@ from __future__ import annotations
 import base64
 import hashlib
 
-import httpx
 import pytest
 
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
 from reconciler.pki.basic_auth import parse_basic_auth_logins
 from tests.edge.backends import EchoBackend
+from tests.edge.helpers import get_with_login
 from tests.edge.nodes import HOST, EdgeNode
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service, with_secret
 
 SHA_PASSWORD_HASH = "{SHA}" + base64.b64encode(hashlib.sha1(b"pass:word").digest()).decode()
-
-
-async def get_with_login(node: EdgeNode, path: str, login: str = "") -> httpx.Response:
-    url = f"http://{node.ingress.address}:{node.ingress.http_port}{path}"
-    user, _, password = login.partition(":")
-    async with httpx.AsyncClient(trust_env=False, verify=False) as client:
-        return await client.get(
-            url, headers={"host": HOST}, auth=(user, password) if login else None
-        )
 
 
 async def set_admins(node: EdgeNode, value: str) -> State:

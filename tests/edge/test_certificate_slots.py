@@ -14,6 +14,7 @@ from reconciler.edge.envoy.listeners import CERTIFICATE_SLOTS, TemporaryCertific
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend
+from tests.edge.helpers import make_site
 from tests.edge.hosts import FakePublicCa, IssuedCertificate, serial_number
 from tests.edge.http3 import connect_http3
 from tests.edge.nodes import EdgeNode, LoadGenerator, RequestFunction
@@ -26,7 +27,6 @@ from tests.edge.states import (
     with_secret,
     without_service,
 )
-from tests.edge.test_filter_chains import make_site
 
 PUBLIC_CA = FakePublicCa()
 

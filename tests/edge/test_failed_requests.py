@@ -28,13 +28,12 @@ from reconciler.executor.agent.request_outcomes import (
     classify_request,
 )
 from reconciler.language.spec import Route
-from tests.edge import test_access_log
+from tests.edge.access_log_entries import HOST, harness, logs, wait_for_log_entries
 from tests.edge.backends import free_port, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
-from tests.edge.test_access_log import HOST, wait_for_log_entries
 from tests.support.wait import wait_until
 
-harness, logs = test_access_log.harness, test_access_log.logs
+__all__ = ["harness", "logs"]
 
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"
 PARTIAL = b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok"

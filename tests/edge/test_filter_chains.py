@@ -11,13 +11,8 @@ from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.xds import LDS, RDS
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.routing_table import EdgeRoutingTable, HostRoutes, PathRoute, UpstreamCluster
-from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import create_ca, issue_tls_identity
-from reconciler.pki.pem import HostCertificate
-
-
-def make_site(name: str, *names: str, hosts: tuple[str, ...] = ()) -> CertificateWithHosts:
-    return CertificateWithHosts(name, hosts or names, HostCertificate(b"", b"", names, 0, 0))
+from tests.edge.helpers import make_site
 
 
 def test_few_certificates_get_dedicated_chains() -> None:

@@ -15,17 +15,13 @@ from reconciler.edge.envoy import listeners
 from reconciler.edge.envoy.forward_auth import CHECK_FILTER
 from reconciler.edge.envoy.routes import HTTP_FILTERS
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
-from reconciler.edge.routing_table import EdgeRoutingTable, build_edge_routing_table
-from reconciler.fsm.state import State
 from reconciler.language.forward_auth import MAX_AUTH_HEADERS
 from tests.edge.backends import EchoBackend
 from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
+from tests.edge.fake_api_server import FakeApiServer
+from tests.edge.forward_auth_routes import HOST, build_table, publish_routes
 from tests.edge.raw import RawResponse, raw_get, send_raw
-from tests.edge.states import service_spec, with_alloc, with_live_service
-from tests.edge.test_hooks import FakeApiServer
-from tests.language.manifests import read_texts
 
-HOST = "app.example.com"
 GUARD = 'forward_auth = "http://${service.sso.address}/check"; auth_headers = ["Remote-User"]'
 AUTHENTIK_PATH = "/outpost.goauthentik.io/auth/envoy"
 COOKIES = ["a=1; Expires=Wed, 21 Oct 2099 07:28:00 GMT", f"b={'x' * 4000}", "c=\xe9"]
@@ -88,25 +84,6 @@ async def sso() -> AsyncIterator[AuthBackend]:
     await backend.start()
     yield backend
     await backend.kill_node()
-
-
-async def publish_routes(
-    harness: EnvoyHarness, routes: list[str], web: EchoBackend, *others: EchoBackend
-) -> None:
-    assert (await harness.publish(build_table(routes, web, *others))).acked
-
-
-def build_table(routes: list[str], web: EchoBackend, *others: EchoBackend) -> EdgeRoutingTable:
-    """Serve `web` with one route for each block body in `routes`, next to the other services."""
-    blocks = "\n".join(f'route "{HOST}" {{ {body} }}' for body in routes)
-    reading = read_texts(f'service "web" {{\nimage = "a:v1"\nport = 80\n{blocks}\n}}')
-    assert reading.problems == ()
-    state = with_live_service(State(), reading.manifest.services[0], "127.77.0.1")
-    for backend in others:
-        state = with_live_service(state, service_spec(backend.name), "127.77.0.2")
-    for backend in (web, *others):
-        state = with_alloc(state, backend.name, backend.name, backend.address, backend.port)
-    return replace(build_edge_routing_table(state), addresses=())
 
 
 async def test_denial_reaches_client_unchanged_and_request_never_reaches_service(

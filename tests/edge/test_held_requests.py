@@ -18,7 +18,7 @@ from reconciler.edge.routing_table import (
 )
 from tests.edge.backends import EchoBackend, free_port, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
-from tests.edge.test_ingress import backend_cluster
+from tests.edge.helpers import backend_cluster
 
 HOST = "app.example.com"
 HOSTS = (HostRoutes(HOST, (PathRoute("/now", "db"), PathRoute("/", "db", extended_retries=True))),)

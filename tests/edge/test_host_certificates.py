@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import time
 from pathlib import Path
 
 import httpx
@@ -13,23 +12,15 @@ import pytest
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
-from reconciler.ledger.certificate_cache import host_certificate_warnings
 from tests.edge.backends import EchoBackend
 from tests.edge.conftest import new_ingress
+from tests.edge.helpers import certificate_warnings
 from tests.edge.hosts import FakePublicCa, IssuedCertificate, serial_number
 from tests.edge.nodes import HOST, PLAIN_HOST, EdgeNode
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service, with_secret
 
 APP_HOST, OTHER_HOST = HOST, "other.example.org"
 WILDCARD_HOST = "*.example.org"
-
-
-def certificate_warnings(node: EdgeNode, state: State) -> list[str]:
-    return [
-        text
-        for site in node.certificates.list_certificates_with_hosts(state)
-        for text in host_certificate_warnings(site, time.time_ns() // 1_000_000)
-    ]
 
 
 @pytest.fixture

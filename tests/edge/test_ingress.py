@@ -18,14 +18,10 @@ from reconciler.edge.routing_table import (
 from reconciler.pki.certificates import certificate_fingerprint, issue_tls_identity
 from tests.edge.backends import EchoBackend, KeepAliveClient, free_port, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
+from tests.edge.helpers import backend_cluster
 from tests.edge.raw import read_response
 
 HOST = "app.example.com"
-
-
-def backend_cluster(*backends: EchoBackend) -> UpstreamCluster:
-    endpoints = tuple(sorted(UpstreamEndpoint(b.address, b.port) for b in backends))
-    return UpstreamCluster(backends[0].name, endpoints)
 
 
 def single_backend_table(backend: EchoBackend, *paths: PathRoute) -> EdgeRoutingTable:

@@ -36,13 +36,13 @@ from reconciler.net.ipv6_addresses import list_ipv6_addresses
 from reconciler.net.netns import run_in_namespace
 from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.node.host_warnings import find_missing_optional_features
+from tests.edge.access_log_entries import wait_for_log_entries
 from tests.edge.backends import EchoBackend, next_loopback_address
+from tests.edge.echo_servers import NamedEchoServer, exchange
 from tests.edge.http3 import Http3Client
 from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction, start_web_service
 from tests.edge.raw import read_response
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service
-from tests.edge.test_access_log import wait_for_log_entries
-from tests.edge.test_raw_ports import NamedEchoServer, exchange
 from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers

@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import AllocStatus
 from reconciler.language.spec import ListenPortSpec, ListenProtocol
 from tests.edge.backends import KeepAliveClient, free_port, next_loopback_address
 from tests.edge.conftest import new_ingress
+from tests.edge.echo_servers import NamedEchoServer, exchange
 from tests.edge.nodes import HOST, EdgeNode, start_web_service
 from tests.edge.states import (
     FakeLedger,
@@ -31,7 +32,6 @@ from tests.edge.states import (
     with_live_service,
     with_next_index,
 )
-from tests.edge.test_raw_ports import NamedEchoServer, exchange
 from tests.support.wait import wait_until
 
 EMPTY_STATE = State()

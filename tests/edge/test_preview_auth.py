@@ -8,9 +8,9 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Preview, PreviewSettings
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend
+from tests.edge.helpers import get_with_login
 from tests.edge.nodes import HOST, EdgeNode
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service, with_secret
-from tests.edge.test_basic_auth import get_with_login
 
 
 async def test_password_covers_every_route_of_running_preview_until_it_is_removed(

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from reconciler.edge.private_networks import IncrementalPrivateNetworks
 from reconciler.edge.routing_table import private_network_members
-from tests.edge.test_incremental_config import _initial_state, _random_change
-from tests.fsm import test_tasks as tasks
+from tests.edge.random_changes import _initial_state, _random_change
 from tests.fsm.machine import make_cluster, make_service
+from tests.fsm.task_specs import deploy_tasks, make_task, start_run
 
 
 def test_network_includes_service_and_container_addresses_from_placement() -> None:
@@ -49,9 +49,9 @@ def test_network_includes_replacement_container_but_not_stopped_one() -> None:
 
 def test_task_run_joins_network_of_its_task() -> None:
     machine = make_cluster(nodes=1)
-    migrate = tasks.make_task(network="shop")
-    tasks.deploy_tasks(machine, migrate)
-    assert not tasks.start_run(machine, migrate, "migrate-aaaaaa")
+    migrate = make_task(network="shop")
+    deploy_tasks(machine, migrate)
+    assert not start_run(machine, migrate, "migrate-aaaaaa")
     address = machine.state.runs["migrate-aaaaaa"].address
     assert private_network_members(machine.state) == {"shop": (address,)}
     assert IncrementalPrivateNetworks().update(machine.state) == {"shop": (address,)}

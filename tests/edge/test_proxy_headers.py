@@ -7,7 +7,7 @@ import httpx
 from reconciler.edge.envoy.listeners import PROXY_HEADERS
 from tests.edge.backends import EchoBackend
 from tests.edge.conftest import EnvoyHarness
-from tests.edge.test_request_cost import HOST, PLAIN, make_table
+from tests.edge.plain_routes import HOST, PLAIN, make_table
 
 FORGED_HEADERS = (*PROXY_HEADERS, "x_real_ip", "x-forwarded_for", "true_client_ip")
 

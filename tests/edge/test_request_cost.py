@@ -18,25 +18,13 @@ from reconciler.edge.envoy.path_matching import AMBIGUOUS_PATH_PARTS, PLAIN_TARG
 from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER, MAX_HOSTS_WITH_SHORTCUTS
 from reconciler.edge.envoy.routes import build_virtual_host
 from reconciler.edge.envoy.xds import ECDS, LDS, RDS
-from reconciler.edge.routing_table import (
-    EdgeRoutingTable,
-    HostRoutes,
-    PathRoute,
-    UpstreamCluster,
-    UpstreamEndpoint,
-)
+from reconciler.edge.routing_table import EdgeRoutingTable, HostRoutes, PathRoute
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend, KeepAliveClient
 from tests.edge.conftest import EnvoyHarness
+from tests.edge.plain_routes import HOST, PLAIN, make_table
 
-HOST = "app.example.com"
-PLAIN = PathRoute("/", "web")
 GUARDED = PathRoute("/admin", "web", rules=Route(host=HOST, path="/admin", allow=("192.0.2.1",)))
-
-
-def make_table(web: EchoBackend, *paths: PathRoute) -> EdgeRoutingTable:
-    cluster = UpstreamCluster("web", (UpstreamEndpoint(web.address, web.port),))
-    return EdgeRoutingTable((cluster,), (), (HostRoutes(HOST, paths),))
 
 
 async def count_script_runs(harness: EnvoyHarness) -> int:

@@ -15,8 +15,8 @@ from reconciler.edge.routing_table import exclude_endpoints_in_networks
 from reconciler.edge.service_nat_builder import IncrementalServiceNat, build_service_nat
 from reconciler.fsm.state import State
 from reconciler.net.service_nat import has_removed_backends
+from tests.edge.random_changes import _initial_state, _random_change
 from tests.edge.states import service_spec, with_alloc, with_live_service
-from tests.edge.test_incremental_config import _initial_state, _random_change
 
 
 @pytest.mark.parametrize("seed", range(20))

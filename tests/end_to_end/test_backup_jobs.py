@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.conftest import eventually, run_cluster
-from tests.end_to_end.test_volume_backups import list_volume_dirs, publish_shell
+from tests.end_to_end.volume_jobs import list_volume_dirs, publish_shell
 
 pytestmark = [pytest.mark.containers, pytest.mark.soak]
 

@@ -11,7 +11,7 @@ import pytest
 
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
-from tests.end_to_end.test_previews import until_synced
+from tests.end_to_end.preview_helpers import until_synced
 from tests.git.git_fixtures import GitWorkTree
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]

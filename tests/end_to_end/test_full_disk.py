@@ -19,7 +19,7 @@ from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, responding_allocs
 from tests.failures.rows import covers
-from tests.raft.test_full_disk import fill_disk
+from tests.raft.helpers import fill_disk
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import re
-import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -15,20 +12,14 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.client import Client
-from reconciler.api.types.sources import (
-    AddSourceRequest,
-    ConfigurePreviewsRequest,
-    GitSourceResponse,
-)
+from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
-from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
+from tests.end_to_end.preview_helpers import publish_busybox, run_mill, until_synced
+from tests.end_to_end.volume_jobs import list_volume_dirs, run_volume_job
 from tests.git.git_fixtures import GitWorkTree, git
-from tests.images.build import LayerFile, build_image, build_layer, push_image
-from tests.images.busybox import find_busybox
-from tests.net.test_preview_isolation import STAND_IN, listen_at_stand_in
-from tests.support.cli_fork_server import forked_mill_argv
+from tests.net.stand_in import STAND_IN, listen_at_stand_in
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -58,34 +49,11 @@ service "db" {
 """
 
 
-def publish_busybox(registry: str) -> None:
-    program = find_busybox().read_bytes()
-    files = [
-        LayerFile(f"bin/{name}", program, mode=0o755)
-        for name in ("sh", "cat", "sleep", "test", "wget", "httpd", "nc")
-    ]
-    push_image(
-        f"http://{registry}",
-        "busy",
-        "v1",
-        build_image([build_layer(files)], {"Env": ["PATH=/bin"]}),
-    )
-
-
 def read_volume_file(cluster: EndToEndCluster, volume: str, file: str) -> str:
     """Return the text of a file in the volume's newest directory, or "" if it is missing."""
     directories = list_volume_dirs(cluster, volume)
     path = directories[-1] / file if directories else Path("/nowhere")
     return path.read_text() if path.is_file() else ""
-
-
-async def until_synced(client: Client, name: str, head: str) -> GitSourceResponse:
-    async def is_synced() -> bool:
-        sources = {source.name: source for source in (await client.sources()).sources}
-        return name in sources and (sources[name].status, sources[name].applied) == ("synced", head)
-
-    await eventually(is_synced, 180.0)
-    return await client.source(name)
 
 
 class Shop(NamedTuple):
@@ -184,21 +152,6 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
     await eventually(is_removed, 180.0)
     assert [row.name for row in (await client.services()).services] == ["db", "web"]
     assert read_volume_file(cluster, "rows", "rows") == "alice\n"
-
-
-async def run_mill(cluster: EndToEndCluster, *arguments: str) -> str:
-    """Run a `mill` command, and return its output and errors."""
-    result = await asyncio.to_thread(
-        subprocess.run,
-        [*forked_mill_argv(), *arguments],
-        env=os.environ
-        | {"MILL_ADDRESS": cluster.dev.api_url("node-1"), "MILL_TOKEN": cluster.bootstrap.token},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    return result.stdout
 
 
 async def query_database(cluster: EndToEndCluster, from_service: str, host: str) -> str:

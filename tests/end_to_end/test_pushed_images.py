@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,7 +13,8 @@ import pytest
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.rows import ImageRow
 from tests.end_to_end.conftest import EndToEndCluster, eventually
-from tests.images.build import BuiltTestImage, server_image, write_oci_layout
+from tests.end_to_end.skopeo import push_with_skopeo
+from tests.images.build import server_image
 
 pytestmark = [
     pytest.mark.containers,
@@ -27,30 +27,6 @@ APP = """service "web" {
   port = 3000; per_node = true; cpu = 0.1; memory = "64M"
   health { path = "/health"; interval = "1s" }
 }"""
-
-
-async def push_with_skopeo(
-    cluster: EndToEndCluster,
-    test_image: BuiltTestImage,
-    directory: Path,
-    node: str = "node-1",
-    tag: str = "v1",
-) -> None:
-    """Push an image with skopeo as `images.mill/team/web:TAG`."""
-    host = cluster.dev.api_url(node).removeprefix("http://")
-    await asyncio.to_thread(
-        subprocess.run,
-        [
-            "skopeo",
-            "copy",
-            "--quiet",
-            "--dest-tls-verify=false",
-            f"--dest-creds=ci:{cluster.bootstrap.token}",
-            f"oci:{write_oci_layout(test_image, directory)}:v1",
-            f"docker://{host}/team/web:{tag}",
-        ],
-        check=True,
-    )
 
 
 async def find_pushed_image(cluster: EndToEndCluster, node: str) -> ImageRow | None:

@@ -13,7 +13,7 @@ from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
-from tests.end_to_end.test_previews import publish_busybox, run_mill, until_synced
+from tests.end_to_end.preview_helpers import publish_busybox, run_mill, until_synced
 from tests.git.git_fixtures import GitWorkTree
 from tests.support.sops_files import encrypt_with_sops
 

@@ -17,9 +17,9 @@ import pytest
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
 from tests.end_to_end.conftest import EndToEndCluster, eventually
-from tests.end_to_end.test_tasks import run_mill
+from tests.end_to_end.task_helpers import run_mill
 from tests.git.git_fixtures import GitWorkTree, git
-from tests.git.test_example_repository import EXAMPLE_REPO_DIR
+from tests.git.helpers import EXAMPLE_REPO_DIR
 from tests.images.build import push_image, server_image
 from tests.images.compile import compile_server
 from tests.support.gitea import USER, Gitea, running_gitea

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
-
 import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster
-from tests.support.cli_fork_server import forked_mill_argv
+from tests.end_to_end.task_helpers import run_mill
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 
@@ -28,20 +25,6 @@ task "migrate" {{
 def app_manifest(tag: str, command: str, timeout: str = "1m") -> str:
     quoted_args = ", ".join(f'"{word}"' for word in command.split())
     return APP.format(tag=tag, command=quoted_args, timeout=timeout)
-
-
-async def run_mill(cluster: EndToEndCluster, *arguments: str) -> tuple[int | None, str, str]:
-    """Run the CLI and return its exit code, stdout and stderr."""
-    process = await asyncio.create_subprocess_exec(
-        *forked_mill_argv(),
-        *arguments,
-        env=os.environ
-        | {"MILL_ADDRESS": cluster.dev.api_url("node-2"), "MILL_TOKEN": cluster.bootstrap.token},
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    out, errors = await process.communicate()
-    return process.returncode, out.decode(), errors.decode()
 
 
 async def test_migration_runs_first_and_its_failure_leaves_services_unchanged(

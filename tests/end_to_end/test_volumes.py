@@ -14,7 +14,7 @@ from reconciler.dev.cluster import terminate_node_processes
 from reconciler.errors import MillError
 from reconciler.raft.disk_and_quorum_recovery import OLD_DISK_MARKER_FILE
 from tests.end_to_end.conftest import EndToEndCluster, eventually, try_start_node
-from tests.end_to_end.test_volume_backups import publish_shell
+from tests.end_to_end.volume_jobs import publish_shell
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 

@@ -8,7 +8,7 @@ import random
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.edge.test_accepted_values import (
+from tests.edge.unusual_certificates import (
     NAMES,
     P256,
     create_certificate,

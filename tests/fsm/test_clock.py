@@ -21,7 +21,7 @@ from reconciler.pki.certificates import NodeIdentity, create_ca, issue_tls_ident
 from reconciler.util import clock_jumps
 from reconciler.util.clock import FakeClock
 from reconciler.util.clock_jumps import ClockJumpTracker
-from tests.alarms.test_rules import active_alarms
+from tests.alarms.active_alarms import active_alarms
 from tests.plan.cluster import PlanningCluster, make_service
 
 START_MS, HOUR_MS, DAY_MS = FakeClock().wall_ms(), 3_600_000, 86_400_000

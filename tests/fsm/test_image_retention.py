@@ -20,8 +20,8 @@ from reconciler.fsm.images import (
 )
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, spec_hash
 from reconciler.versioned_structs import min_data_format_version_for as needed_format
+from tests.fsm.helpers import make_push_command
 from tests.fsm.machine import FsmDriver
-from tests.fsm.test_images import make_push_command
 from tests.support.fake_replica import memory_ledger
 
 GIB = 1 << 30

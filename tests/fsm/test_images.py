@@ -31,6 +31,7 @@ from reconciler.fsm.images import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, ServiceChange, Task, TaskChange
 from reconciler.language.spec import ImageBuildSpec, TaskSpec
+from tests.fsm.helpers import make_push_command
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
 
@@ -50,22 +51,6 @@ def _try_apply_all(
     for command in commands:
         state, rejection = apply(state, state.index + 1, LogEntry(at_ms, command))
     return state, rejection
-
-
-def make_push_command(
-    name: str, digest: str, *nodes: str, subject: str = "", builds: tuple[str, ...] = ()
-) -> c.PushImage:
-    repository, _, tag = name.partition(":")
-    return c.PushImage(
-        repository=repository,
-        tag=tag,
-        digest=digest,
-        size_bytes=10,
-        by="ann",
-        nodes=nodes or ("node-1", "node-2"),
-        subject=subject,
-        builds=builds,
-    )
 
 
 def expired_before(state: State, before_ms: int) -> tuple[str, ...]:

@@ -21,8 +21,8 @@ from reconciler.fsm.deploy_receipts import (
     verify_receipts,
 )
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
+from tests.fsm.helpers import restore_into_new_cluster
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
-from tests.fsm.test_restore import restore_into_new_cluster
 
 CLUSTER_KEY = b"k" * 32
 FileMutation = Callable[[list[bytes]], object]

@@ -8,8 +8,6 @@ from msgspec.structs import replace
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import (
-    BackupContents,
-    backup_digest,
     decode_backup_contents,
     encode_backup_contents,
     extract_backup_contents,
@@ -17,7 +15,8 @@ from reconciler.fsm.backup_contents import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import EncryptedClusterCa, PinnedSecretVersion, Source, Token
 from reconciler.versioned_structs import UndecodableDataError
-from tests.fsm.machine import FsmDriver, make_cluster, make_service
+from tests.fsm.helpers import make_restore_chunks, restore_into_new_cluster
+from tests.fsm.machine import make_cluster, make_service
 
 pytestmark = pytest.mark.stored_data
 
@@ -42,20 +41,6 @@ def make_populated_state(*extra_commands: c.AnyCommand) -> State:
     for command in extra_commands:
         assert not machine.submit(command)
     return machine.state
-
-
-def make_restore_chunks(data: bytes, size: int = 100) -> list[c.RestoreState]:
-    parts = [data[offset : offset + size] for offset in range(0, len(data), size)]
-    return [
-        c.RestoreState(backup_digest(data), n, len(parts), part) for n, part in enumerate(parts)
-    ]
-
-
-def restore_into_new_cluster(backup: BackupContents) -> FsmDriver:
-    machine = make_cluster(nodes=2)
-    for chunk in make_restore_chunks(encode_backup_contents(backup)):
-        assert not machine.submit(chunk)
-    return machine
 
 
 def test_restored_state_matches_original_field_by_field() -> None:

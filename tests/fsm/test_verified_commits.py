@@ -24,31 +24,7 @@ from reconciler.fsm.successfully_deployed_commits import (
     find_unmasked_commits,
 )
 from reconciler.plan.releases.promotion import find_promotable_commits
-
-WATCH_MS = 100
-WEB = ServiceChange(service="web", action="update", owner="staging", watch_ms=WATCH_MS)
-
-
-def deploy(at_ms: int, commit: str, kind: OriginKind = "git", **fields: object) -> Deploy:
-    record = Deploy(
-        id=f"d-{at_ms}",
-        changes=(WEB,),
-        origin=DeployTrigger(kind=kind, source="staging", commit=commit),
-        started_ms=at_ms,
-        ended_ms=at_ms,
-        deadline_ms=0,
-        outcome="deployed",
-        committed=True,
-    )
-    return replace(record, **fields)
-
-
-def make_state(applied: str, *deploys: Deploy, **web_fields: object) -> State:
-    return State(
-        sources={"staging": Source(name="staging", url="", applied=applied)},
-        deploys={record.id: record for record in deploys},
-        services={"web": Service(name="web", vip="", owner="staging", **web_fields)},
-    )
+from tests.fsm.deployed_commits import WATCH_MS, WEB, WEB_HOTFIX, deploy, hotfix, make_state
 
 
 def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = "") -> str:
@@ -214,12 +190,7 @@ def test_source_verifies_nothing_while_its_own_service_is_rolled_back(
     assert find_promotable_commits(state, "staging", 999) == (() if problem else ("b",), problem)
 
 
-WEB_HOTFIX = replace(WEB, diverged=True)
 TASK_HOTFIX = TaskChange(task="report", action="update", owner="staging", diverged=True)
-
-
-def hotfix(at_ms: int, **fields: object) -> Deploy:
-    return deploy(at_ms, "", "manual", **{"changes": (WEB_HOTFIX,), **fields})
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import Route, encode_canonical_spec, spec_hash
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
-from tests.fsm.test_tasks import deploy_tasks, make_task, store_task_spec
+from tests.fsm.task_specs import deploy_tasks, make_task, store_task_spec
 
 BAD_COMMIT = "b" * 40
 

@@ -9,13 +9,7 @@ import pytest
 
 from reconciler.git.sources.deploy_windows import is_window_open, next_opening_ms, remaining_open_ms
 from reconciler.plan.tasks import next_due_time_ms
-
-BERLIN = "Europe/Berlin"
-OFFICE_HOURS = "* 9-15 * * 1-4"
-
-
-def at(text: str) -> int:
-    return round(datetime.fromisoformat(f"{text}+00:00").timestamp() * 1000)
+from tests.git.helpers import BERLIN, OFFICE_HOURS, at
 
 
 @pytest.mark.parametrize(

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import shutil
-from pathlib import Path
 
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import read_manifest
 from tests.git.git_fixtures import GitWorkTree, poll_for_commit
-
-EXAMPLE_REPO_DIR = Path(__file__).parents[2] / "examples" / "repo"
+from tests.git.helpers import EXAMPLE_REPO_DIR
 
 
 async def test_the_example_repository_is_a_valid_source(

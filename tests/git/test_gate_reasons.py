@@ -30,7 +30,7 @@ from reconciler.git.sources.release_gate_decisions import (
     is_verdict_recorded,
     list_promotion_candidates,
 )
-from tests.fsm.test_verified_commits import WEB, deploy, hotfix, make_state
+from tests.fsm.deployed_commits import WEB, deploy, hotfix, make_state
 
 GATES = ReleaseGates(after="staging")
 

@@ -8,7 +8,7 @@ from reconciler.fsm import commands as c
 from tests.api.admission_cluster import MODULE_EVENT_LOOP, admission_cluster, parser_pool  # noqa: F401
 from tests.git.admitting_leader import AdmittingLeader, service_block
 from tests.git.git_fixtures import GitWorkTree, git
-from tests.git.test_source_changes import add_shop_and_sites, move_blog, node  # noqa: F401
+from tests.git.two_sources import add_shop_and_sites, move_blog, node  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = MODULE_EVENT_LOOP

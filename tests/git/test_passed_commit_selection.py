@@ -19,10 +19,9 @@ from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
+from tests.git.helpers import APPROVAL, at, set_gates, wait_until_gated
 from tests.git.leader_harness import SECRETS, LeaderHarness, create_leader, running_controller
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor, create_single_node_ledger
-from tests.git.test_deploy_windows import at
-from tests.git.test_release_gates import APPROVAL, set_gates, wait_until_gated
 from tests.support.fake_forge import FakeForge
 
 CHECKS = ReleaseGates(checks=("test",))

@@ -23,13 +23,12 @@ from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError, StateMachine
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
+from tests.git.helpers import APPROVAL, BERLIN, OFFICE_HOURS, at, set_gates, wait_until_gated
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
 from tests.git.push_cluster import PushCluster, init_clone
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor
-from tests.git.test_deploy_windows import BERLIN, OFFICE_HOURS, at
 from tests.support.fake_forge import running_forge
 
-APPROVAL = ReleaseGates(approval=True)
 HOUR_S = 3600
 
 
@@ -44,21 +43,6 @@ async def idle_leader(poller: RepositoryPoller, clock: FakeClock) -> LeaderHarne
     replica = InstantReplica(StateMachine())
     ledger = replica.ledger = Ledger(replica, replica.machine, clock)
     return create_leader(ledger, replica, ScriptedExecutor(ledger), poller)
-
-
-async def set_gates(leader: LeaderHarness, gates: ReleaseGates | None, name: str = "app") -> None:
-    was = leader.ledger.state.sources[name].gates
-    await leader.ledger.propose_command(c.SetReleaseGates(name, gates, was))
-
-
-async def wait_until_gated(leader: LeaderHarness, commit: str, reason: str) -> None:
-    await leader.wait_until(
-        lambda _: (
-            (leader.app_source.status, leader.app_source.head) == ("gated", commit)
-            and reason in leader.app_source.reason
-        )
-    )
-    assert leader.app_source.applied != commit
 
 
 async def test_approval_covers_one_commit_and_survives_a_leader_change(

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_sources import RELEASE_ORPHANS_FORMAT
 from reconciler.git.sources.removed_source_cleanup import release_orphans_loop
-from tests.executor.leader.test_restore_pause import register
+from tests.executor.leader.restore_requests import register
 from tests.executor.virtual_time import enable_virtual_time
-from tests.fsm.test_source_removal import SSH_URL, make_cluster_with_source
+from tests.fsm.cluster_with_source import SSH_URL, make_cluster_with_source
 from tests.support.fake_replica import memory_ledger
 
 

@@ -15,37 +15,15 @@ from reconciler.executor.storage.git_repository_store import (
     RepositoryStore,
     run_git,
 )
-from reconciler.fsm.state_records import GitRef, HostedRepository
+from reconciler.fsm.state_records import HostedRepository
 from tests.git.git_fixtures import GitWorkTree as WorkTree
 from tests.git.git_fixtures import git
+from tests.git.helpers import replicate_into_store
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> RepositoryStore:
     return RepositoryStore(tmp_path / "node", DiskSpaceGuard("node-1", tmp_path, "this push"))
-
-
-async def replicate_into_store(
-    store: RepositoryStore, work_tree: WorkTree, number: int = 1
-) -> HostedRepository:
-    """Copy the commits of `work_tree` into `store` through a second node's store, and return the
-    repository's record.
-    """
-    other = RepositoryStore(store.base_dir.parent / "other", store.disk_guard)
-    head = work_tree.head()
-    repository = HostedRepository(
-        name="app", created_index=number, head="main", refs=(GitRef("refs/heads/main", head),)
-    )
-    async with other.open_locked(repository) as bare_dir:
-        git(work_tree.directory, "push", "-q", str(bare_dir), "main")
-    async with store.open_locked(repository):
-        await store.import_pack(
-            repository,
-            [head],
-            other.export_pack(repository, [head], await store.list_ref_targets(repository)),
-        )
-        await store.sync_refs(repository)
-    return repository
 
 
 async def test_transfer_sends_only_new_objects(store: RepositoryStore, tmp_path: Path) -> None:

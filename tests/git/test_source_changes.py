@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
-import pytest_asyncio
 
-from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.git.reader.reader_fork_server import GitForkServer
-from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.sync_decisions import SyncOptions
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
@@ -18,44 +12,14 @@ from tests.api.admission_cluster import (  # noqa: F401
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 from tests.git.admitting_leader import FAILING_IMAGE, AdmittingLeader, service_block
 from tests.git.git_fixtures import GitWorkTree, git
+from tests.git.two_sources import BLOG, add_shop_and_sites, move_blog, node
+
+__all__ = ["node"]
 
 pytestmark = MODULE_EVENT_LOOP
-BLOG = service_block("blog", extra='volume "posts" {\n path = "/posts"\n size = "1M"\n}')
 REPORT = 'task "report" {\n  image = "app:1"\n  schedule = "0 3 * * *"\n}\n'
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def node(
-    admission_cluster: AdmissionCluster,  # noqa: F811
-    parser_pool: ParserPool,  # noqa: F811
-    fork_server: GitForkServer,
-) -> AsyncIterator[AdmittingLeader]:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
-    async with RepositoryPoller(fork_server=fork_server) as poller:
-        yield AdmittingLeader(admission_cluster, parser_pool, poller)
-
-
-async def add_shop_and_sites(
-    node: AdmittingLeader, repository: GitWorkTree, blog: str = BLOG, **sites: object
-) -> object:
-    """Deploy `shop` and `blog` from one source and `wiki` from another. Return blog's identity."""
-    repository.commit(
-        {
-            "shop/shop.mill": service_block("shop"),
-            "shop/blog.mill": blog,
-            "sites/wiki.mill": service_block("wiki"),
-        }
-    )
-    await node.add_source("shop", repository.url, privileged=True)
-    await node.add_source("sites", repository.url, **sites)
-    return node.identity_of("blog")
-
-
-def move_blog(repository: GitWorkTree, text: str = BLOG) -> str:
-    return repository.commit({"shop/blog.mill": None, "sites/blog.mill": text})
 
 
 @pytest.mark.parametrize("first", ["shop", "sites"])

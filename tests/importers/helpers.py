@@ -5,12 +5,18 @@ from __future__ import annotations
 import re
 import textwrap
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from click.testing import CliRunner, Result
+
+from reconciler.cli.main import cli
+from reconciler.cli.settings import CliSettings
 from reconciler.importers.kamal.importer import import_compose_or_kamal
 from reconciler.importers.manifest_writer import ImportOptions, ImportResult
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import (
     LiteralTextPart,
+    Manifest,
     SecretRef,
     ServiceAddressRef,
     ServiceSpec,
@@ -107,3 +113,25 @@ def template_as_text(template: Template) -> str:
         ServiceAddressRef: lambda value: f"{value.service}.mill",
     }
     return "".join(formatters[type(part)](part) for part in template)
+
+
+def stack(*services: str) -> str:
+    return "services:\n" + "".join(f"  {service}\n" for service in services)
+
+
+def generate(project_dir: Path, files: dict[str, str]) -> str:
+    result = run_mill_new(project_dir, files)
+    assert result.exit_code == 0, result.exception
+    return result.output
+
+
+def run_mill_new(project_dir: Path, files: dict[str, str], *options: str) -> Result:
+    for name, text in files.items():
+        path = project_dir / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, newline="")
+    return CliRunner().invoke(cli, ["new", str(project_dir), *options], obj=CliSettings())
+
+
+def read_generated_manifest(project_dir: Path) -> Manifest:
+    return read_manifest({"app.mill": (project_dir / "app.mill").read_bytes()}).require_valid()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.importers.project.databases import DATABASE_SERVERS
-from tests.importers.helpers import import_service, import_todos
-from tests.importers.test_meaning import stack
+from tests.importers.helpers import import_service, import_todos, stack
 
 PG, MONGO = "volumes: ['d:/var/lib/postgresql/data']", "volumes: ['d:/data/db']"
 MYSQL = "environment: [MYSQL_ROOT_PASSWORD=x1], volumes: ['d:/var/lib/mysql']"

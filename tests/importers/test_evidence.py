@@ -7,9 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.importers.helpers import env_as_text, import_service, import_specs, import_todos
-from tests.importers.test_meaning import stack
-from tests.importers.test_new_projects import generate
+from tests.importers.helpers import (
+    env_as_text,
+    generate,
+    import_service,
+    import_specs,
+    import_todos,
+    stack,
+)
 
 SCRIPTS = {
     "dump.sh": "#!/bin/sh\n# starts postgres\nwhile true; do pg_dump -h postgres; sleep 9; done\n",

@@ -11,8 +11,8 @@ import pytest
 from reconciler.errors import Malformed
 from reconciler.language.read import read_manifest
 from reconciler.language.top_level_blocks import find_referenced_files
+from tests.importers.compose_keys import SERVICE_KEYS, expand_key_paths
 from tests.importers.helpers import run_import
-from tests.importers.test_coverage import SERVICE_KEYS, expand_key_paths
 
 ROUNDS = 12 * int(os.environ.get("MILL_ODD_INPUT", "1"))
 PROJECT_FILES = {

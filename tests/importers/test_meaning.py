@@ -16,14 +16,11 @@ from tests.importers.helpers import (
     import_specs,
     import_todos,
     run_import,
+    stack,
     template_as_text,
 )
 
 WEB = "web: {image: shop, restart: always, depends_on: [job]}"
-
-
-def stack(*services: str) -> str:
-    return "services:\n" + "".join(f"  {service}\n" for service in services)
 
 
 @pytest.mark.parametrize(

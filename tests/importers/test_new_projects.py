@@ -12,7 +12,7 @@ import pytest
 from reconciler.errors import NotFound
 from reconciler.importers.project.procfiles import add_exec
 from reconciler.language.read import read_manifest
-from tests.importers.test_scaffold import read_generated_manifest, run_mill_new
+from tests.importers.helpers import generate, read_generated_manifest, run_mill_new
 from tests.proof.sample_apps import SAMPLE_APPS
 
 FLASK = {
@@ -25,12 +25,6 @@ POSTGRES_COMPOSE = 'services:\n  db: {image: "postgres:17"}\n'
 
 def node(**package: object) -> dict[str, str]:
     return {"package.json": json.dumps(package), "server.js": ""}
-
-
-def generate(project_dir: Path, files: dict[str, str]) -> str:
-    result = run_mill_new(project_dir, files)
-    assert result.exit_code == 0, result.exception
-    return result.output
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from tests.importers.helpers import (
     import_specs,
     import_todos,
     run_import,
+    stack,
 )
-from tests.importers.test_meaning import stack
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,9 @@ import re
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 
-from reconciler.cli.main import cli
-from reconciler.cli.settings import CliSettings
-from reconciler.language.read import read_manifest
-from reconciler.language.spec import ImageBuildSpec, Manifest
+from reconciler.language.spec import ImageBuildSpec
+from tests.importers.helpers import read_generated_manifest, run_mill_new
 
 SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
     "flask": (
@@ -358,18 +355,6 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         80,
     ),
 }
-
-
-def run_mill_new(project_dir: Path, files: dict[str, str], *options: str) -> Result:
-    for name, text in files.items():
-        path = project_dir / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, newline="")
-    return CliRunner().invoke(cli, ["new", str(project_dir), *options], obj=CliSettings())
-
-
-def read_generated_manifest(project_dir: Path) -> Manifest:
-    return read_manifest({"app.mill": (project_dir / "app.mill").read_bytes()}).require_valid()
 
 
 @pytest.mark.parametrize("name", SAMPLE_PROJECTS)

@@ -23,7 +23,7 @@ from reconciler.language.spec import (
     referenced_resources,
 )
 from reconciler.language.suffixed_names import environment_secret_name
-from tests.language.test_preview import NAMESPACE
+from tests.language.helpers import NAMESPACE
 
 STAGING = EnvironmentSettings(name="staging", source="shop-staging", host="staging.example.com")
 MANIFEST = """

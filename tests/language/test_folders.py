@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from reconciler.versioned_structs import min_data_format_version_for
+from tests.language.helpers import read_as_preview, services_by_name
 from tests.language.manifests import read_texts
-from tests.language.test_preview import read_as_preview, services_by_name
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from reconciler.language.read import ManifestReadResult
 from reconciler.plan.deploy_plan import dependents_of_removed_services, find_dangling_references
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.edge.states import service_spec, with_live_service
+from tests.language.helpers import read_as_preview, services_by_name
 from tests.language.manifests import read_texts
-from tests.language.test_preview import read_as_preview, services_by_name
 
 SSO = 'service "sso" { image = "sso:v1"; port = 4180 }\n'
 GUARD = 'forward_auth = "http://${service.sso.address}/check"'

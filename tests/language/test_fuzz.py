@@ -14,8 +14,8 @@ from reconciler.language.source_text_and_errors import (
     normalize_newlines,
     transcode_to_utf8,
 )
+from tests.language.generated_manifests import manifest_texts
 from tests.language.manifests import SAMPLE_MANIFEST
-from tests.language.test_properties import manifest_texts
 from tests.support.fuzz import fuzz_settings, mutated
 
 GOLDEN_MANIFEST = (Path(__file__).parent / "golden/specs-v1.mill").read_text()

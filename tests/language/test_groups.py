@@ -3,7 +3,7 @@
 import pytest
 
 from reconciler.versioned_structs import min_data_format_version_for
-from tests.language.test_memory_and_sysctls import read_workload
+from tests.language.helpers import read_workload
 
 
 @pytest.mark.parametrize("kind", ["service", "task"])

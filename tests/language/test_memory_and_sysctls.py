@@ -6,11 +6,7 @@ from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.language.spec import Sysctl
 from reconciler.versioned_structs import min_data_format_version_for
-from tests.language.manifests import read_texts
-
-
-def read_workload(body: str, kind: str = "service"):
-    return read_texts(f'{kind} "a" {{\n image = "a:v1"\n {body}\n}}')
+from tests.language.helpers import read_workload
 
 
 @pytest.mark.parametrize("kind", ["service", "task"])

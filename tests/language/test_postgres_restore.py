@@ -23,8 +23,8 @@ from reconciler.executor.agent.backups.dump_stream import open_dump
 from reconciler.executor.agent.backups.postgres_load import load_postgres_dump
 from reconciler.language.backups import infer_restore_method
 from reconciler.language.dump_scripts import build_dump_command
+from tests.executor.agent.helpers import INSTANCE
 from tests.executor.agent.host_commands import HostCommands
-from tests.executor.agent.test_dump_loads import INSTANCE
 
 POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/none"))
 pytestmark = [

@@ -8,30 +8,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from reconciler.language.preview_rewriting import (
-    PreviewManifest,
     PreviewNamespace,
     map_preview_hosts,
     rewrite_for_preview,
 )
 from reconciler.language.read import read_manifest
 from reconciler.language.shared_limits_and_parsers import NAME_RE
-from reconciler.language.spec import (
-    LiteralTextPart,
-    SecretRef,
-    ServiceAddressRef,
-    ServiceSpec,
-    Template,
-)
+from reconciler.language.spec import LiteralTextPart, SecretRef, ServiceAddressRef, Template
 from reconciler.language.suffixed_names import MAX_NAME_CHARS, suffixed_name
+from tests.language.helpers import NAMESPACE, read_as_preview, services_by_name
 
-NAMESPACE = PreviewNamespace(
-    name="app-login",
-    parent_source="app",
-    slug="login",
-    ref="feature/login",
-    domain="preview.example.com",
-    secrets=("db.*",),
-)
 SHOP_MANIFEST = """
 variables { preview_host = "shop.example.com"; tag = "v1" }
 service "web" {
@@ -59,18 +45,6 @@ service "db" {
 }
 task "mails" { image = "web:v1"; schedule = "0 8 * * *"; env { D = "${secret(db.url)}" } }
 """
-
-
-def read_as_preview(
-    text: str, namespace: PreviewNamespace = NAMESPACE, **variables: str
-) -> PreviewManifest:
-    result = read_manifest({"a.mill": text.encode()}, variables)
-    assert result.problems == ()
-    return rewrite_for_preview(result, namespace)
-
-
-def services_by_name(preview: PreviewManifest) -> dict[str, ServiceSpec]:
-    return {spec.name: spec for spec in preview.reading.manifest.services}
 
 
 def template_as_text(template: Template) -> str:

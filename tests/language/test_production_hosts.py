@@ -18,7 +18,7 @@ from reconciler.language.preview_rewriting import rewrite_for_preview
 from reconciler.language.production_hosts import MAX_HOST_WARNINGS, ProductionHostDetector
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.spec import LiteralTextPart, Manifest, SecretRef
-from tests.language.test_preview import NAMESPACE
+from tests.language.helpers import NAMESPACE
 
 STAGING = EnvironmentSettings(name="staging", source="stage", host="staging.example.com")
 ROUTES = """

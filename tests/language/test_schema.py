@@ -31,47 +31,15 @@ from reconciler.language.spec import (
     VolumeBackupSpec,
     encode_canonical_spec,
 )
+from tests.language.all_attributes import (
+    ALL_ATTRIBUTES,
+    ATTRIBUTES_WITHOUT_SPEC_FIELD,
+    BLOCKS,
+    PREREQUISITE_ATTRIBUTES,
+)
 from tests.language.manifests import read_texts
 
 TEST_DIR = Path(__file__).parent
-
-# For each block: its schema, a template that embeds it in a service, and its required attributes.
-BLOCKS: dict[str, tuple[BlockSchema, str, dict[str, str]]] = {
-    "service": (SERVICE_SCHEMA, "{}", {}),
-    "task": (TASK_SCHEMA, "{}", {"schedule": '"* * * * *"', "run": '"before"'}),
-    "health": (env_health_volume_blocks.HEALTH_SCHEMA, "health {{ {} }}", {}),
-    "route": (routes.ROUTE_SCHEMA, 'route "a" {{ {} }}', {}),
-    "file": (container_settings.FILE_SCHEMA, 'file "/a" {{ {} }}', {"content": '"a"'}),
-    "listen": (routes.LISTEN_SCHEMA, 'listen "tcp" {{ {} }}', {"port": "2222"}),
-    "volume": (
-        env_health_volume_blocks.VOLUME_SCHEMA,
-        'volume "v" {{ {} }}',
-        {"path": '"/a"', "size": '"1G"'},
-    ),
-    "build": (BUILD_SCHEMA, "build {{ {} }}", {}),
-    "backup": (BACKUP_SCHEMA, 'volume "v" {{ path = "/a"; size = "1G"; backup {{ {} }} }}', {}),
-}
-PREREQUISITE_ATTRIBUTES = {
-    "restore_command": {"command": '["a"]'},
-    "restore_file": {"command": '["a"]'},
-    "auth_headers": {"forward_auth": '"http://sso"'},
-    "trailing_slash": {"strip_prefix": "true"},
-    "permanent": {"redirect": '"/a"'},
-    "secret": {"to": '"/mnt/a"'},
-    "watch_errors": {"watch": '"1m"; route "a" {}'},
-    "timezone": {"schedule": '"* * * * *"'},
-}
-"""The other attributes that an attribute requires."""
-ATTRIBUTES_WITHOUT_SPEC_FIELD = {"tcp", "env_file", "template", "from"}
-"""Attributes that end up in other fields: the health check's kind, the environment or a file's
-content.
-"""
-ALL_ATTRIBUTES = [
-    (kind, name)
-    for kind, (schema, _, _) in BLOCKS.items()
-    for name in schema.attributes
-    if name not in ATTRIBUTES_WITHOUT_SPEC_FIELD
-]
 
 
 def rendered_plan_fields(kind: str, attributes: dict[str, str]) -> set[tuple[str, str]]:

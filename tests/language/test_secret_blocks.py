@@ -12,16 +12,13 @@ import pytest
 from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import read_manifest
-from reconciler.language.sops_file import SopsFileError, parse_sops_file
+from reconciler.language.sops_file import SopsFileError
 from reconciler.language.top_level_blocks import find_referenced_files
+from tests.language.helpers import decrypt
 from tests.support.sops_files import fixture_private_key, read_fixture
 
 EVERY_KIND = read_fixture("every-kind.yaml")
 PARTLY_ENCRYPTED = read_fixture("encrypted-regex.yaml")
-
-
-def decrypt(data: bytes) -> dict[str, bytes]:
-    return decrypt_sops_file(parse_sops_file("s.yaml", data), fixture_private_key())
 
 
 def problem_for(name: str, data: bytes | None, path: str = "s.yaml") -> str:

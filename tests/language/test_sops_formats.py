@@ -11,7 +11,7 @@ from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_fi
 from reconciler.language.read import read_manifest
 from reconciler.language.sops_formats import SopsFileError
 from reconciler.pki.age_keys import age_public_key
-from tests.language.test_secret_blocks import decrypt
+from tests.language.helpers import decrypt
 from tests.support.sops_files import encrypt_with_sops, fixture_private_key, read_fixture
 
 RECIPIENT = age_public_key(fixture_private_key())

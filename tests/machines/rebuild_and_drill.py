@@ -24,7 +24,7 @@ import pytest
 
 from reconciler.net.netns import create_socket_in_namespace
 from tests.docs.pages import read_page
-from tests.end_to_end.test_volume_backups import publish_shell
+from tests.end_to_end.volume_jobs import publish_shell
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.machines.cluster import LabCluster, lab_cluster

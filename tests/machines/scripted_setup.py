@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from reconciler.api.token_formats import format_join_token, parse_join_token
 from reconciler.node.membership_tracking import REMOVED_MARKER_FILE
 from tests.machines.cluster import LabClusterFactory
-from tests.machines.test_manual_setup import assert_mill_fails
+from tests.machines.failed_commands import assert_mill_fails
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
 

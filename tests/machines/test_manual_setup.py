@@ -10,6 +10,7 @@ import pytest
 
 from tests.end_to_end.seed import THREE_REPLICA_MANIFEST
 from tests.machines.cluster import LabCluster, LabClusterFactory, read_command_line
+from tests.machines.failed_commands import assert_mill_fails
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
 
@@ -22,16 +23,6 @@ def make_bare_machines(make_machines: LabClusterFactory, count: int) -> LabClust
         machines.lab.run(number, ["ip", "route", "del", "default"])
         machines.lab.run(number, ["ip", "link", "set", "lo", "down"])
     return machines
-
-
-def assert_mill_fails(machines: LabCluster, number: int, code: int, *args: str) -> str:
-    """Assert that `mill ARGS` exits with `code` and a hint, and return its standard error."""
-    result = machines.run_mill(number, *args)
-    assert result.returncode == code, result.stdout + result.stderr
-    assert result.stderr.startswith("error: ")
-    assert "\nhint: " in result.stderr
-    assert "Traceback" not in result.stderr
-    return result.stderr
 
 
 def test_manual_cluster_setup_reports_mistakes_and_survives_power_failure(

@@ -13,8 +13,8 @@ from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout, read_sysctl, run_in_namespace, write_sysctl
 from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.probe_sockets import open_health_check_socket
-from tests.net.test_bypass import BACKEND, BYPASSED
-from tests.net.test_network_policy import (
+from tests.net.bypass_network import BACKEND, BYPASSED
+from tests.net.listening_containers import (
     DEFAULT_ON_NODE_1,
     DEFAULT_ON_NODE_2,
     NETWORKS,
@@ -22,19 +22,14 @@ from tests.net.test_network_policy import (
     ListeningContainers,
     containers,
 )
-from tests.net.test_service_nat import PORT, TCP, connect, load, run_nft, serve
+from tests.net.nat_helpers import PORT, TCP, connect, load, run_nft, serve
+from tests.net.tcp_counters import count_repeated_syns
 
 __all__ = ["containers"]
 
 pytestmark = pytest.mark.containers
 
 TIMESTAMPS = "net/ipv4/tcp_timestamps"
-
-
-def count_repeated_syns(netns: str) -> int:
-    text = run_in_namespace(Path(netns), Path("/proc/thread-self/net/netstat").read_text)
-    names, values = (line.split() for line in text.splitlines() if line.startswith("TcpExt:"))
-    return int(values[names.index("TCPSynRetrans")])
 
 
 async def find_probe_source(layout: NodeNetworkLayout, server: socket.socket) -> str:

@@ -15,9 +15,10 @@ from reconciler.fsm.state import State
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import create_socket_in_namespace
 from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
-from tests.net.test_bypass import BACKEND, CALLER, BypassNetwork, assert_connected, scene
-from tests.net.test_network_policy import containers
-from tests.net.test_service_nat import PORT, TCP, VIP, open_socket
+from tests.net.bypass_network import BACKEND, CALLER, BypassNetwork, assert_connected, scene
+from tests.net.listening_containers import SHOP_SERVICE_ADDRESS as VIP
+from tests.net.listening_containers import containers
+from tests.net.nat_helpers import PORT, TCP, open_socket
 from tests.support.wait import wait_until
 
 __all__ = ["containers", "scene"]

@@ -6,17 +6,15 @@ The stand-in for a metadata service has an unused address, in a namespace that t
 from __future__ import annotations
 
 import socket
-import subprocess
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
-from reconciler.net.netns import NETNS_DIR, create_socket_in_namespace, run_ip_commands
+from reconciler.net.netns import create_socket_in_namespace, run_ip_commands
 from reconciler.net.preview_isolation import isolate_preview_container
 from tests.net.lab_network import TIMEOUT_S, bind_socket
-from tests.net.test_network_policy import (
+from tests.net.listening_containers import (
     DEFAULT_ON_NODE_1,
     PORT,
     SHOP_ON_NODE_1,
@@ -24,21 +22,10 @@ from tests.net.test_network_policy import (
     ListeningContainers,
     containers,
 )
+from tests.net.stand_in import STAND_IN, listen_at_stand_in
 
 __all__ = ["containers"]
 pytestmark = pytest.mark.containers
-
-STAND_IN = "169.254.77.7"
-
-
-@contextmanager
-def listen_at_stand_in(netns: str) -> Iterator[None]:
-    subprocess.run(["ip", "-n", netns, "addr", "add", STAND_IN, "dev", "lo"], check=True)
-    try:
-        with closing(bind_socket(str(NETNS_DIR / netns), STAND_IN, port=PORT)):
-            yield
-    finally:
-        subprocess.run(["ip", "-n", netns, "addr", "del", STAND_IN, "dev", "lo"], check=True)
 
 
 async def test_only_the_preview_loses_link_local_addresses_beyond_its_node(

@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import socket
-import subprocess
 from contextlib import ExitStack
 from itertools import pairwise
 
 import pytest
 
-from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.network_policy import ensure_network_policy
-from reconciler.net.service_nat import (
-    NAT_TABLE,
-    ServiceNat,
-    delete_stale_udp_flows,
-    ensure_service_nat,
-)
-from tests.net.test_network_policy import (
+from reconciler.net.service_nat import NAT_TABLE, ServiceNat, ensure_service_nat
+from tests.net.listening_containers import (
     DEFAULT_ON_NODE_1,
     DEFAULT_ON_NODE_2,
     NETWORKS,
@@ -27,60 +19,22 @@ from tests.net.test_network_policy import (
     ListeningContainers,
     containers,
 )
-from tests.net.test_network_policy import SHOP_SERVICE_ADDRESS as VIP
+from tests.net.listening_containers import SHOP_SERVICE_ADDRESS as VIP
+from tests.net.nat_helpers import (
+    PORT,
+    TCP,
+    UDP,
+    assert_refused,
+    assert_round_trip,
+    connect,
+    load,
+    run_nft,
+    serve,
+)
 
 __all__ = ["containers"]
 
 pytestmark = pytest.mark.containers
-
-PORT = 9001
-TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
-
-
-def open_socket(stack: ExitStack, netns: str, kind: int) -> socket.socket:
-    sock = stack.enter_context(create_socket_in_namespace(netns, socket.AF_INET, kind))
-    sock.settimeout(10)
-    return sock
-
-
-def serve(stack: ExitStack, netns: str, kind: int, address: str) -> socket.socket:
-    server = open_socket(stack, netns, kind)
-    server.bind((address, PORT))
-    if kind == TCP:
-        server.listen()
-    return server
-
-
-def connect(stack: ExitStack, netns: str, kind: int) -> socket.socket:
-    client = open_socket(stack, netns, kind)
-    client.connect((VIP, PORT))
-    return client
-
-
-def assert_round_trip(client: socket.socket, server: socket.socket) -> None:
-    client.send(b"ping")
-    if server.type == TCP:
-        with server.accept()[0] as connection:
-            connection.send(connection.recv(4))
-    else:
-        server.sendto(*server.recvfrom(4))
-    assert client.recv(4) == b"ping"
-
-
-def assert_refused(stack: ExitStack, netns: str, kind: int) -> None:
-    def exchange() -> None:
-        client = connect(stack, netns, kind)
-        client.send(b"ping")
-        client.recv(4)
-
-    with pytest.raises(ConnectionRefusedError):
-        exchange()
-
-
-async def load(containers: ListeningContainers, nat: ServiceNat) -> None:
-    await asyncio.gather(*(ensure_service_nat(layout, nat) for layout in containers.layouts))
-    for layout in containers.layouts:
-        await delete_stale_udp_flows(layout, nat)
 
 
 async def test_undeclared_port_is_reachable_only_within_its_network(
@@ -143,11 +97,6 @@ async def test_udp_flow_follows_the_service_and_tcp_connection_keeps_its_allocat
         assert_round_trip(connection, old_tcp)
         await load(containers, ServiceNat())
         assert_refused(stack, caller, TCP)
-
-
-def run_nft(layout: NodeNetworkLayout, *args: str) -> str:
-    command = ["nsenter", f"--net={layout.node_netns_path}", "nft", *args]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 def list_rules(layout: NodeNetworkLayout) -> list[str]:

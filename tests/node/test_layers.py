@@ -200,3 +200,16 @@ def test_only_the_releases_package_derives_releases_from_deploys() -> None:
 def test_only_one_module_orders_deploys_by_their_ids() -> None:
     pattern = r'removeprefix\("d-"\)|(deploy|\bid|_id)\[2:\]|len\((deploy|d)\.id\)'
     assert list_files_matching(pattern, ".") == {"fsm/deploy_ids.py"}
+
+
+def test_no_module_imports_from_a_test_module():
+    """Shared helpers belong in support modules, so that a test module can change by itself."""
+    statements = re.compile(r"^ *(?:from|import) tests\b(?:[^\n(]*\([^)]*\)|.*)", re.M)
+    importers = [
+        f"{path.relative_to(PACKAGE.parent)}: {statement}"
+        for directory in ("tests", "bench", "examples", "debian")
+        for path in sorted((PACKAGE.parent / directory).rglob("*.py"))
+        for statement in statements.findall(path.read_text())
+        if re.search(r"\btest_\w", statement)
+    ]
+    assert not importers

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from reconciler.errors import MillError
-from reconciler.node.config import NodeConfig, PeerConfig, RaftMemberConfig
+from reconciler.node.config import NodeConfig
 from reconciler.node.membership_tracking import (
     KNOWN_NODES_FILE,
     SavedNodeAddress,
@@ -21,44 +21,15 @@ from reconciler.node.membership_tracking import (
 from reconciler.raft import disk_and_quorum_recovery, journal
 from reconciler.raft.disk import OsDisk
 from reconciler.raft.settings_and_members import Membership, RaftMember
+from tests.node.node_config import config
+
+__all__ = ["config"]
 
 OTHER_NODES = [
     SavedNodeAddress("node-4", "10.0.0.4:4400", "10.0.0.4:4401"),
     SavedNodeAddress("node-5", "[fd00::5]:4400", "[fd00::5]:4401"),
     SavedNodeAddress("node-6", "10.0.0.6:4400", ""),
 ]
-
-
-@pytest.fixture
-def config(tmp_path: Path) -> NodeConfig:
-    local_peer = PeerConfig(
-        name="node-1",
-        number=1,
-        host="10.0.0.1",
-        api_port=4400,
-        log_port=4401,
-        agent_port=4402,
-        cpu_milli=1000,
-        memory_bytes=1 << 30,
-    )
-    (tmp_path / "log").mkdir()
-    return NodeConfig(
-        name="node-1",
-        tag="mill",
-        data=str(tmp_path),
-        run=str(tmp_path),
-        peers=(local_peer,),
-        cluster="here",
-        containerd="",
-        runc_root="",
-        namespace="mill",
-        host_netns="",
-        http_port=80,
-        https_port=443,
-        ingress_host="0.0.0.0",
-        members=(RaftMemberConfig("node-2", "10.0.0.2", 4401),),
-        overlay="vxlan",
-    )
 
 
 def _save_node_addresses(config: NodeConfig, others: object) -> None:

@@ -13,7 +13,7 @@ from reconciler.node.membership_tracking import (
     wait_until_out_of_cluster,
 )
 from tests.executor.world import world
-from tests.node.test_members import config
+from tests.node.node_config import config
 
 __all__ = ["config"]
 

@@ -14,7 +14,8 @@ from reconciler.language.spec import ServiceSpec, VolumeBackupSpec
 from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, is_recovered
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import GIB, PlanningCluster, make_service
-from tests.plan.test_volume_recovery import begin_restore, database, restored, running, volume
+from tests.plan.rebuild_steps import start, statuses
+from tests.plan.volume_restores import begin_restore, database, restored, running, volume
 from tests.support.fake_replica import memory_ledger
 
 HOUR_MS = 3_600_000
@@ -25,18 +26,6 @@ def rebuild(*specs: ServiceSpec, drill: bool = False) -> PlanningCluster:
     restore = ClusterRestore(is_rebuild=True, loaded_ms=cluster.state.time_ms)
     cluster.state = replace(cluster.state, restore=restore, drill=drill)
     return cluster
-
-
-def statuses(cluster: PlanningCluster, later_ms: int = 0) -> dict[str, str]:
-    items = assess_rebuild(cluster.state, cluster.state.time_ms + later_ms)
-    return {f"{item.kind} {item.name}": item.status for item in items if item.kind != "backup"}
-
-
-def start(cluster: PlanningCluster, service: str, *steps: str) -> None:
-    cluster.submit(c.ScheduleAlloc(alloc=service, service=service, node="node-1", slot=0))
-    for status in steps or ("starting", "running", "healthy"):
-        was = cluster.state.allocations[service].status
-        cluster.submit(c.SetAllocStatus(alloc=service, status=status, was=was))
 
 
 def test_service_has_time_to_become_healthy_only_after_all_data_is_back() -> None:

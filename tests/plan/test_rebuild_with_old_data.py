@@ -12,14 +12,8 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.cluster_rebuild import RebuildController
 from reconciler.fsm import commands as c
-from reconciler.fsm.backup_contents import (
-    backup_digest,
-    encode_backup_contents,
-    extract_backup_contents,
-)
-from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, Task
+from reconciler.fsm.state_records import DeployTrigger, Task
 from reconciler.language.spec import (
     EnvironmentAlias,
     EnvVar,
@@ -37,8 +31,9 @@ from reconciler.plan.restore_warnings import (
 )
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import PlanningCluster, make_service
-from tests.plan.test_cluster_rebuild import start, statuses
-from tests.plan.test_volume_recovery import begin_restore, database, running, volume
+from tests.plan.rebuild_from_backups import back_up, rebuild
+from tests.plan.rebuild_steps import start, statuses
+from tests.plan.volume_restores import database, running, volume
 from tests.support.fake_replica import memory_ledger
 
 
@@ -62,29 +57,6 @@ def run_task(cluster: PlanningCluster, name: str, exit_code: int = 0) -> None:
 def end_run(run: str, exit_code: int) -> c.SetRunStatus:
     status = "failed" if exit_code else "stopped"
     return c.SetRunStatus(run=run, status=status, was="pending", exit_code=exit_code)
-
-
-def back_up(cluster: PlanningCluster, *, is_dump: bool = True) -> None:
-    cluster.submit(c.BeginBackupJob(job="b", kind="backup", volume="db", node="node-1"))
-    snapshot = BackupSnapshot(id="aa", at_ms=cluster.state.time_ms, dump=is_dump)
-    cluster.submit(c.EndBackupJob(volume="db", job="b", snapshots=(snapshot,)))
-
-
-def rebuild(
-    old: PlanningCluster, *, drill: bool = False, kept: tuple[bytes, ...] = ()
-) -> PlanningCluster:
-    """Return a new cluster that has restored the volume `db`, and started its service."""
-    cluster = PlanningCluster(State(cluster="new", time_ms=old.state.time_ms, drill=drill))
-    cluster.add_node("node-1", 1)
-    data = encode_backup_contents(extract_backup_contents(old.state))
-    restore = ClusterRestore(is_rebuild=True, taken_ms=old.state.time_ms)
-    cluster.submit(c.RestoreState(backup_digest(data), 0, 1, data, restore))
-    begin_restore(cluster, "db")
-    backup = old.state.backups["db"].snapshots[0]
-    cluster.submit(c.ActivateRestoredVolume("db", "r", backup=backup, kept_secrets=kept))
-    cluster.submit(c.EndBackupJob(volume="db", job="r"))
-    start(cluster, "db")
-    return cluster
 
 
 @contextlib.asynccontextmanager

@@ -7,7 +7,7 @@ import pytest
 from reconciler.fsm import commands as c
 from reconciler.language.spec import Volume
 from reconciler.plan.replica_spread import unspread_service_warnings
-from tests.alarms.test_rules import active_alarms
+from tests.alarms.active_alarms import active_alarms
 from tests.plan.cluster import GIB, PlanningCluster, make_service
 
 

@@ -9,63 +9,19 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_backups import restore_lineages, volume_data_lineage_id
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.state import State
-from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText
-from reconciler.fsm.volume_recovery import backups_to_carry, hold_restored_volumes, volumes_to_carry
-from reconciler.language.spec import EnvironmentAlias, ServiceSpec, Volume
+from reconciler.fsm.state_records import BackupSnapshot
+from reconciler.language.spec import EnvironmentAlias
 from reconciler.plan.capacity import find_node_for_replica_or_none
 from reconciler.plan.restore_placement import plan_restored_services
 from reconciler.plan.volume_recovery import find_requested_restores, list_volume_outcomes
-from tests.plan.cluster import GIB, PlanningCluster, make_service, make_three_node_cluster
+from tests.plan.cluster import GIB, PlanningCluster, make_service
+from tests.plan.volume_restores import begin_restore, database, restored, running, volume
 
-STORE = BackupStore(location="/mnt/a", password=EncryptedText(b"", b""))
 STAGING = EnvironmentAlias("staging", "any")
-
-
-def volume(name: str, **fields: object) -> Volume:
-    return Volume(name=name, path=f"/{name}", size_bytes=GIB, **fields)
-
-
-def database(name: str, **fields: object) -> ServiceSpec:
-    return make_service(name, **{"volumes": (volume(name),), **fields})
-
-
-def running(*specs: ServiceSpec) -> PlanningCluster:
-    cluster = make_three_node_cluster()
-    cluster.state = replace(cluster.state, cluster="old")
-    cluster.submit(c.LabelNode("node-3", "fast"))
-    cluster.submit(c.SetBackupStore(STORE))
-    cluster.deploy(*specs)
-    return cluster
-
-
-def restored(
-    old: State, nodes: int = 1, name: str = "new", *, is_automatic: bool = True
-) -> PlanningCluster:
-    """Return a new cluster that has just loaded the backup of `old`."""
-    cluster = PlanningCluster(State(cluster=name, time_ms=old.time_ms))
-    for number in range(1, nodes + 1):
-        cluster.add_node(f"node-{number}", number)
-    loaded = replace(
-        cluster.state,
-        services=old.services,
-        specs=old.specs,
-        store=old.store,
-        backups=backups_to_carry(old),
-    )
-    cluster.state = hold_restored_volumes(
-        loaded, old.cluster, volumes_to_carry(old), is_automatic=is_automatic
-    )
-    return cluster
 
 
 def statuses(cluster: PlanningCluster) -> dict[str, str]:
     return {outcome.volume: outcome.status for outcome in list_volume_outcomes(cluster.state)}
-
-
-def begin_restore(cluster: PlanningCluster, name: str) -> None:
-    node = find_requested_restores(cluster.state)[name]
-    cluster.submit(c.BeginBackupJob(job="r", kind="restore", volume=name, node=node))
 
 
 def heal(cluster: PlanningCluster, service: str) -> str | None:

@@ -20,9 +20,9 @@ from reconciler.executor.leader.deploy.forward_auth_probe import probe_forward_a
 from reconciler.fsm.state import State
 from tests.edge.backends import EchoBackend, free_port
 from tests.edge.conftest import new_ingress, start_envoy_harness
+from tests.edge.forward_auth_routes import HOST, publish_routes
 from tests.edge.states import service_spec, with_alloc, with_live_service
-from tests.edge.test_forward_auth import HOST, publish_routes
-from tests.executor.leader.test_forward_auth_probe import deploy_of
+from tests.executor.leader.helpers import deploy_of
 from tests.language.manifests import read_texts
 from tests.support.conda_programs import require_program
 

@@ -29,7 +29,7 @@ from reconciler.executor.agent.logfile import read_last_lines
 from reconciler.executor.requests import StartTaskRunRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually_ignoring_errors, run_cluster
 from tests.end_to_end.conftest import registry as registry  # noqa: PLC0414
-from tests.end_to_end.test_tasks import run_mill
+from tests.end_to_end.task_helpers import run_mill
 from tests.images.build import LayerFile, build_image, build_layer, push_image, shell_image
 from tests.support.ports import free_port
 from tests.support.wait import wait_until

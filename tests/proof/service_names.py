@@ -19,7 +19,7 @@ from reconciler.net.netns import create_socket_in_namespace, run_in_namespace
 from tests.end_to_end.service_callers import ServiceCaller, send_request
 from tests.machines.cluster import LabCluster, LabClusterFactory
 from tests.machines.conftest import images, make_machines
-from tests.net.test_callers_apart import count_repeated_syns
+from tests.net.tcp_counters import count_repeated_syns
 
 __all__ = ["images", "make_machines"]
 

@@ -23,7 +23,7 @@ from reconciler.executor.agent.backups.file_backups import MAX_PAUSE_S
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.conftest import registry as registry  # noqa: PLC0414
 from tests.end_to_end.seed import curl
-from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
+from tests.end_to_end.volume_jobs import list_volume_dirs, run_volume_job
 from tests.support import faulty_s3
 from tests.support.conda_programs import require_conda_program
 from tests.support.faulty_s3 import serve_s3

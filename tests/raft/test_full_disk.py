@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import errno
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.raft.cluster import TIMEOUT_S, ProcessCluster, ReplicaProcess
+from tests.raft.helpers import fill_disk
 
 pytestmark = [pytest.mark.containers, pytest.mark.stored_data]
 
@@ -33,21 +33,6 @@ def disks(tmp_path: Path) -> Iterator[Path]:
             )
             cleanup.callback(subprocess.run, ["umount", "--lazy", directory], check=True)
         yield tmp_path
-
-
-def fill_disk(directory: Path) -> Path:
-    """Use up all free space, and return the file that occupies it."""
-    ballast = directory / "ballast"
-    with ballast.open("wb", buffering=0) as file:
-        for size in (1 << 20, 4096):
-            with contextlib.suppress(OSError):
-                while file.write(bytes(size)) == size:
-                    pass
-    with pytest.raises(OSError, match="No space") as full:
-        (directory / "one more").write_bytes(bytes(8192))
-    assert full.value.errno == errno.ENOSPC
-    (directory / "one more").unlink()
-    return ballast
 
 
 async def wait_for_closed_state(process: ReplicaProcess, *, is_closed: bool) -> str:

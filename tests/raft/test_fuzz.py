@@ -14,7 +14,7 @@ from reconciler.raft.errors import LogCorruptError
 from reconciler.raft.journal import Journal, RaftEntry
 from reconciler.raft.settings_and_members import Membership, RaftMember
 from reconciler.versioned_structs import DECODE_ERRORS
-from tests.raft.test_journal import journal_bytes, make_entry, write_batches
+from tests.raft.helpers import journal_bytes, make_entry, write_batches
 from tests.sim.disk import SimDisk
 from tests.support.fuzz import fuzz_settings, mutated
 

@@ -15,37 +15,10 @@ from reconciler.raft import journal as records
 from reconciler.raft.disk import OsDisk
 from reconciler.raft.errors import LogCorruptError, LogFailedError
 from reconciler.raft.journal import JOURNAL_FILE, Journal, RaftEntry
+from tests.raft.helpers import journal_bytes, make_entry, write_batches
 from tests.sim.disk import SimDisk
 
 pytestmark = pytest.mark.stored_data
-
-
-def make_entry(index: int, term: int = 1) -> RaftEntry:
-    return RaftEntry(b"\0command %d" % index, index, term)
-
-
-def write_batches(batches: int, batch_size: int = 3) -> tuple[SimDisk, list[int]]:
-    """Return a disk with `batches` synced batches and no clean close, and each batch's
-    end offset.
-    """
-    disk = SimDisk("node-1")
-    journal = Journal(disk)
-    ends = [journal.size_bytes]
-    index = 1
-    for _ in range(batches):
-        for _ in range(batch_size):
-            journal.append(make_entry(index))
-            index += 1
-        journal.sync()
-        ends.append(journal.size_bytes)
-    journal.close_without_sync()
-    return disk, ends
-
-
-def journal_bytes(disk: SimDisk) -> bytes:
-    data = disk.read(JOURNAL_FILE)
-    assert data is not None
-    return data
 
 
 def disk_with_journal(data: bytes) -> SimDisk:

@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 
 from tests.git.git_fixtures import git
+from tests.releases.gated_world import assert_refused, push, release, running_tag, world  # noqa: F401
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY
-from tests.releases.test_approvals import assert_refused, push, release, running_tag, world  # noqa: F401
 from tests.releases.user import User
 from tests.releases.world import StoryWorld, find_form
 

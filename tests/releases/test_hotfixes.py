@@ -10,6 +10,7 @@ import pytest
 
 from tests.releases.cluster import running_cluster
 from tests.releases.forge import BLOG_MANIFEST, Files
+from tests.releases.hotfix_commands import run
 from tests.releases.world import StoryWorld, find_form
 
 
@@ -29,13 +30,6 @@ def release(world: StoryWorld, **changes: str | int) -> None:
     ).check = "success"
     world.settle()
     run(world, "mill git approve prod")
-
-
-def run(world: StoryWorld, command: str) -> str:
-    result = world.bob.run(command)
-    assert result.code == 0, result.text
-    world.settle()
-    return result.text
 
 
 def hotfix(world: StoryWorld, options: str = "", setting: str = "", **changes: str) -> str:

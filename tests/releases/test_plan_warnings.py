@@ -8,8 +8,8 @@ import pytest
 
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.plan.cluster_file.read import read_cluster_file
+from tests.releases.gated_world import release, world  # noqa: F401
 from tests.releases.runtime import OTHER_KEY
-from tests.releases.test_approvals import release, world  # noqa: F401
 from tests.releases.world import StoryWorld
 
 

@@ -11,7 +11,7 @@ from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.test_releases import ADA, WATCHED, Shop, report
+from tests.executor.leader.release_shop import ADA, WATCHED, Shop, report
 from tests.plan.cluster import make_three_node_cluster
 from tests.releases.model import World
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.test_hotfixes import run
-from tests.releases.test_watches import WATCH_S, list_containers, stage, world
+from tests.releases.hotfix_commands import run
+from tests.releases.watched_world import WATCH_S, list_containers, stage, world
 from tests.releases.world import StoryWorld, find_commands
 
 __all__ = ["world"]

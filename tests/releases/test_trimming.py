@@ -24,8 +24,8 @@ from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.retention import RETAINED_RELEASES
 from reconciler.plan.watches import make_early_watch_end
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import FILES, FROM_FILE
-from tests.executor.leader.test_releases import ADA, YEAR_MS, Shop, app
+from tests.executor.leader.release_shop import ADA, YEAR_MS, Shop, app
+from tests.executor.leader.source_with_secrets import FILES, FROM_FILE
 from tests.plan.cluster import make_three_node_cluster
 from tests.releases.model import World
 

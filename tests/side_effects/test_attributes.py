@@ -15,7 +15,7 @@ from reconciler.language.log_export_block import LOG_EXPORT_SCHEMA
 from reconciler.language.placement_settings import FOLDER_SCHEMA
 from reconciler.language.secret_blocks import SECRET_SCHEMA
 from tests.edge.hosts import FakePublicCa
-from tests.language.test_schema import BLOCKS
+from tests.language.all_attributes import BLOCKS
 from tests.releases.forge import FORGE_URL
 from tests.side_effects.world import FILES, REPOSITORY, World, in_history
 

@@ -16,8 +16,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, ReleaseGates
 from tests.api.admission_cluster import AdmissionCluster
 from tests.api.cluster import CLUSTER_KEY, TOKENS, upgrade_node_format
+from tests.ui.gated_source import FIRST, SECOND, add_source, hold_at_gates
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_release_gates import FIRST, SECOND, add_source, hold_at_gates
 
 GATES = ReleaseGates(
     checks=("test",), window="* 9-15 * * 1-4", approval=True, approvers=("t-admin",)

@@ -26,8 +26,8 @@ from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.support.fault_points import sample_points
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import XSS_PAYLOAD, record_failed_deploy, start_concurrent_deploy
+from tests.ui.gated_source import FIRST, GATES, SECOND, add_source, hold_at_gates
 from tests.ui.sample_pipeline import SamplePipeline
-from tests.ui.test_release_gates import FIRST, GATES, SECOND, add_source, hold_at_gates
 
 pytestmark = pytest.mark.browser
 

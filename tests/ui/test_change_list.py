@@ -18,7 +18,7 @@ from reconciler.fsm.state_records import (
     Source,
 )
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
-from tests.cli.test_deploy_history import FIRST_MANIFEST, SECOND_MANIFEST, deploy_manifest
+from tests.cli.deploy_history import FIRST_MANIFEST, SECOND_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
 from tests.ui.sample_cluster import SampleCluster
 

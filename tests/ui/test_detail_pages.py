@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import html
 from collections.abc import AsyncIterator
 
-import httpx
 import pytest
 from msgspec.structs import replace
 
@@ -31,9 +29,10 @@ from reconciler.language.spec import (
 )
 from reconciler.ui.log_search import MAX_LINE_CHARS, MAX_LINES
 from reconciler.versioned_structs import FORMAT
-from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
+from tests.api.cluster import complete_deploy, running_cluster
 from tests.ui.browser import BrowserTab
-from tests.ui.conftest import XSS_PAYLOAD, same_origin_headers
+from tests.ui.conftest import XSS_PAYLOAD
+from tests.ui.page_helpers import read_main, sign_in
 from tests.ui.sample_cluster import SampleCluster
 
 SECRET_VALUE = "correct-horse-battery"
@@ -46,26 +45,6 @@ async def sample() -> AsyncIterator[SampleCluster]:
         await sample_cluster.populate()
         cluster.nodes[1].logs.lines = cluster.nodes[0].logs.lines
         yield sample_cluster
-
-
-async def sign_in(cluster: ApiTestCluster, **token: object) -> httpx.AsyncClient:
-    """Sign in on the follower, with a new token of these fields or else as the admin."""
-    text = TOKENS["admin"]
-    if token:
-        text = (await cluster.client().post("/v1/tokens", json=token)).json()["token"]
-    client = cluster.client(1, token=None)
-    client.headers.update(same_origin_headers(client))
-    response = await client.post("/login", data={"token": text})
-    client.headers["cookie"] = response.headers["set-cookie"].partition(";")[0]
-    return client
-
-
-async def read_main(client: httpx.AsyncClient, path: str, **query: str) -> str:
-    """Return the page's main element, unescaped, after checking that users' text was escaped."""
-    response = await client.get(path, params=query)
-    assert response.status_code == 200, response.text
-    assert "<script>alert" not in response.text
-    return html.unescape(response.text.partition("<main")[2].partition("</main>")[0])
 
 
 async def hotfix_search(sample: SampleCluster) -> None:

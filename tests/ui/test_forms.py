@@ -24,8 +24,8 @@ from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import same_origin_headers, sign_in
 from tests.ui.form_cases import REASON, FormCase, FormCluster
+from tests.ui.gated_source import FIRST
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_release_gates import FIRST
 
 # The browser fetches and parses the pages without drawing them, which would take ten times as long.
 HELPERS_JS = """

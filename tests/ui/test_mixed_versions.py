@@ -13,8 +13,8 @@ from reconciler.ui.app import WebUiApp
 from reconciler.versioned_structs import FORMAT
 from tests.api import cluster as api_cluster
 from tests.ui.conftest import sign_in
+from tests.ui.gated_source import FIRST, GATES, add_source, hold_at_gates
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_release_gates import FIRST, GATES, add_source, hold_at_gates
 
 ENUMERATED_FIELDS = {"kind", "status", "severity", "outcome", "action", "gate", "cause"}
 FIELDS_TO_OMIT = {"beside", "tasks", "runs", "commits", "hint", "advisories", "preview", "silent"}

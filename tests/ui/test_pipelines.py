@@ -16,8 +16,8 @@ from tests.api.admission_cluster import (  # noqa: F401
     parser_pool,
 )
 from tests.api.cluster import upgrade_node_format
+from tests.releases.gated_world import push, release, world  # noqa: F401
 from tests.releases.html import Element, parse_html
-from tests.releases.test_approvals import push, release, world  # noqa: F401
 from tests.releases.world import StoryWorld, find_form
 from tests.ui.conftest import sign_in
 from tests.ui.sample_pipeline import SamplePipeline

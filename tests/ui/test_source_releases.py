@@ -10,8 +10,8 @@ from tests.api.admission_cluster import (  # noqa: F401
 )
 from tests.api.cluster import upgrade_node_format
 from tests.ui.conftest import XSS_PAYLOAD, sign_in
+from tests.ui.gated_source import sign_in_as
 from tests.ui.sample_cluster import SampleCluster
-from tests.ui.test_release_gates import sign_in_as
 
 
 @MODULE_EVENT_LOOP

@@ -14,6 +14,7 @@ import pytest
 
 from tests.upgrade import contracts
 from tests.upgrade.contracts import JsonObject
+from tests.upgrade.helpers import find_differences
 
 RELEASES = sorted(file.parent.name for file in Path(__file__).parent.glob("*/contracts.json"))
 CURRENT_CONTRACTS = contracts.describe_contracts()
@@ -86,24 +87,6 @@ def test_released_manifests_keep_their_meaning(released: JsonObject) -> None:
     for text, recorded in released["language"].items():
         current = contracts.parse_manifest(text)
         assert list(find_differences(recorded, current, "")) == [], text
-
-
-def find_differences(old: Any, current: Any, location: str) -> Iterator[str]:
-    """Yield the values of `old` that are missing or different in `current`. Additional keys are
-    allowed.
-    """
-    if isinstance(old, dict) and isinstance(current, dict):
-        for key, value in old.items():
-            yield from find_differences(value, current.get(key, "nothing"), f"{location}.{key}")
-    elif (
-        isinstance(old, list | tuple)
-        and isinstance(current, list | tuple)
-        and len(old) == len(current)
-    ):
-        for number, (item, other) in enumerate(zip(old, current, strict=True)):
-            yield from find_differences(item, other, f"{location}[{number}]")
-    elif old != current:
-        yield f"{location} was {old!r}, is {current!r}"
 
 
 def find_command_breaks(name: str, old: JsonObject, current: JsonObject | None) -> Iterator[str]:

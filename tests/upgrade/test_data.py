@@ -28,9 +28,9 @@ from reconciler.plan.diff import DesiredService, diff_services
 from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings
 from tests.support.fake_replica import memory_ledger
 from tests.support.ports import free_port
+from tests.upgrade.helpers import RELEASES as RELEASE_FORMATS
+from tests.upgrade.helpers import find_differences
 from tests.upgrade.record import PASSPHRASE, SECRETS
-from tests.upgrade.test_contracts import find_differences
-from tests.upgrade.test_shapes import RELEASES as RELEASE_FORMATS
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS_DIR = Path(__file__).parent

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from tests.upgrade import messages
-from tests.upgrade.test_contracts import find_differences
+from tests.upgrade.helpers import find_differences
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS = sorted(Path(__file__).parent.glob("*/messages.json"))

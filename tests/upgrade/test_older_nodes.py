@@ -27,8 +27,8 @@ from reconciler.versioned_structs import (
     added_in_format,
     min_data_format_version_for,
 )
+from tests.fsm.golden_entries import GOLDEN_DIR, GOLDEN_ENTRY_FILES, RENAMED_COMMANDS
 from tests.fsm.machine import make_cluster, make_service
-from tests.fsm.test_codec import GOLDEN_DIR, GOLDEN_ENTRY_FILES, RENAMED_COMMANDS
 from tests.upgrade import shapes
 
 pytestmark = pytest.mark.stored_data

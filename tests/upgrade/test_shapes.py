@@ -12,24 +12,9 @@ import pytest
 from reconciler.language.spec import PreviewOriginalName, TaskSpec, spec_hash
 from reconciler.versioned_structs import FORMAT, VersionedStruct, _literal_value_formats
 from tests.upgrade import shapes
+from tests.upgrade.helpers import RELEASES
 
 pytestmark = pytest.mark.stored_data
-RELEASES = {
-    "0.1.0": 1,
-    "0.2.0": 2,
-    "0.3.0": 3,
-    "0.4.0": 4,
-    "0.5.0": 5,
-    "0.6.0": 6,
-    "0.7.0": 7,
-    "0.8.0": 8,
-    "0.9.0": 9,
-    "0.10.0": 10,
-    "0.11.0": 11,
-    "0.12.0": 12,
-    "0.13.0": 13,
-}
-"""The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
 STRUCTS_BY_NAME = {shapes.recorded_name(kind): kind for kind in shapes.reachable_structs()}
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from reconciler.edge.dns.forwarder import DnsForwarder
 from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver, servfail_response
-from tests.edge.dns.test_authority import ZONE, resolve_uncached
+from tests.edge.dns.sample_zone import ZONE, resolve_uncached
 from tests.support.fuzz import fuzz_settings, mutated
 
 QUERY = dns.message.make_query("example.com", "A", id=7).to_wire()

@@ -18,7 +18,7 @@ from reconciler.companion.process_launcher import is_companion_process_outdated
 from reconciler.edge.dns.control_messages import dns_process_directory
 from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from tests.edge.companions import cached_source_tree, companion_pids, read_first_line_and_kill
-from tests.edge.dns.test_process import (
+from tests.edge.dns.process_fixtures import (
     HOST,
     PUBLISHER_SCRIPT,
     FakeUpstreamDns,

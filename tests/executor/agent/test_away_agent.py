@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.start_request_store import save_start_request
-from tests.executor.agent.test_drift import run_supervisor, start_request
+from tests.executor.agent.running_supervisor import run_supervisor, start_request
 from tests.executor.world import MemoryRuntime
 from tests.support.wait import wait_until
 

@@ -17,8 +17,8 @@ from reconciler.executor.agent.backups import file_backups, volume_mirror
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
 from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
 from reconciler.executor.leader.volumes.verification_results import is_inconclusive
+from tests.executor.agent.backup_fixtures import describe_tree, node, volume
 from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
-from tests.executor.agent.test_store_faults import describe_tree, node, volume
 
 __all__ = ["node", "volume"]
 MB = 10**6

@@ -11,19 +11,11 @@ import pytest
 
 from reconciler.executor.agent.backups.commands import ChunkProducer
 from reconciler.executor.agent.backups.loader import STAGING_DIR
-from reconciler.executor.rpc.messages import BackupJobReport, ProbeConfig, StartRequest
+from reconciler.executor.rpc.messages import BackupJobReport
 from tests.executor.agent.backup_node import BackupTestNode, FakeVolumeContainers
+from tests.executor.agent.helpers import INSTANCE
 
 DUMP = os.urandom(100_000)
-INSTANCE = StartRequest(
-    term=1,
-    alloc="db-load",
-    service="db",
-    image="registry/db:ok",
-    digest="sha256:1",
-    address="",
-    probe=ProbeConfig(kind="command", command=("check",)),
-)
 
 
 @dataclass

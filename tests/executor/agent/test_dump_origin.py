@@ -11,7 +11,7 @@ from reconciler.executor.agent.backups.dump_origin import build_origin_tags, rea
 from reconciler.executor.agent.backups.restic import ResticSnapshot
 from reconciler.executor.rpc import messages
 from tests.executor.agent.backup_node import KEY, PASSWORD, PASSWORD_TEXT
-from tests.executor.agent.test_dump_loads import INSTANCE
+from tests.executor.agent.helpers import INSTANCE
 
 STORE = messages.ResticRepositoryConfig(store="/store", name="db", password=PASSWORD)
 

@@ -20,7 +20,7 @@ from reconciler.executor.rpc.messages import (
 )
 from tests.executor.agent.backup_node import BackupTestNode as Place
 from tests.executor.image_cluster import ImageCluster, containerd_daemons, push_as_docker
-from tests.executor.storage.test_pushed_images import is_stored_on
+from tests.executor.storage.stored_images import is_stored_on
 from tests.executor.stores import init_repository
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
 

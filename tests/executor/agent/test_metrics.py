@@ -7,36 +7,11 @@ from pathlib import Path
 from reconciler.executor.agent.metrics import (
     STEP_DURATION_S,
     STEPS_PER_DAY,
-    MetricsCollector,
     MetricsRequest,
     estimate_p90_latency_ms,
 )
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
-from reconciler.fsm.state import State
-from reconciler.util.clock import FakeClock
-from tests.plan.cluster import PlanningCluster, make_routes, make_service
-
-
-class MetricsNode:
-    """One node's metrics collector, with a fake clock."""
-
-    def __init__(self, directory: Path) -> None:
-        cluster = PlanningCluster()
-        cluster.add_node("node-1", 1)
-        cluster.deploy(make_service("web", routes=make_routes("app.example.com")))
-        self.state: State = cluster.state
-        (self.alloc,) = cluster.live_alloc_nodes("web")
-        self.clock, self.cpu_ns = FakeClock(), 0
-        self.file = directory / "curves"
-        self.collector = self.create_collector()
-
-    def create_collector(self) -> MetricsCollector:
-        async def usage() -> dict[str, tuple[int, int]]:
-            return {self.alloc: (self.cpu_ns, 64 << 20), "unknown": (1, 1)}
-
-        return MetricsCollector(
-            self.file, self.clock, lambda: self.state, self.file, usage, lambda: None
-        )
+from tests.executor.agent.helpers import MetricsNode
 
 
 async def test_requests_and_usage_are_kept_in_steps_for_one_day(tmp_path: Path) -> None:

@@ -27,7 +27,8 @@ from reconciler.language.spec import Volume
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.util.clock import RealClock
 from reconciler.util.files import write_private_file
-from tests.executor.world import ExecutorCluster, service, world
+from tests.executor.agent.helpers import create_orphan
+from tests.executor.world import service, world
 from tests.support.wait import wait_until
 
 GIB = 1 << 30
@@ -97,19 +98,6 @@ def test_heartbeat_with_changed_orphans_wakes_waiters(before, after, wakes) -> N
         Heartbeat(at_ms=1, space=VolumeSpaceReport(folder="/v", free_bytes=1, left=after))
     )
     assert len(woken) == wakes
-
-
-async def create_orphan(w: ExecutorCluster, node: str, name: str) -> None:
-    """Create orphaned data of a removed `db` container, and report it to the leader."""
-    orphans = w.nodes[node].volumes.orphans
-    write_private_file(
-        orphans.directory / name / METADATA_FILE,
-        msgspec.json.encode(OrphanedVolumeMetadata("db", "/data", w.ledger.clock.wall_ms())),
-    )
-    (orphans.directory / name / DATA_DIR).mkdir()
-    (orphans.directory / name / DATA_DIR / "rows").write_text("1")
-    await orphans.rescan_and_prune()
-    w.nodes[node].server.send_heartbeat()
 
 
 async def test_adopted_orphan_becomes_data_of_service_volume(tmp_path: Path) -> None:

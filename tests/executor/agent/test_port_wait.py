@@ -9,7 +9,7 @@ import socket
 from msgspec.structs import replace
 
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
-from tests.executor.agent.test_probe import make_target
+from tests.executor.agent.helpers import make_target
 
 
 async def test_wait_ends_when_the_port_opens_after_a_refusal() -> None:

@@ -22,32 +22,8 @@ from reconciler.executor.agent.health_probes import (
 from reconciler.executor.containerd.exec import list_tcp_listeners
 from reconciler.executor.rpc.messages import ProbeConfig
 from reconciler.util.secret_masking import build_mask
+from tests.executor.agent.helpers import make_target, serve_response
 from tests.support.ports import free_port
-
-
-@asynccontextmanager
-async def serve_response(response: bytes) -> AsyncIterator[ProbeTarget]:
-    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        writer.write(response)
-        await writer.drain()
-        writer.close()
-
-    listening = await asyncio.start_server(handle, "127.0.0.1", 0)
-    async with listening:
-        yield make_target(listening.sockets[0].getsockname()[1])
-
-
-def make_target(port: int, code: int = 0, output: str = "") -> ProbeTarget:
-    async def make_socket() -> socket.socket:
-        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        sock.setblocking(False)
-        return sock
-
-    async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
-        return code, output
-
-    return ProbeTarget("127.0.0.1", port, make_socket, run)
 
 
 @pytest.mark.parametrize(

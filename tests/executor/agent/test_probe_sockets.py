@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from reconciler.executor.agent.health_probes import run_probe
 from reconciler.net.netns import NetworkSetupError
 from reconciler.net.probe_sockets import MAX_BATCH_SOCKETS, open_probe_socket
-from tests.executor.agent.test_probe import make_target
-from tests.executor.leader.test_stalled_event_loop import HTTP_PROBE
+from tests.executor.agent.helpers import make_target
+from tests.executor.leader.helpers import HTTP_PROBE
 
 NETNS = "/proc/self/ns/net"
 

@@ -14,7 +14,7 @@ from reconciler.executor.agent.backups.jobs import BackupContainerController
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.containerd.client import format_start_error
 from reconciler.executor.rpc.messages import StartRequest
-from tests.executor.agent.test_drift import run_supervisor, start_request
+from tests.executor.agent.running_supervisor import run_supervisor, start_request
 from tests.executor.world import MemoryRuntime
 from tests.support.wait import wait_until
 

@@ -9,26 +9,20 @@ import asyncio
 import os
 import re
 import shutil
-import stat
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from reconciler.executor.agent.backups import file_backups, restic_activity, volume_mirror
 from reconciler.executor.rpc.messages import VolumeRestoreRequest
+from tests.executor.agent.backup_fixtures import describe_tree, node, volume
 from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
 from tests.support import faulty_s3
 from tests.support.faulty_s3 import FaultyS3, serve_s3
 
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[BackupTestNode]:
-    node = BackupTestNode(tmp_path)
-    node.init_repositories("volumes/db")
-    yield node
-    await node.jobs.close()
+__all__ = ["node", "volume"]
 
 
 @pytest.fixture
@@ -36,26 +30,6 @@ def s3(node: BackupTestNode) -> Iterator[FaultyS3]:
     with serve_s3(node.store) as server:
         node.location, node.key = server.location, server.key
         yield server
-
-
-@pytest.fixture
-def volume(node: BackupTestNode) -> Path:
-    (directory := node.volumes / "db.1").mkdir()
-    (directory / "page").write_text("saved")
-    return directory
-
-
-def describe_tree(directory: Path) -> dict[str, tuple[object, ...]]:
-    described = {}
-    for path in (directory, *directory.rglob("*")):
-        status = path.lstat()
-        is_file = stat.S_ISREG(status.st_mode)
-        described[str(path.relative_to(directory))] = (
-            (status.st_mode, status.st_uid, status.st_gid),
-            path.readlink() if path.is_symlink() else status.st_mtime_ns // 1000_000_000,
-            (path.read_bytes(), status.st_nlink, sorted(os.listxattr(path))) if is_file else None,
-        )
-    return described
 
 
 @pytest.mark.parametrize("is_large", [False, True])

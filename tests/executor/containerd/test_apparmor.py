@@ -16,7 +16,7 @@ from reconciler.executor.containerd.apparmor import PROFILE_NAME, AppArmor
 from reconciler.executor.containerd.daemon import InheritedProcessLimits
 from reconciler.executor.containerd.oci_runtime_spec import ContainerUser, build_runtime_spec
 from reconciler.node.host_warnings import find_missing_optional_features
-from tests.executor.containerd.test_spec import make_spec
+from tests.executor.containerd.helpers import make_spec
 
 PROFILES = "sys/kernel/security/apparmor/profiles"
 

@@ -17,9 +17,7 @@ from reconciler.executor.containerd.containers import (
 from reconciler.executor.containerd.pull import PulledImage
 from reconciler.language.spec import Device
 from tests.executor.containerd.conftest import ContainerSpecFactory
-from tests.executor.containerd.test_container_options import (
-    pulled_shell_image as pulled_shell_image,  # noqa: PLC0414
-)
+from tests.executor.containerd.helpers import pulled_shell_image as pulled_shell_image  # noqa: PLC0414
 
 NAME = "example.com/gpu=0"
 CDI_FILE = """

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.containerd import pull
 from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
 from reconciler.executor.containerd.containers import (
     create_and_start,
@@ -20,20 +19,14 @@ from reconciler.executor.containerd.containers import (
 from reconciler.executor.containerd.oci_runtime_spec import BindMount, MountedFile, TmpfsMount
 from reconciler.executor.containerd.pull import PulledImage
 from reconciler.language.spec import Device, Ulimit
-from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress, read_file
-from tests.images.build import BuiltTestImage
-from tests.images.fake_registry import serve_fake_registry
+from tests.executor.containerd.conftest import ContainerSpecFactory, read_file
+from tests.executor.containerd.helpers import pulled_shell_image
 from tests.support.wait import wait_until
+
+__all__ = ["pulled_shell_image"]
 
 pytestmark = pytest.mark.containers
 ScriptRunner = Callable[..., Awaitable[int]]
-
-
-@pytest.fixture
-async def pulled_shell_image(client: ContainerdClient, busybox: BuiltTestImage) -> PulledImage:
-    with serve_fake_registry() as registry:
-        registry.add_image("v1", busybox)
-        return await pull.pull_image(client, f"{registry.host}/web:v1", None, None, ignore_progress)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from reconciler.executor.containerd.containers import create_and_start, remove_c
 from reconciler.executor.containerd.oci_runtime_spec import BindMount
 from reconciler.executor.rpc.exec_session_frames import STDOUT, ExitFrame
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress
-from tests.executor.containerd.test_exec_sessions import (
+from tests.executor.containerd.exec_clients import (
     FakeExecClient,
     minimal_shell_image,
     shell_request,

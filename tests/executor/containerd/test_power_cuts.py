@@ -14,7 +14,7 @@ from reconciler.executor.storage.git_repository_store import RepositoryStore
 from tests.executor.containerd.conftest import ignore_progress
 from tests.executor.image_cluster import ImageCluster, push_as_docker
 from tests.git.git_fixtures import GitWorkTree, git
-from tests.git.test_repository_store import replicate_into_store
+from tests.git.helpers import replicate_into_store
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 
 pytestmark = pytest.mark.containers

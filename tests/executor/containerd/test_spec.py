@@ -18,24 +18,9 @@ from reconciler.executor.containerd.oci_runtime_spec import (
     merge_container_env,
     resolve_container_argv,
 )
-from reconciler.executor.containerd.pull import PulledImage, compute_chain_ids
+from reconciler.executor.containerd.pull import compute_chain_ids
 from reconciler.oci.image import ImageConfig
-
-IMAGE_CONFIG = ImageConfig(entrypoint=("/entry",), cmd=("a", "b"), env=("A=image", "PATH=/own"))
-
-
-def make_spec(**changes: object) -> ContainerSpec:
-    image = PulledImage(
-        name="r/web", digest="sha256:0", config=IMAGE_CONFIG, chain_id="", size_bytes=0, cached=True
-    )
-    settings: dict[str, object] = {
-        "id": "web-1",
-        "image": image,
-        "cgroup": "/mill/web-1",
-        "stdout": "",
-        "stderr": "",
-    }
-    return ContainerSpec(**(settings | changes))
+from tests.executor.containerd.helpers import IMAGE_CONFIG, make_spec
 
 
 def make_oci_spec(

@@ -20,7 +20,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ReleaseGates
 from reconciler.language.preview_rewriting import PreviewNamespace
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.test_holds import push
+from tests.executor.leader.helpers import push
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

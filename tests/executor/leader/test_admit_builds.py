@@ -9,6 +9,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger
 from tests.executor.admission_harness import AdmissionHarness
+from tests.executor.leader.helpers import record_push
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -19,14 +20,6 @@ GIT = DeployTrigger(kind="git", source="app", commit="c1")
 def make_request(content: str = "f1", **fields: object) -> DeployRequest:
     files = {"app.mill": WEB.encode()} | ({"./": content.encode()} if content else {})
     return DeployRequest(files=files, **fields)
-
-
-def record_push(harness: AdmissionHarness, repository: str, tag: str, digest: str) -> None:
-    harness.cluster.submit(
-        c.PushImage(
-            repository=repository, tag=tag, digest=digest, size_bytes=1, nodes=("node-1", "node-2")
-        )
-    )
 
 
 async def test_previously_built_image_is_not_rebuilt(harness: AdmissionHarness) -> None:

@@ -27,8 +27,8 @@ from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.capacity import PreviewQuotaExceededError
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.test_admit_builds import record_push
-from tests.executor.leader.test_declared_secrets import (
+from tests.executor.leader.helpers import record_push
+from tests.executor.leader.source_with_secrets import (
     FILES,
     FIRST,
     FROM_FILE,

@@ -22,8 +22,8 @@ from reconciler.plan import backups
 from reconciler.plan.tasks import next_due_time_ms
 from tests.docs.pages import find_inline_code, parse_python, read_page
 from tests.fsm.machine import make_cluster
+from tests.language.all_attributes import ALL_ATTRIBUTES, BLOCKS, PREREQUISITE_ATTRIBUTES
 from tests.language.manifests import read_texts
-from tests.language.test_schema import ALL_ATTRIBUTES, BLOCKS, PREREQUISITE_ATTRIBUTES
 
 ROOT = Path(__file__).parents[3] / "reconciler"
 READ_BY = {

@@ -23,12 +23,12 @@ from reconciler.plan.backup_verification import (
     find_backup_to_verify,
     find_verification_problem,
 )
-from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
+from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import LoopClock
 from tests.executor.world import task as make_task
-from tests.plan.test_rebuild_with_old_data import back_up, rebuild
-from tests.plan.test_volume_recovery import database, running
+from tests.plan.rebuild_from_backups import back_up, rebuild
+from tests.plan.volume_restores import database, running
 from tests.support.fake_replica import memory_ledger
 from tests.support.wait import wait_until
 

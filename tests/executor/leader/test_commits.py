@@ -17,7 +17,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, WorkloadMoveBetweenSources
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import (
+from tests.executor.leader.built_images import NEW, OLD, SAME, WEB, admit_built, set_format
+from tests.executor.leader.release_shop import Shop, app, report
+from tests.executor.leader.source_with_secrets import (
     FILES,
     FIRST,
     FROM_FILE,
@@ -26,8 +28,6 @@ from tests.executor.leader.test_declared_secrets import (
     USES_KEY,
     SourceUnderTest,
 )
-from tests.executor.leader.test_releases import Shop, app, report
-from tests.executor.leader.test_same_image import NEW, OLD, SAME, WEB, admit_built, set_format
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

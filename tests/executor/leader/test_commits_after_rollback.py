@@ -24,9 +24,9 @@ from reconciler.plan.releases.next_commit import (
     make_command_to_keep_suspension,
 )
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import FILES, FIRST, FROM_FILE, SECOND, USES_KEY
-from tests.executor.leader.test_image_promotion import add_sources, commit, digest, stage
-from tests.executor.leader.test_releases import ADA, Shop, app, shop  # noqa: F401
+from tests.executor.leader.promotion_sources import add_sources, commit, digest, stage
+from tests.executor.leader.release_shop import ADA, Shop, app, shop  # noqa: F401
+from tests.executor.leader.source_with_secrets import FILES, FIRST, FROM_FILE, SECOND, USES_KEY
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -11,15 +11,11 @@ from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     VersionAlreadyRolledBackError,
 )
-from reconciler.executor.leader.container_start_request import (
-    alloc_start_request,
-    image_pull_request_for,
-)
+from reconciler.executor.leader.container_start_request import image_pull_request_for
 from reconciler.executor.leader.previews import preview_namespace
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -29,14 +25,9 @@ from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.declared_secrets import state_with_deploys_secret_versions
 from reconciler.fsm.node_versions import check_all_nodes_support_format
-from reconciler.fsm.secret_encryption import (
-    age_key_secret_name,
-    decrypt_secret_value,
-    encrypt_secret_value,
-)
+from reconciler.fsm.secret_encryption import age_key_secret_name, decrypt_secret_value
 from reconciler.fsm.state_records import (
     Allocation,
-    DeployFailure,
     DeployTrigger,
     Preview,
     PreviewSettings,
@@ -52,76 +43,30 @@ from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
-from tests.executor.leader.test_same_image import SAME, build_in_deploy, install
+from tests.executor.leader.built_images import SAME, build_in_deploy, install
+from tests.executor.leader.source_with_secrets import (
+    FILES,
+    FIRST,
+    FROM_FILE,
+    GENERATED,
+    OTHER,
+    ROLLBACK,
+    SECOND,
+    THIRD,
+    USES_KEY,
+    WEB,
+    SourceUnderTest,
+    live_value,
+    value_at_start,
+)
 from tests.support.sops_files import (
     ROTATION_VALUES,
     encrypt_for_fixture_key,
     encrypt_with_sops,
     fixture_private_key,
-    read_fixture,
 )
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-FIRST, SECOND, THIRD = ROTATION_VALUES
-FILES = {value: read_fixture(f"rotation-{n}.yaml") for n, value in enumerate(ROTATION_VALUES)}
-FROM_FILE = 'secret "api.key" { from = "secrets.yaml" }\n'
-GENERATED = 'secret "api.key" { generate = 40 }\n'
-USES_KEY = 'env { KEY = "${secret(api.key)}" }'
-WEB = service_manifest("web", extra=USES_KEY)
-OTHER = service_manifest("other")
-ROLLBACK = DeployTrigger(kind="rollback")
-
-
-class SourceUnderTest:
-    """A git source whose age key is that of the fixtures."""
-
-    def __init__(self, harness: AdmissionHarness, name: str = "shop", **fields: object) -> None:
-        self.harness, self.name = harness, name
-        harness.cluster.submit(c.PutSource(Source(name=name, url=f"file:///{name}", **fields)))
-        key = encrypt_secret_value(KEY, b"n" * 12, age_key_secret_name(name), fixture_private_key())
-        harness.cluster.submit(c.CreateSourceAgeKey(name, b"n" * 12, key))
-
-    def request(self, text: str, file: bytes | None = None, **fields: object) -> DeployRequest:
-        commit = f"{self.harness.cluster.state.index:07}".ljust(40, "a")
-        return DeployRequest(
-            files={"app.mill": text.encode()} | ({"secrets.yaml": file} if file else {}),
-            owner=self.name,
-            prune=True,
-            origin=DeployTrigger(kind="git", source=self.name, commit=commit),
-            **fields,
-        )
-
-    async def admit(self, text: str, file: bytes | None = None, **fields: object) -> AdmittedDeploy:
-        request = self.request(text, file, **fields)
-        return await self.harness.admission.admit(self.harness.cluster.state, request)
-
-    async def push(self, text: str, file: bytes | None = None, **fields: object) -> AdmittedDeploy:
-        admitted = await self.admit(text, file, **fields)
-        self.harness.execute(admitted)
-        commit = admitted.start.origin.commit
-        self.harness.cluster.submit(
-            c.RecordSourcePoll(name=self.name, status="synced", head=commit, applied=commit)
-        )
-        return admitted
-
-    async def start(self, text: str, file: bytes | None = None) -> str:
-        """Start a commit's deploy, and return its id."""
-        admitted = await self.admit(text, file)
-        for command in admitted.store_commands:
-            self.harness.cluster.submit(command)
-        return self.harness.cluster.submit(admitted.start).active_deploy
-
-    def fail(self, deploy: str) -> None:
-        failure = DeployFailure(reason="web exited", service="web")
-        self.harness.cluster.submit(c.RollBackDeploy(deploy, failure))
-        self.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
-
-    async def roll_back(self, commit: str = "", *, keep_secrets: bool = False) -> AdmittedDeploy:
-        request = SourceRollbackRequest(self.name, commit, ROLLBACK, keep_secrets=keep_secrets)
-        admitted = await self.harness.admission.admit(self.harness.cluster.state, request)
-        self.harness.execute(admitted)
-        return admitted
 
 
 @pytest.fixture
@@ -131,18 +76,6 @@ def shop(harness: AdmissionHarness) -> SourceUnderTest:
 
 def current_value(harness: AdmissionHarness, name: str = "api.key") -> str:
     return decrypt_secret(harness.cluster.state.secrets[name])
-
-
-def value_at_start(harness: AdmissionHarness, alloc: Allocation) -> str:
-    request = alloc_start_request(harness.cluster.state, alloc, 1)
-    (part,) = next(variable for variable in request.env if variable.key == "KEY").value
-    return decrypt_secret_value(KEY, part.name, part)
-
-
-def live_value(harness: AdmissionHarness, service: str = "web") -> str:
-    allocs = harness.cluster.state.active_allocs_of_service(service)
-    (value,) = {value_at_start(harness, alloc) for alloc in allocs if alloc.live}
-    return value
 
 
 def actions(admitted: AdmittedDeploy) -> dict[str, str]:

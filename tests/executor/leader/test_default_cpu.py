@@ -21,7 +21,7 @@ from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.drain import find_replacement_node
 from reconciler.plan.resource_reservations import overcommitted_nodes
 from tests.executor.admission_harness import PINNED, AdmissionHarness
-from tests.executor.leader.test_seccomp import COMMIT, set_node_format
+from tests.executor.leader.helpers import COMMIT, set_node_format
 from tests.plan.cluster import PlanningCluster, make_service
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

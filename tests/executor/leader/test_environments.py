@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from reconciler.edge.routing_table import private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
-from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.environments import find_environment_source
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
@@ -41,25 +40,9 @@ from tests.executor.admission_harness import (
     decrypt_secret,
     service_manifest,
 )
+from tests.executor.leader.staging_source import DB, STAGING, WEB, deploy_commit
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-STAGING = Source(
-    name="shop-staging", url="/srv/shop", environment="staging", environment_host="staging.test"
-)
-WEB = service_manifest("web", extra='route "shop.test" { }\nenv { DB = "${service.db.address}" }')
-DB = service_manifest(
-    "db",
-    extra='env { PASSWORD = "${secret(password)}" }\n'
-    'volume "db" { path = "/data"; size = "1G"; shared = true }',
-)
-
-
-async def deploy_commit(
-    harness: AdmissionHarness, source: str, text: str = WEB + DB, commit: str = "1" * 40
-) -> AdmittedDeploy:
-    origin = DeployTrigger(kind="git", source=source, commit=commit)
-    return await harness.deploy(text, owner=source, origin=origin, prune=True)
 
 
 async def deploy_both(harness: AdmissionHarness, text: str = WEB + DB) -> None:

@@ -13,10 +13,11 @@ from reconciler.executor.leader.deploy import forward_auth_probe
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import warn_deploy
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployTrigger, ServiceChange
+from reconciler.fsm.state_records import Deploy
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend
 from tests.edge.states import service_spec, with_alloc, with_live_service
+from tests.executor.leader.helpers import deploy_of
 
 
 class StatusBackend(EchoBackend):
@@ -42,11 +43,6 @@ async def sso() -> AsyncIterator[StatusBackend]:
     await backend.start()
     yield backend
     await backend.kill_node()
-
-
-def deploy_of(service: str) -> Deploy:
-    changes = (ServiceChange(service=service, action="update"),)
-    return Deploy(id="d-1", changes=changes, origin=DeployTrigger(), started_ms=0, deadline_ms=0)
 
 
 async def probe(sso: StatusBackend, prefix: str = "/check", deployed: str = "web") -> list[str]:

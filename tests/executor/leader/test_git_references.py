@@ -14,7 +14,7 @@ from reconciler.language.read import read_manifest
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.language.spec import LiteralTextPart
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.language.test_preview import NAMESPACE
+from tests.language.helpers import NAMESPACE
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -17,9 +17,10 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.state_records import DeployTrigger, FieldChange, Source, TaskChange
+from reconciler.fsm.state_records import DeployTrigger, FieldChange, TaskChange
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
+from tests.executor.leader.helpers import push
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -33,23 +34,6 @@ def manifest(user: int) -> str:
 def users(harness: AdmissionHarness) -> dict[str, str]:
     state = harness.cluster.state
     return {name: spec.user for name in state.services if (spec := state.live_spec(name))}
-
-
-async def push(
-    harness: AdmissionHarness, digit: str, text: str, **fields: object
-) -> AdmittedDeploy:
-    if "shop" not in harness.cluster.state.sources:
-        harness.cluster.submit(c.PutSource(Source(name="shop", url="file:///shop")))
-    sha = digit * 40
-    admitted = await harness.deploy(
-        text,
-        owner="shop",
-        prune=True,
-        **fields,
-        origin=DeployTrigger(kind="git", source="shop", commit=sha, subject=f"Commit {digit}"),
-    )
-    harness.cluster.submit(c.RecordSourcePoll(name="shop", status="synced", head=sha, applied=sha))
-    return admitted
 
 
 async def roll_back(harness: AdmissionHarness, commit: str = "") -> AdmittedDeploy:

@@ -10,7 +10,7 @@ from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS, must_dump_give_way
-from tests.executor.leader.test_backup_loop import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
+from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.world import service, task
 from tests.support.wait import wait_until
 from tests.upgrade.versions import WAY_BACK_FORMAT

@@ -13,7 +13,7 @@ from reconciler.fsm import commands as c
 from reconciler.language.spec import Device
 from reconciler.plan.placement_constraints import NoEligibleNodeError, check_placement_constraints
 from reconciler.versioned_structs import copy_shared_fields, min_data_format_version_for
-from tests.executor.leader.test_node_labels import start_planned_deploy
+from tests.executor.leader.helpers import start_planned_deploy
 from tests.executor.world import service, virtual_time_world
 
 GPU = "example.com/gpu=0"

@@ -9,15 +9,8 @@ import pytest
 
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, HostFolder
-from reconciler.language.spec import (
-    HostFolderMount,
-    ServiceSpec,
-    TaskSpec,
-    Volume,
-    encode_canonical_spec,
-    spec_hash,
-)
+from reconciler.fsm.state_records import HostFolder
+from reconciler.language.spec import HostFolderMount, TaskSpec, Volume
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.deploy_plan import make_deploy_plan
@@ -25,14 +18,8 @@ from reconciler.plan.diff import DesiredService
 from reconciler.plan.placement_constraints import NoEligibleNodeError, misplaced_service_warnings
 from reconciler.plan.volumes import find_volume_move_target, start_blocked_reason
 from tests.executor.drain_helpers import drain_node
+from tests.executor.leader.helpers import start_planned_deploy
 from tests.executor.world import ExecutorCluster, service, virtual_time_world
-
-
-async def start_planned_deploy(w: ExecutorCluster, spec: ServiceSpec) -> str:
-    await w.ledger.propose_command(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
-    plan = make_deploy_plan([DesiredService(spec, "sha256:" + "0" * 64)], w.ledger.state)
-    start = c.StartDeploy(changes=plan.changes, origin=DeployTrigger(), budget_ms=60_000)
-    return f"d-{await w.ledger.propose_command(start)}"
 
 
 def placed(w: ExecutorCluster, name: str) -> dict[str, str]:

@@ -21,14 +21,8 @@ from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import (
-    FILES,
-    FIRST,
-    FROM_FILE,
-    WEB,
-    SourceUnderTest,
-)
-from tests.executor.leader.test_same_image import set_format
+from tests.executor.leader.built_images import set_format
+from tests.executor.leader.source_with_secrets import FILES, FIRST, FROM_FILE, WEB, SourceUnderTest
 from tests.language.manifests import read_texts
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

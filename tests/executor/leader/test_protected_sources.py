@@ -33,7 +33,7 @@ from reconciler.plan.diff import OwnershipConflictError
 from reconciler.plan.tasks import NameConflictError
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import (
+from tests.executor.leader.source_with_secrets import (
     FILES,
     FIRST,
     FROM_FILE,

@@ -23,7 +23,6 @@ from reconciler.executor.leader.admission.rollbacks import check_request_not_ove
 from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     DeployFailure,
     DeployTrigger,
@@ -44,22 +43,18 @@ from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     would_resume_deploy_rolled_back_head,
 )
-from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
+from reconciler.plan.releases.retention import list_task_versions_to_keep
 from reconciler.plan.releases.rollback_targets import (
-    find_origin_of_automatic_rollback,
     find_previous_revision,
     list_earlier_good_releases,
     list_good_revisions,
 )
-from reconciler.plan.releases.running import (
-    find_commit_of_revision,
-    list_differences_from_git,
-    list_workloads_running_release,
-)
-from reconciler.plan.rollout_strategy import plan_deploy_revert
+from reconciler.plan.releases.running import list_workloads_running_release
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.test_declared_secrets import (
+from tests.executor.leader.built_images import set_format
+from tests.executor.leader.release_shop import ADA, WATCHED, YEAR_MS, Shop, app, report, shop
+from tests.executor.leader.source_with_secrets import (
     FILES,
     FIRST,
     FROM_FILE,
@@ -69,71 +64,10 @@ from tests.executor.leader.test_declared_secrets import (
     SourceUnderTest,
     live_value,
 )
-from tests.executor.leader.test_same_image import set_format
+
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-ADA = DeployTrigger(kind="rollback", author="ada")
-YEAR_MS = 365 * 86_400_000
-WATCHED = '\n watch = "1m"\n route "shop.example.com" { }'
-
-
-def app(user: int | str, *, worker: int = 1) -> str:
-    """Return a manifest in which `web` is watched and reads the secret."""
-    web = service_manifest("web", extra=f'user = "{user}"\n {USES_KEY}{WATCHED}')
-    return FROM_FILE + web + service_manifest("worker", extra=f'user = "{worker}"')
-
-
-class Shop(SourceUnderTest):
-    @property
-    def state(self) -> State:
-        return self.harness.cluster.state
-
-    async def release(self, user: int, value: str = FIRST, *, worker: int = 1, **fields) -> str:
-        """Deploy a commit, and return it."""
-        return (
-            await self.push(app(user, worker=worker), FILES[value], **fields)
-        ).start.origin.commit
-
-    def revert(self) -> None:
-        """Revert the watched deploy, as the leader does."""
-        state = self.state
-        [deploy] = state.deploys_in_post_deploy_watch()
-        changes = plan_deploy_revert(state, deploy, state.allocations.keys())
-        revert = self.harness.cluster.submit(
-            c.RevertDeploy(
-                deploy.id,
-                with_retained_revisions(changes, state, is_revert=True),
-                DeployFailure(reason="500s", service="web"),
-                find_origin_of_automatic_rollback(state, deploy),
-            )
-        ).active_deploy
-        self.harness.cluster.submit(c.ConfirmDeployRoutes(revert))
-        self.harness.cluster.submit(c.FinishDeploy(revert))
-
-    def label(self, name: str = "web") -> str:
-        service, live = self.state.services[name], self.state.live_revision(name)
-        origin = find_commit_of_revision(self.state, service, live)
-        return origin.commit if origin else ""
-
-    def differences(self) -> dict[str, str]:
-        source = self.state.sources["shop"]
-        return {d.name: d.description for d in list_differences_from_git(self.state, source)}
-
-    def same_commit(self, commit: str, text: str, value: str, **fields) -> DeployRequest:
-        request = self.request(text, FILES[value], **fields)
-        return replace(request, origin=replace(request.origin, commit=commit))
-
-    async def forget_old_history(self) -> None:
-        """Push the source's deploys out of the newest 20, and let a year pass."""
-        for user in range(21):
-            await self.harness.deploy(service_manifest("other", extra=f'user = "{user}"'))
-        self.harness.cluster.submit(trim_history_command(self.state, self.state.time_ms + YEAR_MS))
-
-
-@pytest.fixture
-def shop(harness: AdmissionHarness) -> Shop:
-    return Shop(harness, forge_kind="gitea")
 
 
 async def test_reverted_secret_stays_out_until_it_is_retried(shop: Shop):
@@ -389,10 +323,6 @@ async def test_hold_of_an_earlier_version_that_dropped_a_kept_hotfix_keeps_its_s
     assert shop.state.sources["shop"].hold.commit == second
     await shop.roll_back()
     assert (shop.label(), shop.state.live_spec("worker").user) == (first, "1")
-
-
-def report(user: int) -> str:
-    return f'task "report" {{\n image = "{PINNED}"\n cpu = 0.1\n user = "{user}"\n}}\n'
 
 
 async def test_trim_keeps_of_the_old_deploys_only_a_failure_and_its_predecessors(shop: Shop):

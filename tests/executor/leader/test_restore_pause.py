@@ -14,16 +14,14 @@ from reconciler.executor.leader.cluster_backup import FROM_FILE, DecryptedBackup
 from reconciler.executor.leader.volumes.cluster_backup_schedule import ClusterBackupSchedule
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import extract_backup_contents
-from reconciler.fsm.cluster_restore import ClusterRestore, is_paused_by_restore
+from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, ReleaseGates, Source, Token
-from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.versioned_structs import FORMAT
+from reconciler.ledger.replicated_state import ProposalRejectedError
+from tests.executor.leader.restore_requests import KEY, NEWEST_IN_STORE, register, restore
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
 
-KEY = bytes(32)
-NEWEST_IN_STORE = ClusterRestore(lineage="test-1", snapshot="1a2b3c4d")
 GATES = ReleaseGates(approval=True, approvers=("ada",))
 
 
@@ -39,28 +37,6 @@ def make_original() -> FsmDriver:
     ):
         assert not machine.submit(command)
     return machine
-
-
-def register(number: int) -> c.RegisterNode:
-    address = f"127.0.0.1:{number}"
-    return c.RegisterNode(
-        name=f"node-{number}",
-        number=number,
-        api=address,
-        agent=address,
-        cpu_milli=1_000,
-        memory_bytes=1 << 30,
-        format=FORMAT,
-    )
-
-
-async def restore(original: State, origin: ClusterRestore, prefix: str = "") -> Ledger:
-    ledger, _ = memory_ledger()
-    await ledger.propose_command(register(1))
-    await ledger.propose_command(c.InitCluster("new", "root", "1" * 64, prefix))
-    backup = DecryptedBackup(KEY, extract_backup_contents(original))
-    await restore_backup(ledger, backup, KEY, os.urandom, origin)
-    return ledger
 
 
 def list_restore_alarms(state: State) -> list[tuple[str, str]]:

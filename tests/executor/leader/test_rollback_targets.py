@@ -13,9 +13,9 @@ from reconciler.fsm import commands as c
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from tests.executor.admission_harness import service_manifest
-from tests.executor.leader.test_declared_secrets import FIRST, SECOND, USES_KEY, live_value
-from tests.executor.leader.test_releases import ADA, Shop, app, shop  # noqa: F401
-from tests.executor.leader.test_same_image import set_format
+from tests.executor.leader.built_images import set_format
+from tests.executor.leader.release_shop import ADA, Shop, app, shop  # noqa: F401
+from tests.executor.leader.source_with_secrets import FIRST, SECOND, USES_KEY, live_value
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

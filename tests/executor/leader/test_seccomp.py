@@ -7,19 +7,10 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
-from reconciler.fsm.state_records import DeployTrigger
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.leader.helpers import COMMIT, set_node_format
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-COMMIT = DeployTrigger(kind="git", source="shop", commit="1" * 40)
-
-
-def set_node_format(harness: AdmissionHarness, number: int) -> None:
-    """Set the format version of all nodes."""
-    state = harness.cluster.state
-    harness.cluster.state = replace(
-        state, nodes={name: replace(node, format=number) for name, node in state.nodes.items()}
-    )
 
 
 def live_seccomp(harness: AdmissionHarness, name: str = "web") -> str:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.test_environments import STAGING, deploy_commit
+from tests.executor.leader.staging_source import STAGING, deploy_commit
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

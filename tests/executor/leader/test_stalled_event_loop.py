@@ -15,11 +15,10 @@ from msgspec.structs import replace
 from reconciler.executor.agent.health_probes import HealthTracker, run_probe
 from reconciler.executor.rpc.messages import ProbeConfig
 from reconciler.language.spec import HealthCheckSpec
-from tests.executor.agent.test_probe import make_target, serve_response
+from tests.executor.agent.helpers import make_target, serve_response
+from tests.executor.leader.helpers import HTTP_PROBE
 from tests.executor.virtual_time import stall_virtual_time
 from tests.executor.world import service, virtual_time_world
-
-HTTP_PROBE = ProbeConfig(kind="http", path="/health")
 
 
 @contextmanager

@@ -36,7 +36,7 @@ from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
-from tests.executor.agent.test_orphaned_volumes import create_orphan
+from tests.executor.agent.helpers import create_orphan
 from tests.executor.drain_helpers import drain_node, fail_probes, service
 from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, virtual_time_world, world

@@ -42,7 +42,7 @@ from reconciler.fsm.images import CLUSTER_REGISTRY_HOST, find_image
 from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange, Token
 from reconciler.language.spec import spec_hash
 from tests.api.cluster import TOKENS
-from tests.cli.test_images import write_docker_archive
+from tests.cli.image_archives import write_docker_archive
 from tests.executor.image_cluster import (
     ImageCluster,
     containerd_daemons,
@@ -52,6 +52,7 @@ from tests.executor.image_cluster import (
     push_as_docker,
     put_manifest,
 )
+from tests.executor.storage.stored_images import is_stored_on
 from tests.images.build import (
     INDEX_MEDIA_TYPE,
     MANIFEST_MEDIA_TYPE,
@@ -89,20 +90,6 @@ async def cluster(daemon_dirs: list[Path]) -> AsyncIterator[ImageCluster]:
 
 def small_image(text: str, arch: str = HOST_ARCH) -> BuiltTestImage:
     return build_image([build_layer([LayerFile("text", text.encode())])], {"Cmd": ["/x"]}, arch)
-
-
-async def is_stored_on(cluster: ImageCluster, node: str, test_image: BuiltTestImage) -> bool:
-    """Return True if the image's manifest and all its blobs are stored on `node`."""
-    store = cluster.image_nodes[node].images.store
-    return all(
-        [
-            await store.get_manifest(test_image.digest) is not None,
-            *[
-                await store.protect_blob_from_gc("x", digest) is not None
-                for digest in test_image.blobs
-            ],
-        ]
-    )
 
 
 async def test_docker_push_is_complete_when_acknowledged_and_replicated_afterwards(

@@ -32,10 +32,10 @@ from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencie
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.raft import pysyncobj_adapter
+from tests.sim.whole.helpers import send
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
 from tests.sim.whole.stories import StoryRecorder
-from tests.sim.whole.test_holds import send
 from tests.sim.whole.users import PULL_BUDGET_MS, service
 from tests.sim.whole.world import SimCluster
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -18,16 +17,13 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.progress import ignore_progress
-from tests.sim.whole.process import SimProcess
+from tests.sim.whole.helpers import Request, send
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
 from tests.sim.whole.stories import StoryRecorder
 from tests.sim.whole.users import PULL_BUDGET_MS, service
 from tests.sim.whole.world import SimCluster
 
 NAMES = ("web", "worker")
-RETRIES = 500
-"""Each takes at least one step of the simulation, so they outlast an election."""
-Request = Callable[[SimProcess], Awaitable[object]]
 
 
 def commit(user: str) -> Request:
@@ -41,26 +37,6 @@ def commit(user: str) -> Request:
         origin=DeployTrigger(kind="git", source="shop", commit=user * 40),
     )
     return lambda process: process.deploys.start(request, ignore_progress)
-
-
-def send(recorder: StoryRecorder, request: Request) -> MillError | None:
-    """Send a request to the leader, and return its error, if any."""
-
-    async def run(process: SimProcess) -> MillError | None:
-        try:
-            await request(process)
-        except MillError as error:
-            return error
-        return None
-
-    for _ in range(RETRIES):
-        process = recorder.wait_for_leader().process
-        assert process is not None
-        task = process.loop.create_task(run(process))
-        recorder.until(task.done)
-        if not isinstance(task.result(), Unavailable):
-            return task.result()
-    raise AssertionError("no leader answered")
 
 
 def users(state: State) -> set[str]:

@@ -21,10 +21,10 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import Volume
 from tests.sim.whole import mutants, stories
+from tests.sim.whole.helpers import send
 from tests.sim.whole.invariants import serving_endpoints
 from tests.sim.whole.process import SimProcess
-from tests.sim.whole.test_holds import send
-from tests.sim.whole.test_unknown_runs import MIGRATE, SourceStory
+from tests.sim.whole.source_story import MIGRATE, SourceStory
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 

@@ -21,8 +21,8 @@ from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.spec import EnvVar, SecretRef, ServiceSpec
 from tests.sim.progress import ignore_progress
 from tests.sim.whole import stories
+from tests.sim.whole.helpers import send
 from tests.sim.whole.process import CLUSTER_KEY, decrypt_secret
-from tests.sim.whole.test_holds import send
 from tests.sim.whole.traffic import FAILING_USER
 from tests.sim.whole.users import PULL_BUDGET_MS, service
 from tests.support.sops_files import ROTATION_VALUES, fixture_private_key, read_fixture

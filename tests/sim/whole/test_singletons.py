@@ -12,16 +12,9 @@ import pytest
 from reconciler.executor.agent.alloc_supervisor import SingletonLease
 from tests.sim.invariants import InvariantViolationError
 from tests.sim.whole import stories
+from tests.sim.whole.helpers import isolate_node
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
-
-
-def isolate_node(recorder: stories.StoryRecorder, node: SimClusterNode) -> None:
-    for other in recorder.world.all_nodes.values():
-        for direction in ((node.name, other.name), (other.name, node.name)):
-            if other is not node:
-                recorder.world.cut(*direction)
-                recorder.world.streams.cut.add(direction)
 
 
 def kill_node(recorder: stories.StoryRecorder, node: SimClusterNode) -> None:

@@ -13,7 +13,7 @@ import pytest
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from tests.edge.companions import companion_pids
-from tests.executor.agent.logs.test_logs import ALLOC, TIMEOUT_S, read_texts, wait_until_logged
+from tests.executor.agent.logs.writers import ALLOC, TIMEOUT_S, read_texts, wait_until_logged
 from tests.images.busybox import find_busybox
 from tests.support.wait import wait_until
 

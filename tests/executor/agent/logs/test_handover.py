@@ -16,7 +16,7 @@ from tests.edge.companions import (
     long_node_dir,
     read_first_line_and_kill,
 )
-from tests.executor.agent.logs.test_logs import (
+from tests.executor.agent.logs.writers import (
     AGENT_SCRIPT,
     ALLOC,
     read_texts,

@@ -1,0 +1,38 @@
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.executor.agent.backup_node import BackupTestNode
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[BackupTestNode]:
+    node = BackupTestNode(tmp_path)
+    node.init_repositories("volumes/db")
+    yield node
+    await node.jobs.close()
+
+
+@pytest.fixture
+def volume(node: BackupTestNode) -> Path:
+    (directory := node.volumes / "db.1").mkdir()
+    (directory / "page").write_text("saved")
+    return directory
+
+
+def describe_tree(directory: Path) -> dict[str, tuple[object, ...]]:
+    described = {}
+    for path in (directory, *directory.rglob("*")):
+        status = path.lstat()
+        is_file = stat.S_ISREG(status.st_mode)
+        described[str(path.relative_to(directory))] = (
+            (status.st_mode, status.st_uid, status.st_gid),
+            path.readlink() if path.is_symlink() else status.st_mtime_ns // 1000_000_000,
+            (path.read_bytes(), status.st_nlink, sorted(os.listxattr(path))) if is_file else None,
+        )
+    return described
