@@ -57,7 +57,10 @@ class Observer:
                 roots = message["began"]
                 if roots and observer.receiver_status == 204:
                     ids = {a["id"] for root in roots for a in (root, *root["so"])}
-                    notification = Notification(time.monotonic(), message["title"], ids, roots)
+                    affected = tuple(message.get("affected", ()))  # 0.13.0 has no such field
+                    notification = Notification(
+                        time.monotonic(), message["title"], ids, roots, affected
+                    )
                     observer.record.notifications.append(notification)
                 if observer.receiver_status == 204:
                     observer.record.resolutions += [

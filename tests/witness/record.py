@@ -39,6 +39,7 @@ class Notification(NamedTuple):
     title: str
     alarm_ids: set[str]
     roots: list[dict[str, Any]]
+    affected: tuple[str, ...] = ()
 
     @property
     def alarms(self) -> list[dict[str, Any]]:
@@ -47,7 +48,7 @@ class Notification(NamedTuple):
     def names(self, service: str) -> bool:
         """Return whether a service is among the things that fail or are affected."""
         texts = (alarm[key] for alarm in self.alarms for key in ("subject", "what", "who"))
-        return any(service in re.findall(r"[\w-]+", text) for text in texts)
+        return any(service in re.findall(r"[\w-]+", text) for text in (*texts, *self.affected))
 
 
 @dataclass

@@ -309,7 +309,7 @@ class Round:
         incident = Incident(self.started_at, removed_at, names)
         for message, flaw in judge_notifications(self.record, incident):
             after_s = message.received_at - self.injected_at
-            self.site.log(f"notification after {after_s:.0f} s: {message.title}")
+            self.site.log(f"notification after {after_s:.0f} s: {message.title} {message.affected}")
             self.result.notifications += 1
             self.result.right_notifications += not flaw
             if flaw:
