@@ -20,7 +20,8 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     `names`: the services and tasks that it changes. `running_commit`: the commit that all of them
     run afterwards, if it is the same. `last_action`: a later restart or scaling. `culprit`: the
     service or task that caused the failure, and `container` its allocation or run. A deploy
-    `has_failed` before its traffic switch, and `is_reverted` after it.
+    `has_failed` before its traffic switch, and `is_reverted` after it. One that `is_cancelled`
+    counts as failed, but is never called rolled back.
     """
 
     record: DeployRecord
@@ -38,6 +39,7 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     is_from_git: bool
     is_running: bool
     has_failed: bool
+    is_cancelled: bool
     is_reverted: bool
     is_watch_interrupted: bool
     building: tuple[str, ...]
@@ -74,6 +76,7 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
         is_from_git=origin.kind == "git" and bool(origin.commit),
         is_running=is_running,
         has_failed=not is_running and deploy.outcome != "deployed",
+        is_cancelled=deploy.outcome == "cancelled",
         is_reverted=bool(deploy.reverted_by),
         is_watch_interrupted=bool(deploy.watch and deploy.watch.result == "interrupted"),
         building=deploy.building or (),

@@ -211,6 +211,8 @@ def _deploy_changes(
     versions: dict[str, WorkloadVersion] = {}
     running: dict[str, DeployedCommit] = {}
     for deploy in (*sorted(state.deploys.values(), key=lambda d: deploy_number(d.id)), *builds):
+        if deploy.failure and deploy.failure.is_held_by_hotfix:
+            continue  # it has neither failed nor changed anything, like a commit held unbuilt
         origin = deploy.origin
         actions = {
             name: change.action

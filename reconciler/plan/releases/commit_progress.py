@@ -38,8 +38,9 @@ def find_commit_progress(state: State, source: Source, commit: str) -> CommitPro
     if not any(item.startswith(commit) for item in (*source.quarantined, *source.rejected)):
         return CommitProgress("pending")
     for deploy in reversed(list_deploys_of_source(state, source.name)):
-        if deploy.failure and deploy.origin.commit.startswith(commit):
-            return CommitProgress("failed", _describe_rollback(deploy.failure.reason))
+        failure = deploy.failure
+        if failure and not failure.is_held_by_hotfix and deploy.origin.commit.startswith(commit):
+            return CommitProgress("failed", _describe_rollback(failure.reason))
     return CommitProgress("failed", "it was rejected")
 
 
