@@ -18,6 +18,10 @@ service "web" {
   route "shop.example.com" { }
 }
 """
+BUILT_SERVICE = {
+    "shop/site.mill": 'service "site" { build { context = "site" }; replicas = 1; QUICK }',
+    "shop/site/Dockerfile": "FROM registry.test/base:1\nCOPY . /\n",
+}
 
 
 @pytest.fixture
@@ -48,11 +52,20 @@ def wait(world: World, commit: str, options: str = "") -> CommandResult:
 
 
 def test_commit_whose_versions_still_run_succeeds_and_names_the_live_one(world: World) -> None:
-    commit = push(world, "v2")
+    world.write(BUILT_SERVICE | {"shop/site/index.html": "first"})
+    other_build = push(world, "v2", syncs=False)
+    world.write({"shop/site/index.html": "second"})
+    skipped = push(world, syncs=False)
+    commit = push(world)
     world.write({"shop/more.mill": f'service "more" {{ image = "registry.test/a:1"; {QUICK} }}'})
+    world.edit("shop/site.mill", "replicas = 1", "replicas = 2")
     live = push(world)
-    for result in (wait(world, commit), wait(world, commit[:7], "--watch")):
-        assert (result.code, live[:7] in result.stdout) == (0, True)
+    world.admin = world.create_user("ci", "--role read")
+    for awaited, options in ((commit, ""), (skipped, ""), (skipped[:7], "--watch")):
+        result = wait(world, awaited, options)
+        assert (result.code, live[:7] in result.stdout) == (0, True), result.text
+    assert "--or-later" in wait(world, other_build).stderr
+    world.admin = world.reader
     assert world.reader.get_json("/v1/sources/prod")["watch"]["result"] == "passed"
 
     world.edit("shop/app.mill", "web:v2", "web:hotfix")

@@ -59,8 +59,10 @@ class Shop(World):
         self.live = self.push("Add the shop")
         self.run(
             f"mill secret set chat {FORGE_URL}/chat",
+            "mill secret set forge forge-token",
             "mill deploy ../alarm.mill",
-            f"mill git add prod {REPOSITORY} --path shop {options}",
+            f"mill git add prod {REPOSITORY} --path shop --forge gitea --forge-token forge "
+            + options,
         )
 
     @property
@@ -158,17 +160,20 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
     shop.git("checkout", "-q", ".")
     (shop.checkout / "shop/draft.sql").unlink()
     shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
-    shop.commit()
+    commit = shop.commit()
     assert shop.sync() == "synced"
     live, hotfix, first = shop.reader.get_json("/v1/sources/prod/releases")["releases"]
     assert (live["kept_hotfixes"], "kept_hotfixes" in first) == ([hotfix["id"]], False)
     assert "keeps the hotfix of migrate, web, worker" in shop.run("mill git show prod")
     assert f"With hotfix {hotfix['id']}" in shop.admin.open_page("/sources/prod").text
+    status = shop.cluster.forge.statuses[commit, "mill/prod"]
+    assert status["state"] == "success"
+    assert status["description"].startswith(f"deployed, with hotfix {hotfix['id']}")
 
 
 def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
     older = shop.commit(tax="second")
-    shop.commit(tax="third")  # no poll has seen either
+    held = shop.commit(tax="third")  # no poll has seen either
     shop.hotfix()
     reason = shop.assert_held()
     assert "commit its changes (shop/cart.py)" in reason
@@ -178,6 +183,10 @@ def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
 
     last = shop.reader.get_json("/v1/deploys")["deploys"][0]
     assert last["outcome"] == "cancelled"
+    assert "failed" not in shop.run("mill changes")
+    assert shop.cluster.forge.statuses[held, "mill/prod"]["state"] == "pending"
+    for path in ("/", "/deploys", f"/deploys/{last['id']}"):
+        assert "rolled back" not in shop.admin.open_page(path).text.lower()
     shop.cluster.loop.run(shop.cluster.kill_leader(0))
     assert shop.assert_held() == reason
     assert shop.reader.get_json("/v1/deploys")["deploys"][0] == last

@@ -82,9 +82,9 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
             name, commit, self.history_reader
         )
 
-    async def is_ancestor(self, name: str, commit: str, live: str) -> bool:
-        """Return True if a source's repository shows that `live` descends from `commit`."""
-        return await self._require_controller().requests.is_ancestor(name, commit, live)
+    async def find_ancestor(self, name: str, commit: str, live: str) -> str:
+        """Return the full id of `commit` if `live` is known to descend from it, or else ""."""
+        return await self._require_controller().requests.find_ancestor(name, commit, live)
 
     async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:
         """Return the commit that each ref points to. Raises Unavailable if the repository does not

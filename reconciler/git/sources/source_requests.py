@@ -131,26 +131,26 @@ class SourceRequests:
         live = find_live_commit(self._ledger.state, source)
         return await reader(location, source.branch, live, commit, credentials)
 
-    async def is_ancestor(self, name: str, commit: str, live: str) -> bool:
-        """Return True if the repository shows that `live` descends from `commit`, whose id may be
-        abbreviated.
+    async def find_ancestor(self, name: str, commit: str, live: str) -> str:
+        """Return the full id of `commit`, which may be abbreviated, if the repository shows that
+        `live` descends from it, and otherwise "".
         """
         source = get_source(self._ledger.state, name)
         if self._history is None or self._ledger.state.drill:
-            return False
+            return ""
         location, credentials = self._repositories.locate(source)
         recent = await self._history.list_earlier_commits(
             location, source.branch, live, MAX_RECENT_COMMITS, credentials=credentials
         )
         if isinstance(recent, RepositoryUnreachable):
-            return False
-        if any(item.startswith(commit) for item in recent):
-            return True
-        if len(commit) < _FULL_ID_CHARS:
-            return False
+            return ""
+        match = next((item for item in recent if item.startswith(commit)), "")
+        if match or len(commit) < _FULL_ID_CHARS:
+            return match
         # To rule an ancestor out takes the whole history, so first check for a commit that is new.
         check = partial(self._history.is_ancestor, location, source.branch, credentials=credentials)
-        return await check(live, commit) is False and await check(commit, live) is True
+        is_ancestor = await check(live, commit) is False and await check(commit, live) is True
+        return commit if is_ancestor else ""
 
     async def read_commit(
         self,

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
+from reconciler.plan.plan_json import PlanView, ServicePlan, TaskPlan
 from reconciler.plan.releases.history import Release, find_release_history, list_deploys_of_source
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 
@@ -42,6 +43,26 @@ def find_commit_progress(state: State, source: Source, commit: str) -> CommitPro
         if failure and not failure.is_held_by_hotfix and deploy.origin.commit.startswith(commit):
             return CommitProgress("failed", _describe_rollback(failure.reason))
     return CommitProgress("failed", "it was rejected")
+
+
+def needs_plan_to_compare(state: State, source: Source, commit: str) -> bool:
+    """Return True if only a plan can show that a commit's versions run: it made no release, because
+    it was skipped or changed nothing. A plan shows a hotfix that it keeps as unchanged.
+    """
+    history = find_release_history(state, source.name)
+    if history.live is None or history.live.hotfixed:
+        return False
+    return all(release.commit != commit for release in history.commit_releases)
+
+
+def keeps_running_versions(plan: PlanView) -> bool:
+    """Return True if all that a planned commit declares is running, at any scale."""
+    workloads: tuple[ServicePlan | TaskPlan, ...] = (*plan.services, *plan.tasks)
+    return not plan.secrets and all(
+        item.action in ("unchanged", "remove")
+        or (item.action == "update" and [change.field for change in item.changes] == ["replicas"])
+        for item in workloads
+    )
 
 
 def _describe_rollback(reason: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import re
 
@@ -15,6 +16,7 @@ from reconciler.api.calls.releases import ListReleases, ShowCommitProgress
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.call_permissions import find_deploy_or_build, list_changed_names
+from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.deploy_events import DEPLOY_HEADER, parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
@@ -24,16 +26,22 @@ from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.types.releases import CommitProgressResponse, ReleaseList
 from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
-from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy
-from reconciler.plan.releases.commit_progress import find_commit_progress
+from reconciler.fsm.state_records import Deploy, Source
+from reconciler.plan.releases.commit_progress import (
+    find_commit_progress,
+    keeps_running_versions,
+    needs_plan_to_compare,
+)
 from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.util.containment import map_contained
 
 DEFAULT_DEPLOY_LIMIT = 100
+PLAN_TIMEOUT_S = 10.0
+"""A silent registry or forge must not make `mill git wait` hang."""
 
 
 async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployList:
@@ -92,9 +100,24 @@ async def show_commit_progress(
     response = CommitProgressResponse(index=state.index, result=result, live=live, reason=reason)
     if result != "pending" or not live or live.startswith(call.commit):
         return response
-    if await ctx.server_dependencies.sources.is_ancestor(source.name, call.commit, live):
-        return replace(response, result="superseded")
-    return response
+    commit = await ctx.server_dependencies.sources.find_ancestor(source.name, call.commit, live)
+    if not commit:
+        return response
+    if needs_plan_to_compare(state, source, commit) and await _has_empty_plan(ctx, source, commit):
+        return replace(response, result="running")
+    return replace(response, result="superseded")
+
+
+async def _has_empty_plan(ctx: RequestContext, source: Source, commit: str) -> bool:
+    """Return True if a commit's plan shows that its versions run; False also if there is none."""
+    dependencies = ctx.server_dependencies
+    try:
+        async with asyncio.timeout(PLAN_TIMEOUT_S):
+            fetched = await dependencies.sources.read_commit(source.name, "", commit)
+            request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
+            return keeps_running_versions(await dependencies.deploys.plan(request))
+    except (MillError, TimeoutError):
+        return False
 
 
 async def show_deploy(ctx: RequestContext, call: calls.ShowDeploy) -> DeployResponse:
