@@ -246,11 +246,15 @@ async def test_plan_names_redeploys_and_ended_approvals_and_apply_resumes_nothin
     async with connect() as admin:
         await admin.apply(FILE)
         propose = admin.cluster.nodes[0].ledger.propose_command
-        await propose(c.ApproveCommit("prod", "a" * 40, "ada"))
+        await propose(c.RecordSourcePoll(name="prod", status="synced", applied="b" * 40))
+        for commit in ("b" * 40, "a" * 40):
+            await propose(c.ApproveCommit("prod", commit, "ada"))
         await propose(c.RecordSourcePoll(name="prod", status="suspended"))
+        assert len(admin.state.sources["prod"].gate_progress.approvals) == 2
         result = await admin.apply(FILE.replace('"3"', '"4"'))
         assert "source prod deploys its current commit again once it is resumed" in result.out
         assert "the approval of aaaaaaa for prod by ada ends" in result.out
+        assert "the approval of bbbbbbb" not in result.out, "that commit already runs"
         assert admin.state.sources["prod"].status == "suspended"
 
 
