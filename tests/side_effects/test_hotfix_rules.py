@@ -155,6 +155,7 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
     assert "draft.sql" in shop.admin.open_page("/services/worker").text
     (alarm,) = [a for a in shop.reader.get_json("/v1/alarms")["alarms"] if a["kind"] == "hotfix"]
     assert "commit its changes (env.POOL, shop/cart.py" in alarm["hint"]
+    assert "draft.sql" not in alarm["hint"], "nobody must be told to commit a draft"
     assert alarm["line"] == "mill hotfix discard web"
 
     shop.git("checkout", "-q", ".")

@@ -18,6 +18,7 @@ from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 
 MAX_CHANGES_IN_ADVICE = 5
+UNTRACKED_MARK = " (untracked)"
 """A field of a notification has 300 characters. `mill hotfix list` shows the whole list."""
 
 
@@ -118,7 +119,7 @@ def list_change_names(record: HotfixRecord) -> list[str]:
     for file in record.files:
         path = format_file_path(record, file)
         if file.is_untracked:
-            path += " (untracked)"
+            path += UNTRACKED_MARK
         elif not file.blob:
             path += " (removed)"
         names.append(path)
@@ -126,13 +127,17 @@ def list_change_names(record: HotfixRecord) -> list[str]:
 
 
 def describe_changes(records: Iterable[HotfixRecord | None]) -> str:
-    """Return the words that follow `its changes`, such as ` (env.MODE, app.py)`, or ""."""
+    """Return the words that follow `its changes`, such as ` (env.MODE, app.py)`, or "".
+
+    A commit needs untracked files only if they are the whole hotfix, so no others are named.
+    """
     names: list[str] = []
     for record in records:
         if record is None or record.unknown_reason:
             return ""
         names += list_change_names(record)
-    names = sorted(dict.fromkeys(names), key=lambda name: name.endswith(" (untracked)"))
+    tracked = [name for name in names if not name.endswith(UNTRACKED_MARK)]
+    names = list(dict.fromkeys(tracked or names))
     return f" ({join_with_limit(names, MAX_CHANGES_IN_ADVICE)})" if names else ""
 
 
