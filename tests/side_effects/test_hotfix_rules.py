@@ -256,11 +256,20 @@ def test_hold_lasts_until_a_commit_since_the_live_one_has_the_fix(
 
 
 def test_commit_from_before_the_live_one_is_no_fix(shop: Shop) -> None:
+    shop.git("checkout", "-qb", "feature")
+    shop.write({"shop/feature.py": "new"})
+    shop.git("add", "shop")
+    shop.git("commit", "-qm", "Add a feature")
+    shop.git("checkout", "-q", "main")
     shop.live = shop.commit(cart="worse")
     shop.sync()
     shop.hotfix("--hold", cart="bug")
     shop.commit(tax="second")
     shop.commit(tax="third")
+    shop.assert_held()
+    # This branch has the hotfix's file only because it began before the live commit.
+    shop.git("merge", "-q", "--no-edit", "feature")
+    shop.commit()
     shop.assert_held()
 
 

@@ -170,11 +170,11 @@ class _CommitJudge:
             # The fix is usually one of the first commits.
             for sha in reversed([sha for sha in commits if sha != self._commit]):
                 hotfixes = [h for h in pending.values() if h.record and h.record.commit == live]
-                for name in await self._list_committed_workloads(sha, hotfixes):
+                for name in await self._list_committed_workloads(sha, live, hotfixes):
                     del pending[name]
 
     async def _list_committed_workloads(
-        self, sha: str, hotfixes: Sequence[RunningHotfix]
+        self, sha: str, live: str, hotfixes: Sequence[RunningHotfix]
     ) -> list[str]:
         """Return the workloads whose hotfix an earlier commit has. An invalid commit has none."""
         if not hotfixes:
@@ -195,6 +195,10 @@ class _CommitJudge:
         except Unavailable:
             raise
         except MillError:
+            names = []
+        # A branch from before the live commit has the old files that a hotfix may have restored.
+        repositories = require_repositories(self._dependencies, self._state)
+        if names and not await repositories.is_ancestor(self._source, live, sha):
             names = []
         if len(memory) >= MAX_REMEMBERED_COMPARISONS:
             memory.clear()
