@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from reconciler.executor.leader.admission.authorization import list_secret_names
 from reconciler.executor.leader.admission.environments import environment_of_request
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.apply_deploys import prune_unused_specs
 from reconciler.fsm.apply_volumes import VOLUME_ENVIRONMENT_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
@@ -30,7 +31,9 @@ def check_adopted_resources(
         return [], []
     own: set[tuple[str, str]] = set()
     earlier_users: dict[tuple[str, str], str] = {}
-    for stored in (*state.specs.values(), *state.task_specs.values()):
+    # An earlier attempt to start this same deploy may have stored its specs.
+    used = prune_unused_specs(state)
+    for stored in (*used.specs.values(), *used.task_specs.values()):
         resources = [(kind, name) for kind, name, _, _ in _iter_volumes_and_secrets(stored)]
         if stored.environment and stored.environment.name == environment.name:
             own.update(resources)
