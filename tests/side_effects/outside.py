@@ -15,13 +15,15 @@ import httpx
 import msgspec
 import pytest
 
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.volumes import DELETE_VOLUME_RPC, DeleteVolumeResponse
 from reconciler.executor.builds.builder import BuildImageRequest, BuildProgress
 from reconciler.executor.leader.deploy import forward_auth_probe, leader_health_probe
+from reconciler.executor.rpc.messages import ClosedRouteReport, Heartbeat
 from reconciler.executor.storage.image_pruning import PRUNE_NODE_RPC, PruneNodeImagesResponse
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm.commands import PushImage
-from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.fsm.images import BuildInputs, strip_cluster_registry_prefix
 from reconciler.git.reader.reader_messages import GitReadLimits, RepositoryUnreachable
 from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
@@ -54,6 +56,8 @@ class Registry:
         self.build_s = 0.0
         self.built_digest = ""
         """If set, every build produces this image, as if its changed files were not copied."""
+        self.build_inputs: BuildInputs | None = None
+        """What BuildKit reports about each build, besides its image."""
 
     def move_tags(self) -> None:
         self.moves += 1
@@ -94,6 +98,8 @@ class _GitForge(Forge):
 
 
 class _RecordingRuntime(OracleRuntime):
+    """The tag `declares` has a `VOLUME` and a `HEALTHCHECK`. A task with the tag `fails` does."""
+
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.task_runs: list[Any] = []
@@ -101,7 +107,20 @@ class _RecordingRuntime(OracleRuntime):
     def create_container(self, request: Any, previous: Any) -> Any:
         if request.once:
             self.task_runs.append(request)
-        return super().create_container(request, previous)
+        container = super().create_container(request, previous)
+        if request.image.endswith(":fails"):
+            container.mark_exited(ContainerExit(1, oom=False))
+        return container
+
+    async def start(self, request: Any) -> tuple[str, ...]:
+        await super().start(request)
+        return ("/var/lib/data",) if request.image.endswith(":declares") else ()
+
+    async def pull_image(self, request: Any, send_report: Any) -> None:
+        block = 'health { command = ["check"] }' if request.image.endswith(":declares") else ""
+        await super().pull_image(
+            request, lambda report: send_report(msgspec.structs.replace(report, health_block=block))
+        )
 
 
 def _fail_to_open_socket(*_: object) -> None:
@@ -128,6 +147,14 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
             self.handlers[DELETE_VOLUME_RPC] = self._delete_volume
             self.handlers[PRUNE_NODE_RPC] = self._prune_images
 
+        def _build_heartbeat(self) -> Heartbeat:
+            """Report the route of the service `closed` as one that Envoy has rejected."""
+            heartbeat = super()._build_heartbeat()
+            if "closed" not in self.node.ledger.state.services:
+                return heartbeat
+            route = ClosedRouteReport("closed.example.com", "/", "closed", "too complex")
+            return msgspec.structs.replace(heartbeat, closed_routes=(route,))
+
         async def _prune_images(self, _request: object) -> PruneNodeImagesResponse:
             return PruneNodeImagesResponse(unpacked=0, freed_bytes=0, free_bytes=10**12)
 
@@ -143,7 +170,7 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
             digest = make_digest(request.build, registry.get_digest("registry.test/base:1"))
             digest = registry.built_digest or digest
             await _store_image(self.cluster, strip_cluster_registry_prefix(request.image), digest)
-            yield BuildProgress(digest=digest)
+            yield BuildProgress(digest=digest, inputs=registry.build_inputs)
 
     class RecordingNetwork(MemoryNetwork):
         def __init__(self) -> None:

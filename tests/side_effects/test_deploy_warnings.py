@@ -4,11 +4,52 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.fsm.images import BaseImage, BuildInputs
 from tests.side_effects.world import World
+
+TOOLS = """
+service "store" { image = "registry.test/store:declares"; bake = "100ms" }
+service "sso" { image = "registry.test/sso:1"; port = 80; QUICK }
+service "closed" {
+  image = "registry.test/closed:1"; port = 80; QUICK
+  route "closed.example.com" { forward_auth = "http://sso/check" }
+  route "shop.example.com" { path = "/tools" }
+  route "tools.internal" { tls = true }
+}
+task "notify" { image = "registry.test/notify:fails"; run = "after" }
+"""
+STAGED = """
+service "portal" {
+  image = "registry.test/portal:1"; port = 80; QUICK
+  env { KEY = "${secret(smtp)}" }
+  route "portal.example.com" { forward_auth = "http://sso/check" }
+  listen "tcp" { port = 2222 }
+}
+"""
+NOTES = """
+project = "%s"
+secret "key" { generate = 8 }
+service "db" {
+  image = "registry.test/notes:%s"; bake = "100ms"
+  health { command = ["check"]; deadline = "2s" }
+  env { KEY = "${secret(key)}" }
+  volume "files" { path = "/files"; size = "1Gi" }
+}
+"""
 
 
 def list_warnings(world: World, command: str = "mill deploy") -> str:
-    return "\n".join(line for line in world.run(command).splitlines() if "warning:" in line)
+    return filter_warnings(world.run(command))
+
+
+def filter_warnings(output: str) -> str:
+    return "\n".join(line for line in output.splitlines() if "warning:" in line)
+
+
+def list_missing(warnings: str, *texts: str) -> list[str]:
+    """Return the texts that no warning has, followed by the warnings if there are any such."""
+    missing = [text for text in texts if text not in warnings]
+    return [*missing, warnings] if missing else []
 
 
 def test_deploy_names_the_commits_that_its_checkout_adds_or_lacks(world: World) -> None:
@@ -34,8 +75,7 @@ def test_deploy_names_the_directory_of_a_stack_that_it_takes_over(world: World) 
     world.run("mill deploy ../photos")
     assert "another stack, photos/app.mill" in list_warnings(world, "mill deploy ../notes")
 
-
-def test_hotfix_that_adds_a_service_is_no_other_stack(world: World) -> None:
+    # A hotfix that adds a service is no other stack.
     manifest = (world.checkout / "shop/db.mill").read_text()
     manifest += 'service "backup" { image = "registry.test/backup:1"; QUICK }'
     world.write({"shop/db.mill": manifest, "other/db.mill": manifest})
@@ -75,6 +115,65 @@ def test_deploy_warns_about_settings_that_may_not_work(
 
     world.edit("shop/app.mill", 'WEB = "1"', 'WEB = "https://pay.shop.example.com"')
     assert "pay.shop.example.com" in list_warnings(world, "mill deploy --environment staging")
+
+
+def test_deploy_warns_about_what_it_finds_while_it_runs(world: World) -> None:
+    world.run("mill git gate prod --protected", "mill secret set smtp-staging password")
+    world.write({"tools/app.mill": TOOLS, "shop/portal.mill": STAGED})
+    assert not list_missing(
+        list_warnings(world, "mill deploy ../tools"),
+        "stores data in /var/lib/data, which is not on a volume",
+        'HEALTHCHECK. To use that, give the service this block: health { command = ["check"] }',
+        "cannot tell whether route closed.example.com of closed requires credentials",
+        "route closed.example.com/ answers 503",
+        "closed shares the host shop.example.com with the protected source prod",
+        "tools.internal is served over plain HTTP",
+        "notify, which runs after the deploy, failed",
+    )
+    assert not list_missing(
+        list_warnings(world, "mill deploy --environment staging"),
+        "authenticates requests with production's sso",
+        "tcp port 2222 of portal is not published",
+        "starts to use the existing secret smtp-staging",
+    )
+
+    world.write({"notes/app.mill": NOTES % ("notes", "1-sick")})
+    assert not list_missing(
+        filter_warnings(world.run("mill deploy ../notes", may_fail=True)),
+        "Its volume files-notes is new, so it gets",
+        "delete it before the next deploy: mill volume delete files-notes",
+    )
+    world.write({"notes/app.mill": NOTES % ("notes", "1")})
+    assert "its first start was interrupted" in list_warnings(world, "mill deploy ../notes")
+    world.write({"memos/memos.mill": NOTES % ("memos", "1")})
+    assert not list_missing(
+        list_warnings(world, "mill deploy ../memos"),
+        "stays in volume files-notes",
+        "secret key-memos has a new value",
+    )
+
+
+def test_deploy_names_the_changed_inputs_of_an_image_that_it_keeps(world: World) -> None:
+    base = "registry.test/base:1"
+    world.registry.build_inputs = BuildInputs(
+        bases=(BaseImage(base, world.registry.get_digest(base)),), commit=world.live, downloads=True
+    )
+    world.run("mill secret set npm first")
+    world.edit("shop/app.mill", 'context = "site"', 'context = "site"; secrets = ["npm"]')
+    world.release()
+    world.run("mill secret set npm second")
+    world.registry.move_tags()
+    world.edit("shop/app.mill", 'WEB = "1"', 'WEB = "2"')
+    assert not list_missing(
+        list_warnings(world),
+        "the build secret npm has changed",
+        f"the base image {base} has changed",
+        "its Dockerfile adds a URL",
+    )
+    world.registry.fault = "silent"
+    assert f"{base} could not be checked" in list_warnings(world)
+    world.registry.fault = ""
+    assert "its SOURCE_COMMIT is still" in world.release()
 
 
 def test_rollback_of_a_hotfix_advises_no_revert(world: World) -> None:
