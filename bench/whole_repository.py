@@ -47,8 +47,8 @@ async def main() -> None:
         disk = Figure(f"growth of the build disk, {subject}", "MB", by_hand)
         app, url = App(repository, "whole", ""), benchmark.forge.url(repository)
         checkout = GitWorkTree(directory / "checkout").directory
-        await benchmark.add_source(app, app.name)
         await deploy_by_hand(manual, app, url, checkout)
+        await benchmark.add_source(app, app.name)  # last, so that its BuildKit is still running
         sockets = [next(directory.glob("dev/*/builds/sandbox/socket")), manual.socket]
         for _ in rounds():
             before_mb = [await read_build_disk_mb(socket) for socket in sockets]
