@@ -535,6 +535,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "fault": _MACHINE,
         "cdi_devices": _MACHINE,
         "reached_by": _MACHINE,
+        "shutdown_volumes": _MACHINE,
     },
     VolumeRecord: {
         "name": None,

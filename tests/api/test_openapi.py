@@ -62,6 +62,7 @@ async def test_openapi_lists_the_accepted_parameters_and_content_types(
         "detach",
         "wait",
         "no_cache",
+        "hold",
         "environment",
     }
     content = document["paths"]["/v1/deploy"]["post"]["requestBody"]["content"]

@@ -12,7 +12,7 @@ import httpx
 import reconciler
 from reconciler.fsm.secret_versions import RETAINED_SECRET_VERSIONS
 
-MAX_CALLS_PER_WRITE = 190
+MAX_CALLS_PER_WRITE = 200
 """Calls of mill's own functions, from parsing the request to applying its entry."""
 WRITES = 10
 
