@@ -44,7 +44,7 @@ def test_last_notification_is_judged(messages: list[Notification], flaw: str) ->
 
 
 def record_outage(failing: dict[str, range], messages: list[Notification]) -> Record:
-    """Return 400 s of requests and ticks, in which each kind fails during its range."""
+    """Return a record of 400 s. `failing` gives the seconds in which each kind of check fails."""
     requests = [
         Request(kind, 1, "", at, at, 503 if at in failing.get(kind, ()) else 200, {})
         for kind in ("small", "db", "files")

@@ -89,7 +89,10 @@ def find_debian_mirror() -> list[str]:
 
 
 def list_mirror_options() -> list[str]:
-    """Return this machine's own apt settings about dates, which a mirror of a snapshot needs."""
+    """Return this machine's apt settings that check the dates of Release files.
+
+    A mirror that serves an old snapshot works only if those checks are off.
+    """
     query = ["apt-config", "dump", "Acquire::Check-Valid-Until", "Acquire::Check-Date"]
     return subprocess.check_output(query, text=True).splitlines()
 

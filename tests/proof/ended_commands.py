@@ -74,7 +74,7 @@ class Witness:
 
     @contextlib.asynccontextmanager
     async def run_dumping_command(self, *words: str) -> AsyncIterator[asyncio.subprocess.Process]:
-        """Run a command of mill, and enter the block once its dump waits for a lock."""
+        """Start a `mill` command that dumps the database. Yield once the dump waits for a lock."""
         before = await self.count_waiting_sessions()
         address, token = self.site.cluster.dev.api_url("node-1"), self.site.cluster.bootstrap.token
         process = await asyncio.create_subprocess_exec(

@@ -152,7 +152,7 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
 @click.option(
     "--watch", is_flag=True, help="Also wait for the end of the watch, and fail unless it passes"
 )
-@click.option("--or-later", is_flag=True, help="Also accept a live commit that descends from it")
+@click.option("--or-later", is_flag=True, help="Also succeed if a descendant of the commit is live")
 @pass_settings
 def wait_until_commit_deployed(
     settings: CliSettings, name: str, commit: str, timeout: str, watch: bool, or_later: bool

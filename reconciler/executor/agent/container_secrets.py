@@ -16,7 +16,10 @@ from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
 
 
 class ContainerSecrets:
-    """The secrets of a node's containers. `existing`: those that an earlier agent started."""
+    """The secret values of each container on a node, which are masked in messages.
+
+    `existing` has the start requests of the containers that a previous agent started.
+    """
 
     def __init__(self, cluster_key: bytes, existing: Iterable[StartRequest] = ()) -> None:
         self._key = cluster_key

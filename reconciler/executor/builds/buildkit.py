@@ -692,8 +692,8 @@ class BaseImageResolver:
                 ):
                     raise PushRejectedError(
                         "the token or source of this deploy has no access to the image",
-                        hint="use an image that its repository has built, or that is named after "
-                        f"one of: {', '.join(self._allowed_services)}",
+                        hint="use a base image that was built from the same git repository, or "
+                        f"that is named after one of: {', '.join(self._allowed_services)}",
                     )
                 digest = await self._known_images.resolve_tag_to_digest(image, None)
                 origin = await self._stack.enter_async_context(

@@ -124,6 +124,7 @@ def list_required_files(hotfix: RunningHotfix) -> list[HotfixFile]:
 
 
 def has_files(listing: FileListing, files: Sequence[HotfixFile]) -> bool:
+    """Return True if a listing has a hotfix's changed files, and lacks the removed ones."""
     return all(listing.get(file.path, (0, "")) == (file.mode, file.blob) for file in files)
 
 
