@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutation.areas import AREAS, list_area_files
+from tests.mutation.areas import AREAS, find_changed_lines, list_area_files
 from tests.mutation.mutants import Mutant, add_probes, find_mutants
 from tests.mutation.probe import SELECTION_ENV, TRACE_ENV
 from tests.runner.parallel import CORES, ROOT
@@ -37,10 +37,17 @@ TEST_DIRECTORIES = (
     "executor",
     "fsm",
     "git",
+    "importers",
+    "language",
+    "net",
     "node",
+    "oci",
     "plan",
+    "raft",
     "releases",
+    "side_effects",
     "ui",
+    "util",
 )
 FILE_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID")
 """Tests of volumes set owners. None of these allows a write to a read-only mount."""
@@ -107,8 +114,8 @@ class Sandbox:
         rows = self.run_files("-x", "--timeout=40", *files, **{SELECTION_ENV: str(selection)})
         return next((row["test"] for row in rows if row["failed"]), "")
 
-    def trace(self, test_files: list[str]) -> list[dict]:
-        sources = {file: (self.tree / file).read_text() for file in list_area_files(self.tree)}
+    def trace(self, test_files: list[str], probed_files: set[str]) -> list[dict]:
+        sources = {file: (self.tree / file).read_text() for file in probed_files}
         for file, source in sources.items():
             self.write(file, add_probes(file, source))
         rows = self.run_files("--continue-on-collection-errors", *test_files)
@@ -158,17 +165,31 @@ def select_tests(mutant: Mutant, rows: list[dict]) -> tuple[list[str], list[str]
     return first, rest
 
 
+def shuffle_mutants(mutants: list[Mutant], seed: int) -> None:
+    mutants.sort(key=lambda mutant: hashlib.sha256(f"{seed} {mutant.id}".encode()).digest())
+
+
+def draw_changed_mutants(seed: int, commit: str) -> list[Mutant]:
+    """Return the mutants of all lines that changed since a commit, in a random order."""
+    mutants = []
+    for file, lines in find_changed_lines(ROOT, commit).items():
+        in_file = find_mutants(file, ast.parse((ROOT / file).read_text()))
+        mutants += [mutant for mutant in in_file if mutant.node.lineno in lines]
+    shuffle_mutants(mutants, seed)
+    return mutants
+
+
 def draw_mutants(seed: int) -> list[Mutant]:
     """Return all mutants in a random order, in which the areas take turns."""
     by_area = {area: [] for area in AREAS}
     for file, area in list_area_files(ROOT).items():
         by_area[area] += find_mutants(file, ast.parse((ROOT / file).read_text()))
     for mutants in by_area.values():
-        mutants.sort(key=lambda mutant: hashlib.sha256(f"{seed} {mutant.id}".encode()).digest())
+        shuffle_mutants(mutants, seed)
     return [mutant for mutant in chain(*zip_longest(*by_area.values())) if mutant]
 
 
-def trace_tests(run_all, reuse: bool) -> list[dict]:
+def trace_tests(run_all, probed_files: set[str], reuse: bool) -> list[dict]:
     """Return the probe's rows. With `reuse`, run only the files that changed since the last run."""
     hashes = {
         str(path.relative_to(ROOT)): hashlib.sha256(path.read_bytes()).hexdigest()
@@ -180,7 +201,8 @@ def trace_tests(run_all, reuse: bool) -> list[dict]:
     stale = [file for file in hashes if file not in current]
     rows = [row for row in rows if file_of(row["test"]) in current]
     print(f"tracing {len(stale)} test files", flush=True)
-    rows += chain(*run_all(Sandbox.trace, [stale[i : i + 30] for i in range(0, len(stale), 30)]))
+    batches = [stale[i : i + 30] for i in range(0, len(stale), 30)]
+    rows += chain(*run_all(lambda sandbox, batch: sandbox.trace(batch, probed_files), batches))
     TRACE_FILE.parent.mkdir(exist_ok=True)
     TRACE_FILE.write_text(json.dumps([hashes, rows]))
     return rows
@@ -190,11 +212,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     parser.add_argument("ids", nargs="*", help="mutants to run instead of random ones")
     parser.add_argument("--seed", type=int, default=3)
+    parser.add_argument("--since", metavar="COMMIT", help="draw from the lines changed since then")
     parser.add_argument("--count", type=int, default=50)
     parser.add_argument("--jobs", type=int, default=CORES + 1)
     parser.add_argument("--reuse", action="store_true", help="trace only changed test files")
     options = parser.parse_args()
-    known = {mutant.id: mutant for mutant in draw_mutants(options.seed)}
+    if options.since:
+        drawn = draw_changed_mutants(options.seed, options.since)
+    else:
+        drawn = draw_mutants(options.seed)
+    known = {mutant.id: mutant for mutant in drawn}
     if unknown := set(options.ids) - set(known):
         parser.error(f"no such mutant: {' '.join(unknown)}")
     mutants = [known[name] for name in options.ids or list(known)[: options.count]]
@@ -218,7 +245,7 @@ def main() -> int:
 
             return pool.map(run, items)
 
-        rows = trace_tests(run_all, options.reuse)
+        rows = trace_tests(run_all, {mutant.file for mutant in drawn}, options.reuse)
         killers = run_all(lambda sandbox, mutant: sandbox.find_killer(mutant, rows), mutants)
         for mutant, killer in zip(mutants, killers, strict=True):
             result = "equivalent" if mutant.id in equivalent else "survived"

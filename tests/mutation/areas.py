@@ -1,5 +1,7 @@
 """The code in which a mistake does most harm: that which deletes, permits and deploys."""
 
+import re
+import subprocess
 from pathlib import Path
 
 AREAS = {
@@ -58,3 +60,18 @@ def list_area_files(root: Path) -> dict[str, str]:
             assert paths, f"no file matches {pattern}: update {__name__}"
             files |= {str(path.relative_to(root)): area for path in paths}
     return files
+
+
+def find_changed_lines(root: Path, commit: str) -> dict[str, set[int]]:
+    """Return the numbers of the product's lines that were added or changed since a commit."""
+    command = ["git", "diff", "--unified=0", "--no-prefix", commit, "--", "reconciler/*.py"]
+    command.append(":!*/generated/*")
+    changed = {}
+    file = ""
+    for line in subprocess.check_output(command, cwd=root, text=True).splitlines():
+        if line.startswith("+++ "):
+            file = line.removeprefix("+++ ")
+        elif hunk := re.match(r"@@ \S+ \+(\d+)(?:,([1-9]\d*))? @@", line):
+            start = int(hunk[1])
+            changed.setdefault(file, set()).update(range(start, start + int(hunk[2] or 1)))
+    return changed
