@@ -21,9 +21,8 @@ from pathlib import Path
 
 from tests.machines.cluster import create_demo_registry
 from tests.runner.parallel import ROOT, end_at_the_first_signal
-from tests.runner.soak import run_part
+from tests.runner.soak import DEBIAN_SUITES, run_part
 
-SUITES = ("bookworm", "trixie", "testing")
 TARGETS = ("demo", "demo", "demo", "test")
 """The demo is repeated, because a race may show in only some of its runs."""
 BASE_PACKAGES = "ca-certificates,git,make,python3"
@@ -178,6 +177,6 @@ def main(suites: list[str]) -> int:
 if __name__ == "__main__":
     end_at_the_first_signal()
     try:
-        sys.exit(main(sys.argv[1:] or list(SUITES)))
+        sys.exit(main(sys.argv[1:] or list(DEBIAN_SUITES)))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)

@@ -20,22 +20,31 @@ from datetime import timedelta
 from reconciler.version import VERSION
 from tests.runner.parallel import CLEANUP_TIMEOUT_S, ROOT, end_at_the_first_signal
 from tests.runner.soak_results import PAGE, RESULTS_FILE, PartResult, record_result
+from tests.upgrade.versions import LAST_RELEASE_COMMIT
 
 Command = Sequence[str]
 FULL_SIZES = {
     "seeds": (10_000, "seeds"),
+    "good-deploys": (1_000, "deploys"),
     "release-gates": (50, "seeds"),
     "promises": (10, "minutes"),
     "releases": (1_000, "seeds"),
     "workload-moves": (20, "seeds"),
     "leaderless": (300, "seeds"),
     "linearizability": (50, "rounds"),
+    "pushes": (20, "killed leaders"),
+    "pipelines": (5, "minutes"),
+    "witness": (113, "rounds of one fault"),
+    "false-alarms": (30, "minutes"),
     "disk": (300, "builds"),
     "ageing": (24, "months"),
+    "fresh-servers": (3, "Debian releases"),
     "rehearsals": (20, "rehearsals"),
     "fuzz-parsers": (100, "times the inputs"),
 }
 """The default size, and its unit, of each part that has seeds or a duration."""
+DEBIAN_SUITES = ("trixie", "testing", "bookworm")
+"""A smaller size leaves out Debian 12 first, because CI runs on it."""
 
 
 def _module(arguments: str) -> Command:
@@ -56,9 +65,10 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
     size = {name: sizes.get(name, full) for name, (full, _) in FULL_SIZES.items()}
     sampled = _find_tests("test_*.py", r"support.fault_points import|support import .*fault_points")
     sampled = [path for path in sampled if not path.startswith("tests/sim/")]
+    suites = DEBIAN_SUITES[: size["fresh-servers"]]
     return {
         "seeds": [_module(f"tests.sim.soak --goal {size['seeds']}")],
-        "good-deploys": [_module("tests.sim.whole.good_deploys")],
+        "good-deploys": [_module(f"tests.sim.whole.good_deploys {size['good-deploys']}")],
         "release-gates": [
             _module(f"tests.sim.whole.release_gates --seeds {size['release-gates']}")
         ],
@@ -78,18 +88,19 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _module(f"tests.sim.whole.leaderless --seeds 0..{size['leaderless']}"),
             _pytest("", "tests/machines/leaderless.py"),
         ],
-        "mutation": [_module("tests.mutation")],
+        "mutation": [_module(f"tests.mutation --since {LAST_RELEASE_COMMIT} --seed 4")],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module(f"tests.proof.rounds --rounds {size['linearizability']}")],
-        "pushes": [_module("tests.proof.pushes")],
-        "pipelines": [_module("tests.proof.pipelines")],
+        "pushes": [_module(f"tests.proof.pushes {size['pushes']}")],
+        "pipelines": [_module(f"tests.proof.pipelines {size['pipelines']}")],
         "registry": [_module("tests.proof.registry")],
         "new-projects": [_module("tests.proof.new_projects")],
-        "witness": [_module("tests.witness"), _module("tests.witness --quiet 30")],
+        "witness": [_module(f"tests.witness --pairs --sample {size['witness']}")],
+        "false-alarms": [_module(f"tests.witness --quiet {size['false-alarms']}")],
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module(f"tests.proof.disk --builds {size['disk']}")],
         "ageing": [_module(f"tests.proof.ageing --months {size['ageing']}")],
-        "fresh-servers": [_module("tests.packaging.fresh_server")],
+        "fresh-servers": [[*_module("tests.packaging.fresh_server"), *suites]],
         "docker": [_module("tests.packaging.beside_docker")],
         "boxes": [_module("tests.vm.soak")],
         "vm": [_module("tests.vm.machine")],
