@@ -30,8 +30,9 @@ from reconciler.fsm.state_records import SentNotification
 from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.language.spec import AlarmSpec
 
-RESOLVE_DELAY_S, MAX_RESOLVE_DELAY_S = 300.0, 3_600.0
+RESOLVE_DELAY_S = 300.0
 """How long an alarm must be absent to count as resolved. Doubles with each recurrence."""
+MAX_RESOLVE_DELAY_S = 3_600.0
 RECURRENCE_WINDOW_MS = 24 * 3_600_000
 """An alarm that fires again within a day of being resolved counts as a recurrence."""
 MIN_RECOVERY_MS = 60_000

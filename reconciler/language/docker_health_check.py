@@ -12,8 +12,11 @@ from reconciler.language.value_formatting import format_duration
 
 MAX_RETRIES = 100
 """The largest value of `unhealthy`."""
-_DOCKER_INTERVAL_S, _DOCKER_TIMEOUT_S, _DOCKER_RETRIES = 30.0, 30.0, 3
-_DEFAULT_DEADLINE_S, _MAX_DEADLINE_S = 60, 3600
+_DOCKER_INTERVAL_S = 30.0
+_DOCKER_TIMEOUT_S = 30.0
+_DOCKER_RETRIES = 3
+_DEFAULT_DEADLINE_S = 60
+_MAX_DEADLINE_S = 3600
 _MAX_SHOWN_CHARS = 2_000
 """A block goes into a warning, which the cluster stores."""
 

@@ -17,9 +17,16 @@ from reconciler.net.netns import NodeNetworkLayout
 
 # From linux/netlink.h, linux/rtnetlink.h, linux/if_link.h and linux/fib_rules.h.
 _SOL_NETLINK, _FILTER_DUMPS = 270, 12
-_GET_LINK, _GET_ADDRESS, _GET_ROUTE, _GET_RULE = 18, 22, 26, 34
+_GET_LINK = 18
+_GET_ADDRESS = 22
+_GET_ROUTE = 26
+_GET_RULE = 34
 _LINK_NAME, _LINK_MASTER, _LINK_UP = 3, 10, 0x1
-_ADDRESS_LOCAL, _ROUTE_DESTINATION, _ROUTE_LINK, _ROUTE_GATEWAY, _RULE_PRIORITY = 2, 1, 4, 5, 6
+_ADDRESS_LOCAL = 2
+_ROUTE_DESTINATION = 1
+_ROUTE_LINK = 4
+_ROUTE_GATEWAY = 5
+_RULE_PRIORITY = 6
 _LINK_HEADER = struct.Struct("=4xiI4x")  # ifinfomsg: index, flags
 _ADDRESS_HEADER = struct.Struct("=B3xI")  # ifaddrmsg: family, link index
 _ROUTE_HEADER = struct.Struct("=B6xB4x")  # rtmsg: family, type

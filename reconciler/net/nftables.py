@@ -24,8 +24,11 @@ _REMOVED_BY_OLDER_VERSIONS = "nat_cache"
 _REMOVAL_SYSCTL = "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst"
 
 # From linux/netfilter.h and linux/netfilter/nf_tables.h.
-_GET_TABLE, _GET_GENERATION = 0x0A01, 0x0A10
-_TABLE_NAME, _TABLE_HANDLE, _GENERATION_ID = 1, 4, 1
+_GET_TABLE = 0x0A01
+_GET_GENERATION = 0x0A10
+_TABLE_NAME = 1
+_TABLE_HANDLE = 4
+_GENERATION_ID = 1
 _HEADER = bytes(4)  # nfgenmsg
 _FAMILY_NAMES = {1: "inet", socket.AF_INET: "ip", socket.AF_BRIDGE: "bridge"}
 

@@ -24,7 +24,9 @@ _TIMEOUT_S, _ATTEMPTS = 1.5, 3
 _QUERY_HEADER = bytes.fromhex("6d6c 0100 0001 0000 0000 0000")  # RFC 1035, 4.1
 _ROOT_NS_QUERY = _QUERY_HEADER + bytes.fromhex("00 0002 0001")
 """A query for the root name servers, which a cache answers for days."""
-_NO_ERROR, _NO_SUCH_NAME, _REFUSED = 0, 3, 5
+_NO_ERROR = 0
+_NO_SUCH_NAME = 3
+_REFUSED = 5
 _RESOLVED = frozenset({_NO_ERROR, _NO_SUCH_NAME})
 
 

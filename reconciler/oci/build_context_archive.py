@@ -103,13 +103,17 @@ class _TarGzWriter:
 
     def add(self, entry: BuildContextEntry, opened: ContextFileContent) -> Iterator[bytes]:
         """Yield the compressed bytes for one file or symlink."""
-        info, size, content = tarfile.TarInfo(entry.path), opened.size, opened.content
+        info = tarfile.TarInfo(entry.path)
+        size = opened.size
+        content = opened.content
         info.mode = 0o755 if entry.mode == EXECUTABLE_MODE else 0o644
         if opened.is_lfs:
             info.mode |= _LFS_MODE_BIT
         if entry.mode == SYMLINK_MODE:
-            info.type, info.linkname = tarfile.SYMTYPE, os.fsdecode(b"".join(content))
-            size, content = 0, iter(())
+            info.type = tarfile.SYMTYPE
+            info.linkname = os.fsdecode(b"".join(content))
+            size = 0
+            content = iter(())
         info.size = size
         yield self._compressor.compress(info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape"))
         for chunk in content:

@@ -20,7 +20,8 @@ DOCKERIGNORE = ".dockerignore"
 MAX_IGNORE_PATTERNS = 1_000
 _WILDCARD_RE = re.compile(r"[*?\[\\]")
 _GLOB_TOKEN_RE = re.compile(r"\*\*/?|\*|\?|\\.|\[\^?\]?[^]]*\]|.", re.S)
-_ANY_DIRECTORIES, _ANY_NAME = "(?:.*/)?", "[^/]*"
+_ANY_DIRECTORIES = "(?:.*/)?"
+_ANY_NAME = "[^/]*"
 _COMMON_STARTS = (_ANY_DIRECTORIES + _ANY_NAME, _ANY_DIRECTORIES, _ANY_NAME)
 
 

@@ -12,12 +12,18 @@ import signal
 from reconciler.util.linux_syscalls import ptrace
 
 # These numbers are the same on every architecture that mill supports.
-_DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
-_EVENT_FORK, _EVENT_VFORK, _EVENT_EXEC = 1, 2, 4
+_DETACH = 17
+_SYSCALL = 24
+_SEIZE = 0x4206
+_INTERRUPT = 0x4207
+_EVENT_FORK = 1
+_EVENT_VFORK = 2
+_EVENT_EXEC = 4
 _TRACESYSGOOD = 1
 _OPTIONS = _TRACESYSGOOD | 1 << _EVENT_FORK | 1 << _EVENT_VFORK | 1 << _EVENT_EXEC
 _SYSCALL_STOP = signal.SIGTRAP | 0x80
-_WALL, _WNOTHREAD = 0x40000000, 0x20000000
+_WALL = 0x40000000
+_WNOTHREAD = 0x20000000
 
 
 class ProcessTracer:

@@ -18,7 +18,9 @@ from reconciler.oci.build_context import SYMLINK_MODE, list_parent_directories
 
 MAX_LISTED_PER_BATCH = 1_000
 """Keeps a batch below gRPC's size limit, even with the longest paths and link targets."""
-_REQUEST, _DATA, _END = 1, 2, 3
+_REQUEST = 1
+_DATA = 2
+_END = 3
 _GO_DIRECTORY_MODE = 1 << 31 | 0o755
 _GO_SYMLINK_MODE = 1 << 27 | 0o777
 _PATTERN_START_RE = re.compile(r"(?:^|/)[^/]*[*?\[\\].*", re.S)

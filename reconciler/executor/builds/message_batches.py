@@ -14,7 +14,8 @@ _MESSAGE_PREFIX = struct.Struct(">xI")
 """gRPC's prefix: a flag for compression, which is not used, and the message's length."""
 _FRAME_HEADER_BYTES = 9
 """HTTP/2's header: three bytes of length, the type, the flags, and four bytes for the stream."""
-_DATA_FRAME, _PADDED_FLAG = 0, 8
+_DATA_FRAME = 0
+_PADDED_FLAG = 8
 
 
 def pack_batch(messages: Iterable[bytes]) -> bytes:

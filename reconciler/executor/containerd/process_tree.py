@@ -34,7 +34,8 @@ _MAX_REAP_STEPS = 400
 """Two for each system call. A shell needs about 20, and some programs never reap their children."""
 _MAX_REAP_SLEEP_S = 0.5
 """A parent that sleeps for longer is not waiting for its children."""
-_POLL_INTERVAL_S, _STEP_POLL_INTERVAL_S = 0.02, 0.0005
+_POLL_INTERVAL_S = 0.02
+_STEP_POLL_INTERVAL_S = 0.0005
 
 
 async def end_process_tree(cgroup: str, leader: int, grace_s: float) -> None:
@@ -131,7 +132,8 @@ class _ProcessTree:
                 return
             is_impatient = time.monotonic() > impatient_at
             parents = {status.parent for status in processes.values()}
-            ready, childless = set(), set()
+            ready = set()
+            childless = set()
             for pid in self._held:
                 status = processes[pid]
                 if pid not in parents and (pid in stopped or status.state == b"D"):

@@ -38,7 +38,8 @@ MAX_OFFERED_TIPS = 8
 """The server reads every directory of each commit that the client says it has."""
 MAX_FILES_PER_FETCH = 10_000
 """Keeps a request below 1 MB, which is nginx's default limit."""
-NEAR_COMMITS, FAR_COMMITS = 16, 256
+NEAR_COMMITS = 16
+FAR_COMMITS = 256
 """How far below the branch's head to look for a commit that the server does not send by its id.
 Gates usually need a near one, and bisect has at most 200."""
 _WHOLE_HISTORY = 2**31 - 1

@@ -360,7 +360,8 @@ class _ScaffoldBuilder:
         return web
 
     def _create_health_block(self) -> ManifestOutputBlock:
-        app, project = self._app, self._project
+        app = self._app
+        project = self._project
         own_dockerfile = "" if app.dockerfile else self._directory.read_text(app.dockerfile_name)
         check = read_health_check(own_dockerfile or "", {})
         if check.command:
