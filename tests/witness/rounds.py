@@ -192,11 +192,16 @@ class Round:
 
     def _check_blame(self, source: dict[str, Any]) -> None:
         is_good = source["head"] == self.site.commit and "-" not in self.site.release
-        # A watch may roll back, and a reason that names the failing registry blames no commit.
-        excuses = ("after its switch", *(self.fault.names if self.fault.operations else ()))
-        is_excused = any(text in source["reason"] for text in excuses)
-        if source["status"] == "failing" and is_good and not is_excused:
+        if source["status"] != "failing" or not is_good or self._has_watch_reverted_head():
+            return
+        # A reason that names the failing registry blames no commit.
+        excuses = self.fault.names if self.fault.operations else ()
+        if not any(text in source["reason"] for text in excuses):
             self._report("W2", f"a good commit is blamed: {source['reason']}")
+
+    def _has_watch_reverted_head(self) -> bool:
+        deploys = self.site.get("deploys", self.scene.bystander)["deploys"]
+        return any(d["reverted_by"] and d["origin"]["commit"] == self.site.commit for d in deploys)
 
     def _hold_fault(self) -> None:
         """Wait for the fault's time, and for as long as W1 needs to judge an outage."""
@@ -280,12 +285,22 @@ class Round:
             self._report("W5", "the operation's command does not end")
             return
         self.operation.follow_up()
+        self._retry_reverted_commit()
         remaining_s = removed_at + RECOVERY_LIMIT_S - time.monotonic()
         self.result.has_recovered = wait_for(has_recovered, remaining_s)
         if self.result.has_recovered:
             self.site.log(f"recovered after {time.monotonic() - removed_at:.0f} s")
         else:
             self._report("W5", f"{RECOVERY_LIMIT_S} s after the fault, {problem}")
+
+    def _retry_reverted_commit(self) -> None:
+        """Deploy a good commit again, as the manual says, if the fault has failed its watch.
+
+        No alarm suggests that, because only a user can know that the commit was not the cause.
+        """
+        if self.source_state[0] == "failing" and self._has_watch_reverted_head():
+            self.result.advice.append("mill git sync app --retry")
+            self.site.mill(self.scene.bystander, "git", "sync", "app", "--retry")
 
     def _follow_advice(self, problem: str) -> None:
         """Run the first command of an alarm that has not been run yet, and confirm it."""
