@@ -186,6 +186,10 @@ class GateScenario:
 
         Return True if the commit reaches production.
         """
+        for commit in self.forge.commits:
+            # Otherwise, production would wait at this commit until the new one has passed.
+            if commit.check == "passed" and not commit.is_approved:
+                self._approve(commit)
         head = self.forge.push()
         if last_gate != "checks":
             head.check = "passed"
