@@ -81,7 +81,7 @@ class DockerignoreMatcher:
         )
 
     def _judge(self, path: str) -> _Verdict:
-        """Return the verdict on a path whose directory has one."""
+        """Return the verdict on a path. Its parent directory must have been judged first."""
         parent = self._directories[path.rpartition("/")[0]]
         own = [
             index

@@ -62,7 +62,7 @@ def _list_forms(value: str) -> Iterator[str]:
 
 
 def _mask_cut_start(message: str, forms: Iterable[str]) -> str:
-    """Mask the start of a message if it continues from the middle of one of the forms."""
+    """Mask the start of a message if it begins in the middle of a secret."""
     text = message.lstrip("\N{REPLACEMENT CHARACTER}")  # the cut may have split a character
     anchor = text[:_MIN_PART_CHARS]
     length = 0

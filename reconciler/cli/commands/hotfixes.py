@@ -48,7 +48,7 @@ def list_hotfixes(settings: CliSettings) -> None:
 
 
 def _format_rows(hotfix: HotfixSummary) -> list[tuple[str, ...]]:
-    """Return the row of a hotfix, and a further one for each of its files and notes."""
+    """Return the row of a hotfix, and a row for each of its files and notes."""
     row = hotfix.first
     attributes = [f"{diff.field} {diff.old or '-'} → {diff.new or '-'}" for diff in hotfix.changes]
     lines = [", ".join(attributes)] if attributes else []

@@ -65,7 +65,7 @@ class DeployWarmUp:
             self._run_in_background(self._start_buildkit_on(node))
 
     async def close(self) -> None:
-        """Cancel what has not started yet."""
+        """Cancel the unfinished warm-up tasks."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

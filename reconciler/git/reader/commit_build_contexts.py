@@ -101,7 +101,7 @@ def add_referenced_files(
 def _find_references(
     checkout: CommitCheckout, manifests: Mapping[str, bytes], variables: Mapping[str, str]
 ) -> tuple[ReferencedFile, ...]:
-    """Return what the manifests reference. They are parsed only if they have changed, because
+    """Return the files that the manifests reference. Only changed manifests are parsed, because
     loading the grammar takes longer than the rest of reading a small commit.
     """
     if not any(map(may_manifest_reference_other_files, manifests.values())):

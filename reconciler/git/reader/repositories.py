@@ -223,7 +223,7 @@ class RemoteRepository:
             raise self._explain_failure(error)  # noqa: B904
 
     def _explain_failure(self, error: Exception) -> Exception:
-        """Return an error that names the submodule, if this repository is one."""
+        """Return an error that names this submodule, or the same error for a main repository."""
         if not self._submodule:
             return error
         explained = ContentUnavailableError(

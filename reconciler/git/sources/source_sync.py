@@ -285,7 +285,7 @@ class SourceSync:
         await self._deploy_running_commit(source, options)
 
     async def _deploy_running_commit(self, source: Source, options: SyncOptions) -> None:
-        """Deploy the running commit again if it needs that, while a newer one has to wait."""
+        """Deploy the running commit again if necessary, while a newer commit has to wait."""
         now = asyncio.get_running_loop().time()
         repair = decide_repair(self._ledger.state, source, self._memory, options, now)
         if repair is None:

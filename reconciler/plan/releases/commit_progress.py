@@ -70,7 +70,7 @@ def _describe_rollback(reason: str) -> str:
 
 
 def _has_versions_of(live: Release, earlier: Release) -> bool:
-    """Return True if a release runs all that an earlier one declared, at any scale."""
+    """Return True if a release runs every version of an earlier release, at any scale."""
     if deploy_number(live.id) < deploy_number(earlier.id):
         return False
     pins = {pin.name: pin for pin in live.secrets}

@@ -158,7 +158,7 @@ def find_hotfix_hold(state: State, deploy: Deploy) -> DeployFailure | None:
 
 
 def describe_hotfix_hold(source: str, hotfixes: Sequence[RunningHotfix]) -> str:
-    """Say which hotfixes hold a commit, and how to release it."""
+    """Return a message that names the hotfixes that hold a commit, and how to release it."""
     groups = group_by_hotfix(hotfixes)
     first = groups[0]
     names = " and ".join(

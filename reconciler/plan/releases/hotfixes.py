@@ -82,7 +82,7 @@ def has_recorded_hotfix(state: State, name: str) -> bool:
 
 
 def list_hotfixed_workloads(state: State, source: str) -> list[RunningHotfix]:
-    """Return the hotfix of each service and then each task of a source that runs one."""
+    """Return a source's workloads that run a hotfix: first the services, then the tasks."""
     names = [
         name
         for workloads in (state.services, state.tasks)
@@ -142,7 +142,7 @@ def describe_changes(records: Iterable[HotfixRecord | None]) -> str:
 
 
 def describe_commit_that_ends(records: Sequence[HotfixRecord | None]) -> str:
-    """Say what to commit so that a hotfix ends, such as `its changes (app.py)`."""
+    """Describe the commit that would end a hotfix, as in `its changes (app.py)`."""
     if any(record and record.unknown_reason for record in records):
         return "exactly the version that it runs"
     return f"its changes{describe_changes(records)}"

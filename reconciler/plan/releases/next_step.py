@@ -293,7 +293,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
 def find_next_step_for_hotfix(
     state: State, source: Source, hotfixes: Sequence[RunningHotfix]
 ) -> NextStep:
-    """Return what to do about the workloads of one hotfix."""
+    """Return the advice for the workloads of one hotfix."""
     names = [hotfix.workload for hotfix in hotfixes]
     situation = (
         f"{names[0]} has drifted from source {source.name}: it runs "

@@ -161,7 +161,7 @@ class _CommitJudge:
         return not files or (bool(spec.build) and has_files(await commit.list_files(spec), files))
 
     async def _drop_hotfixes_of_earlier_commits(self, pending: dict[str, RunningHotfix]) -> None:
-        """Remove the hotfixes that a commit between their live commit and this one has."""
+        """Remove each hotfix whose changes are in a commit between its base and this commit."""
         for live in sorted({h.record.commit for h in pending.values() if h.record}):
             if live == self._commit:
                 continue

@@ -153,7 +153,7 @@ class _SourceRecorder:
         return head or known
 
     def _find_known_head(self) -> str:
-        """Return the head of the last poll, or a later one that an earlier hotfix has seen."""
+        """Return the head of the last poll, or a later head that an earlier hotfix recorded."""
         head = find_branch_head(self._source) or self._live
         for hotfix in list_hotfixed_workloads(self._state, self._source.name):
             if hotfix.record and hotfix.record.commit == head:
@@ -257,7 +257,7 @@ def _describe_records(
 
 
 def _describe_ending(records: Sequence[HotfixRecord]) -> str:
-    """Say in one line what will end a hotfix."""
+    """Return one line that explains how a hotfix will end."""
     fix = "a commit that has its changes"
     if any(record.unknown_reason for record in records):
         fix = "a commit of exactly this version"

@@ -185,7 +185,7 @@ class TaskRunController(msgspec.Struct):
             raise Unavailable("cannot move the run: the leader has changed")
 
     async def _give_up_start(self, run: TaskRun, failure: c.SetRunStatus) -> None:
-        """Record that a run has not started, and place a scheduled one again if its node is why.
+        """Record a failed start. Place a scheduled run again if its node caused the failure.
 
         A deploy, or the request for an on-demand run, places its own run again.
         """

@@ -87,7 +87,7 @@ async def list_releases(ctx: RequestContext, call: ListReleases) -> ReleaseList:
 async def show_commit_progress(
     ctx: RequestContext, call: ShowCommitProgress
 ) -> CommitProgressResponse:
-    """Say whether a commit's versions run, or it has failed, or the live commit has passed it."""
+    """Return whether a commit is running, has failed, or was replaced by a later commit."""
     state = await ctx.read_cluster_state()
     source = require_source(state, call.name)
     if not re.fullmatch(r"[0-9a-f]{4,64}", call.commit):
