@@ -183,7 +183,7 @@ class _TreeDirectory(NamedTuple):
     def find_subdirectory(self, name: str) -> _TreeDirectory | None:
         """Return the subdirectory with this name, or None if there is none."""
         try:
-            mode, sha = read_tree(self.checkout.lookup, self.tree)[name.encode()]
+            mode, sha = self.checkout.read_tree(self.tree)[name.encode()]
         except KeyError:
             return None
         return self.enter_directory(name.encode(), mode, sha)
@@ -362,7 +362,7 @@ class CommitBuildContexts:
         try:
             return _TreeEntry(
                 tree_dir.checkout,
-                *read_tree(tree_dir.checkout.lookup, tree_dir.tree)[name.encode()],
+                *tree_dir.checkout.read_tree(tree_dir.tree)[name.encode()],
             )
         except KeyError:
             return None
@@ -383,9 +383,8 @@ class CommitBuildContexts:
         pending, seen = [(root, "")], 0
         while pending:
             tree_dir, prefix = pending.pop()
-            for name, mode, sha in read_tree(tree_dir.checkout.lookup, tree_dir.tree).iteritems(
-                name_order=True
-            ):
+            tree = tree_dir.checkout.read_tree(tree_dir.tree)
+            for name, mode, sha in tree.iteritems(name_order=True):
                 seen += 1
                 if seen > self._limits.entries:
                     limit = f"{self._limits.entries:,} searched files and directories"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import posixpath
 import stat
+from functools import lru_cache, partial
 
 from dulwich.config import ConfigFile, parse_submodules
 from dulwich.objects import Blob, Commit, ObjectID, Tree
@@ -47,7 +48,7 @@ def read_manifests(
     """
     files: dict[str, bytes] = {}
     total = skipped_bytes = 0
-    for name, mode, sha in _list_manifest_entries(checkout.lookup, checkout.commit, parts, limits):
+    for name, mode, sha in _list_manifest_entries(checkout, parts, limits):
         data = checkout.read_file(name, mode, sha, limits)
         path = _decode_manifest_path(name)
         if is_jvm_build_file(path, data):
@@ -65,15 +66,15 @@ def read_manifests(
 
 
 def _list_manifest_entries(
-    lookup: ObjectLookup, commit: Commit, parts: tuple[str, ...], limits: GitReadLimits
+    checkout: CommitCheckout, parts: tuple[str, ...], limits: GitReadLimits
 ) -> list[tuple[bytes, int, ObjectID]]:
     """Return the path, mode and id of each `*.mill` entry below the directory `parts`."""
     base = "".join(f"{part}/" for part in parts)
     entries, visited, suffix = [], 0, MANIFEST_SUFFIX.encode()
-    stack = [(_find_subtree(lookup, commit.tree, parts), base.encode())]
+    stack = [(_find_subtree(checkout.lookup, checkout.commit.tree, parts), base.encode())]
     while stack:
         tree_id, prefix = stack.pop()
-        tree = read_tree(lookup, tree_id)
+        tree = checkout.read_tree(tree_id)
         visited += len(tree)
         if visited > limits.entries:
             raise TreeRejectedError(
@@ -91,7 +92,7 @@ def _list_manifest_entries(
             elif name.endswith(suffix):
                 entries.append((prefix + name, mode, sha))
                 if stat.S_ISREG(mode):
-                    expect_file(lookup, sha, _decode_manifest_path(prefix + name))
+                    expect_file(checkout.lookup, sha, _decode_manifest_path(prefix + name))
     return entries
 
 
@@ -143,6 +144,8 @@ def check_manifest_totals(path: str, files: int, total: int, limits: GitReadLimi
 
 
 MAX_SUBMODULE_DEPTH = 5
+MAX_CACHED_TREES = 8_192
+"""Directories are searched for manifests, and then again for each build context."""
 _GITMODULES_FILE = b".gitmodules"
 
 
@@ -165,6 +168,7 @@ class CommitCheckout:
         self.target = target
         self.cache = cache
         self.depth = depth
+        self.read_tree = lru_cache(MAX_CACHED_TREES)(partial(read_tree, lookup))
         expected_files = lookup.expected_files if isinstance(lookup, RemoteRepository) else {}
         self._lfs_files = LfsFiles(target, cache, expected_files)
 
