@@ -272,15 +272,18 @@ class PushDeployedApp(NamedTuple):
         """
         await self.app.commit_version(self.clone, version)
         remote_url = f"{self.cluster.dev.api_url('node-1')}/git/{self.name}.git"
+        remote_url = remote_url.replace("://", f"://x:{self.cluster.bootstrap.token}@")
         before_cpu_s, started_at = read_total_cpu_s(), time.monotonic()
-        pushing = asyncio.create_task(
-            self.clone.git(
-                "push", remote_url.replace("://", f"://x:{self.cluster.bootstrap.token}@"), "main"
-            )
-        )
+        git = await self.clone.spawn("git", "push", remote_url, "main")
+        assert git.stdout is not None
+        # As by hand, polling starts after the build. Until then, its hundreds of requests would
+        # count as a cost of the push.
+        async for line in git.stdout:
+            if b": built (" in line or b": scheduled on " in line:  # an image may exist already
+                break
         first_response = asyncio.create_task(self._wait_for_version(version))
-        code, printed = await pushing
-        assert code == 0, printed
+        printed, _ = await git.communicate()
+        assert git.returncode == 0, printed.decode()
         return Cost(await first_response - started_at, read_total_cpu_s() - before_cpu_s)
 
     async def _wait_for_version(self, version: str) -> float:
