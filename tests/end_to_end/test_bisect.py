@@ -13,6 +13,7 @@ from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequ
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.preview_helpers import until_synced
 from tests.git.git_fixtures import GitWorkTree
+from tests.git.ssh_server import run_sshd
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -35,8 +36,14 @@ sys.exit(b"version=v1" not in urllib.request.urlopen(request).read())
 """
 
 
-async def test_bisect_finds_first_bad_commit_and_removes_its_previews(
-    cluster: EndToEndCluster, tmp_path: Path
+@pytest.fixture
+def sshd(tmp_path):
+    with run_sshd(tmp_path / "sshd") as server:
+        yield server
+
+
+async def test_bisect_over_a_default_sshd_finds_first_bad_commit_and_removes_its_previews(
+    cluster: EndToEndCluster, sshd, tmp_path: Path
 ) -> None:
     repository = GitWorkTree(tmp_path / "app")
     good = WEB.replace("REG", cluster.registry)
@@ -80,7 +87,17 @@ async def test_bisect_finds_first_bad_commit_and_removes_its_previews(
         async def is_preview_running() -> bool:
             return len(await list_names()) == 6
 
-        await client.add_source(AddSourceRequest(name="shop", url=repository.url, poll="1s"))
+        location = sshd.location(repository)
+        key = sshd.authorize_new_key()
+        await client.set_secret("bisect.key", key.private_key)
+        await client.add_source(
+            AddSourceRequest(
+                name="shop",
+                url=location.origin + location.path,
+                secret_ref="bisect.key",
+                known_hosts=key.known_hosts,
+            )
+        )
         await until_synced(client, "shop", head)
         rejection, _ = await (await bisect("true")).communicate()
         assert "mill git previews shop --branches none" in rejection.decode()
@@ -104,3 +121,4 @@ async def test_bisect_finds_first_bad_commit_and_removes_its_previews(
             ]
         finally:
             await client.remove_source("shop", prune=True)
+            await client.delete_secret("bisect.key")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import httpx
 import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster
+from tests.executor.image_cluster import push_as_docker
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.compile import compile_server
 
@@ -16,11 +18,11 @@ HEALTH_CHECKS = {
     "invalid": {"Test": "check", "Interval": "5s"},
 }
 SERVICES = {
-    "port": ("shell", "port = 3000; replicas = 2"),
-    "worker": ("shell", ""),
-    "path": ("shell", 'port = 3000; health { path = "/health" }'),
-    "none": ("none", "port = 3000"),
-    "invalid": ("invalid", "port = 3000"),
+    "port": ("REG/checked:shell", "port = 3000; replicas = 2"),
+    "worker": ("images.mill/checked:shell", ""),
+    "path": ("REG/checked:shell", 'port = 3000; health { path = "/health" }'),
+    "none": ("REG/checked:none", "port = 3000"),
+    "invalid": ("REG/checked:invalid", "port = 3000"),
 }
 
 
@@ -31,11 +33,20 @@ async def test_deploy_prints_the_block_once_for_each_service_without_a_real_chec
     for tag, check in HEALTH_CHECKS.items():
         config = {"Entrypoint": ["/server"], "Healthcheck": check, "Shell": ["bash", "-c"]}
         push_image(f"http://{cluster.registry}", "checked", tag, build_image([layer], config))
+    # The other directory gives it a digest that no node has pulled.
+    config |= {"Healthcheck": HEALTH_CHECKS["shell"], "WorkingDir": "/"}
+    async with httpx.AsyncClient(
+        base_url=cluster.dev.api_url("node-2"),
+        auth=("test", cluster.bootstrap.token),
+        trust_env=False,
+        timeout=60,
+    ) as registry:
+        pushed = await push_as_docker(registry, "checked", "shell", build_image([layer], config))
+        pushed.raise_for_status()
     steps = await cluster.deploy(
         "".join(
-            f'service "{name}" {{\nimage = "REG/checked:{tag}"; cpu = 0.05; memory = "32M"\n'
-            f"{settings}\n}}\n"
-            for name, (tag, settings) in SERVICES.items()
+            f'service "{name}" {{\nimage = "{image}"; cpu = 0.05; memory = "32M"\n{settings}\n}}\n'
+            for name, (image, settings) in SERVICES.items()
         )
     )
     assert steps[-1][0] == "done", steps

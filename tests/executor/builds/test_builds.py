@@ -69,6 +69,7 @@ from tests.images.listing import list_archives
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
 from tests.support.ports import free_base_port
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers
 module_event_loop = pytest.mark.asyncio(loop_scope="module")
@@ -770,6 +771,58 @@ async def test_rate_limited_base_image_is_pulled_with_registry_auth(
         steps = [step async for step in builder.run_build(replace(request, auth=auth))]
     assert steps[-1].digest, steps[-1].error
     assert steps[-1].asked == (host,)
+
+
+@module_event_loop
+async def test_brief_429_for_a_base_image_is_waited_out(builder, tmp_path):
+    served = build_image([build_layer([LayerFile("unique", os.urandom(8))])], {}, HOST_ARCH)
+    with serve_fake_registry() as registry:
+        registry.add_image("v1", served)
+        for path in ("/manifests/v1", *(f"/blobs/{digest}" for digest in served.blobs)):
+            registry.statuses[path] = [429]
+        dockerfile = f"FROM {registry.host}/web:v1\nCOPY Dockerfile /\n"
+        step, _ = await build_dockerfile(builder, tmp_path / "app", dockerfile)
+    assert step.digest, step.error
+    assert not any(registry.statuses.values())
+
+
+@pytest.mark.soak
+@module_event_loop
+async def test_unused_layer_expires_and_a_used_one_stays(fresh_builder, tmp_path, monkeypatch):
+    monkeypatch.setattr(sandbox, "CACHE_EXPIRY_DAYS", 30 / 86_400)
+    dependencies = "FROM images.mill/base:v1\nRUN echo dependencies >/deps\n"
+    unused = f"{dependencies}RUN busybox head -c 60000000 /dev/zero >/old && busybox sync /old\n"
+    await build_dockerfile(fresh_builder, tmp_path / "old", unused)
+    disk = fresh_builder.sandbox.disk
+    bytes_before = disk.used_bytes
+
+    async def build_and_check_disk():
+        has_shrunk = disk.used_bytes < bytes_before - 30_000_000
+        step, output = await build_dockerfile(
+            fresh_builder, tmp_path / "app", f"{dependencies}COPY line /", line=os.urandom(8).hex()
+        )
+        assert step.digest, step.error
+        assert ">/deps (cached)" in output
+        return has_shrunk
+
+    await wait_until(build_and_check_disk, timeout_s=240)
+    _, output = await build_dockerfile(fresh_builder, tmp_path / "old", unused)
+    assert "sync /old\n" in f"{output}\n"
+
+
+@pytest.mark.soak
+@module_event_loop
+async def test_space_that_an_older_version_freed_returns_to_the_host(fresh_builder, tmp_path):
+    disk = fresh_builder.sandbox.disk
+    disk.file.parent.mkdir(exist_ok=True)
+    await disk.ensure_exists()
+    (tmp_path / "layer").write_bytes(b"x" * 60_000_000)
+    for request in (f"write {tmp_path}/layer layer", "rm layer"):
+        subprocess.run(["debugfs", "-w", "-R", request, disk.file], check=True, capture_output=True)
+    assert disk.used_bytes > 60_000_000
+    with disk.file.open("rb") as same_disk:
+        await fresh_builder.sandbox.ensure_started()
+        await wait_until(lambda: os.fstat(same_disk.fileno()).st_blocks * 512 < 30_000_000)
 
 
 @module_event_loop
