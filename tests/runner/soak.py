@@ -13,12 +13,14 @@ import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 
 from reconciler.version import VERSION
-from tests.runner.parallel import CLEANUP_TIMEOUT_S, ROOT, end_at_the_first_signal
+from tests.runner.parallel import CLEANUP_TIMEOUT_S, ROOT, Lane, end_at_the_first_signal
+from tests.runner.report_plugin import RECORD_FILE_ENV
 from tests.runner.soak_results import PAGE, RESULTS_FILE, PartResult, record_result
 from tests.upgrade.versions import LAST_RELEASE_COMMIT
 
@@ -52,7 +54,8 @@ def _module(arguments: str) -> Command:
 
 
 def _pytest(variables: str, *paths: str) -> Command:
-    return ["env", *variables.split(), *_module("pytest -q --timeout 0"), *paths]
+    pytest = _module("pytest -q -ra --timeout 0")
+    return ["env", *variables.split(), *pytest, "-ptests.runner.report_plugin", *paths]
 
 
 def _find_tests(pattern: str, containing: str = "") -> list[str]:
@@ -146,12 +149,25 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
 
 
 def run_part(commands: Sequence[Command]) -> str:
-    """Run a part's commands and return its result: passed, failed or interrupted."""
+    """Run a part's commands and return its result: passed, failed or interrupted.
+
+    A skipped test proves nothing, so the result says how many there were.
+    """
+    tests = Lane("soak", ())
+    with tempfile.NamedTemporaryFile("r") as record:
+        result = _run_commands(commands, os.environ | {RECORD_FILE_ENV: record.name})
+        tests.read_record(record.read())
+    if result == "passed" and tests.skipped:
+        return f"passed, with {len(tests.skipped)} of its tests skipped"
+    return result
+
+
+def _run_commands(commands: Sequence[Command], env: Mapping[str, str]) -> str:
     for command in commands:
         print(shlex.join(command), flush=True)
         # In its own session, the part gets exactly one SIGINT, however often Ctrl-C is pressed.
         child = subprocess.Popen(
-            command, cwd=ROOT, stdin=subprocess.DEVNULL, start_new_session=True
+            command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, start_new_session=True
         )
         try:
             if child.wait():
@@ -212,7 +228,7 @@ def run_parts(
     print(f"\nsoak tests of commit {describe_commit()}")
     for name, result in results.items():
         print(f"{name:18} {durations[name]}  {result}")
-    remaining = " ".join(name for name, result in results.items() if result != "passed")
+    remaining = " ".join(name for name in results if not results[name].startswith("passed"))
     print(f'FAILED; rerun with: make soak PARTS="{remaining}"' if remaining else "passed")
     return 128 + signal.SIGINT if "interrupted" in results.values() else int(bool(remaining))
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.runner.parallel import ROOT
-from tests.runner.soak import FULL_SIZES, build_parts, describe_size, main, run_parts
+from tests.runner.soak import FULL_SIZES, build_parts, describe_size, main, run_part, run_parts
 from tests.runner.soak_results import (
     HEADING,
     PAGE,
@@ -59,6 +59,13 @@ def test_failed_part_does_not_stop_the_others(capfd: pytest.CaptureFixture[str])
     assert verdict.endswith('make soak PARTS="a"')
     assert "unreachable" not in output
     assert run_parts({"b": [["true"]]}) == 0
+
+
+def test_skipped_test_is_part_of_the_result(tmp_path):
+    test = tmp_path / "test_skip.py"
+    test.write_text("import pytest\ndef test_skip(): pytest.skip()\n")
+    (command,) = build_parts()["recovery"]
+    assert run_part([[*command[:-1], str(test)]]) == "passed, with 1 of its tests skipped"
 
 
 def test_sigterm_lets_the_running_part_clean_up_and_skips_the_rest() -> None:
