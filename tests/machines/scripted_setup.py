@@ -38,10 +38,8 @@ def test_join_waits_for_first_node_and_repeated_setup_accepts_only_the_same_clus
     machines.wait_until(lambda: bool(machines.get_json(1, "status")))
     token = machines.mill_json(1, "token", "create", "--join", "--uses", "1")["token"]
     machines.kill_agent(1)
-    timed_out = machines.run_mill(2, *join[2], "--token", token, "--wait", "1s")
-    assert timed_out.returncode == 3
-    assert "error: cannot join within" in timed_out.stderr  # it follows the progress lines
-    assert "\nhint: " in timed_out.stderr
+    error = assert_mill_fails(machines, 2, 3, *join[2], "--token", token, "--wait", "1s")
+    assert "cannot join within" in error
     log = machines.directory / "join.log"
     argv = [f"MILL_TOKEN={token}", *machines.argv(*join[2], "--wait", "10m")]
     waiting = machines.lab.spawn(2, [*machines.env_prefix(2), *argv], log)
