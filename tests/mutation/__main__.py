@@ -51,6 +51,8 @@ TEST_DIRECTORIES = (
 )
 FILE_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID")
 """Tests of volumes set owners. None of these allows a write to a read-only mount."""
+SANDBOX_ATTEMPTS = 3
+"""bwrap fails if another program unmounts something while it starts."""
 FIRST_FILES = 3
 """Most mutants die in the closest test files, which are quick to collect."""
 BUDGET_S = 60.0
@@ -91,7 +93,11 @@ class Sandbox:
                 *(sys.executable, "-m", *arguments),
             ]
             env |= {"PATH": os.environ["PATH"], "HOME": "/tmp", "PYTHONPATH": str(self.tree)}
-            return subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+            for _ in range(SANDBOX_ATTEMPTS):
+                result = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+                if not result.stderr.startswith("bwrap: "):
+                    return result
+            raise RuntimeError(f"cannot start the sandbox: {result.stderr}")
 
     def run_files(self, *arguments: str, **env: str) -> list[dict]:
         """Run pytest, and return the probe's row for each test."""
