@@ -54,3 +54,19 @@ def test_containerd_at_either_end_of_a_move_explains_the_outage(node: str) -> No
     assert list_root_causes(cluster) == ["service:db"]
     roots = list_root_causes(cluster, **{node: ReportedNodeHealth(runtime_error="no response")})
     assert roots == [f"runtime:{node.replace('_', '-')}"]
+
+
+def test_lost_replica_of_a_dependency_does_not_explain_an_outage():
+    cluster = make_three_node_cluster()
+    cluster.deploy(
+        make_service("api", replicas=2, nodes=("node-1", "node-2")),
+        make_service("web", depends_on=("api",), nodes=("node-3",)),
+    )
+    (web,) = cluster.state.active_allocs_of_service("web")
+    unhealthy = replace(web, status="running", reason="unhealthy: no response")
+    allocations = {**cluster.state.allocations, web.id: unhealthy}
+    cluster.state = replace(cluster.state, allocations=allocations)
+    cluster.submit(c.SetNodeStatus("node-1", "down"))
+    alarms = active_alarms(cluster, AlarmEvaluationInputs())
+    assert alarms["service:api"].cause == "node:node-1"
+    assert alarms["service:web"].cause != "service:api"

@@ -208,3 +208,20 @@ def test_watch_ends_while_an_older_node_could_become_the_leader(world: World) ->
     )
     world.cluster.loop.run(ledger.propose_command(older))
     assert "ends the watch" in hotfix(world, "api:v2 → api:h1")
+
+
+def test_second_hotfix_takes_only_its_own_service_out_of_the_watch(world):
+    release(world)
+    hotfix(world, "api:v2 → api:h1")
+    assert "continues without worker" in hotfix(world, "worker:v2 → worker:h1")
+    crash(world, "web", "v2")
+    assert list_tags(world) == "v1 h1 h1"
+
+
+def test_commit_that_only_updates_a_task_leaves_the_watch_running(world):
+    release(world, "report:v1 → report:v2")
+    change(world, "report:v2 → report:v3")
+    commit = world.push("Change the report")
+    world.run("mill git sync prod", f"mill git wait prod --commit {commit}")
+    crash(world, "web", "v2")
+    assert list_tags(world) == "v1 v1 v1"

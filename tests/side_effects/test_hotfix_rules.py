@@ -17,7 +17,7 @@ from reconciler.executor.checkout_listings import (
     pack_listing,
 )
 from reconciler.fsm.codec import decode_log_entry
-from reconciler.fsm.commands import RegisterNode
+from reconciler.fsm.commands import BeginDrill, RegisterNode, RestoreState
 from reconciler.oci.build_context import FILE_MODE, MAX_CONTEXT_FILES
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.releases.forge import FORGE_URL
@@ -338,6 +338,10 @@ def test_hold_can_be_added_to_a_running_hotfix(shop: Shop) -> None:
     shop.git("checkout", "-q", "hotfix")
     with shop.expect("", "*:services.* *:tasks.* prod:*"):
         assert "replaces" not in shop.run("mill deploy --hold")
+    hotfixes = shop.reader.get_json("/v1/hotfixes")["hotfixes"]
+    assert len({row["deploy"] for row in hotfixes}) == 1, "the task is held with its services"
+    shop.run("mill deploy --hold")
+    assert shop.reader.get_json("/v1/hotfixes")["hotfixes"] == hotfixes
     shop.git("checkout", "-q", "main")
     shop.commit(tax="second")
     shop.assert_held()
@@ -444,3 +448,29 @@ def test_hold_is_refused_without_a_source_or_with_an_older_node(shop: Shop) -> N
     shop.write({"shop/cart.py": "fixed"})
     assert "node-4 runs mill 0.13.0" in shop.run("mill deploy --hold", may_fail=True)
     assert not shop.list_hotfixed()
+
+
+def test_plan_of_the_commit_with_the_fix_has_no_hotfix_warnings(shop):
+    shop.hotfix()
+    shop.commit(cart="fixed", tax="second")
+    assert "hotfix_warnings" not in shop.run("mill plan --source prod --json")
+
+
+def test_hotfix_in_a_drill_does_not_read_the_repository(shop):
+    shop.write({"passphrase": "a long enough passphrase"})
+    arguments = "../cluster.backup --passphrase-file ../passphrase"
+    shop.run(f"mill backup {arguments}")
+    cluster = shop.cluster
+    cluster.loop.run(cluster.reboot(loses_disks=True))
+    shop.run(f"mill restore {arguments}")
+    # A drill restores only from a store, which this cluster lacks. So replay that restore.
+    commands = [decode_log_entry(entry).command for entry in cluster.log.entries]
+    cluster.loop.run(cluster.reboot(loses_disks=True))
+    ledger = cluster.processes[cluster.log.leader].node.ledger
+    for command in (BeginDrill(), *(c for c in commands if isinstance(c, RestoreState))):
+        cluster.loop.run(ledger.propose_command(command))
+    cluster.forge.fault = "down"
+    shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
+    output = shop.run("mill plan cache.mill")
+    assert "hotfix" in output
+    assert "the repository cannot be read" not in output

@@ -12,6 +12,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import TaskRun
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from tests.executor.world import ExecutorCluster, service, task, virtual_time_world
+from tests.support.wait import wait_until
 
 
 async def _start_run(w: ExecutorCluster, spec: TaskSpec, run: str, node: str = "node-1") -> None:
@@ -168,3 +169,31 @@ async def test_run_survives_agent_restart_and_is_not_repeated_after_power_cut(
         lost = await _wait_for_run(w, "report-2")
         assert (lost.status, lost.exit_code) == ("failed", None)
         assert sorted(node.runtime.started) == ["report-1", "report-2"]
+
+
+async def test_run_fails_once_every_attempt_to_pull_has_failed(tmp_path):
+    async with virtual_time_world(tmp_path) as w:
+        await _start_run(w, task("report", "unreachable"), "report-1")
+        run = await _wait_for_run(w, "report-1")
+        assert run.status == "failed"
+        assert run.reason.endswith("connection refused")
+
+
+async def test_run_that_no_schedule_started_is_left_to_its_caller_after_a_node_fault(tmp_path):
+    async with virtual_time_world(tmp_path) as w:
+        await _start_run(w, task("report", "unwritable"), "report-1")
+        assert (await _wait_for_run(w, "report-1")).node_fault
+        await _start_run(w, task("later"), "later-1")
+        await _wait_for_run(w, "later-1")
+        assert set(w.ledger.state.runs) == {"report-1", "later-1"}
+
+
+async def test_network_repair_is_given_a_container_only_once_it_runs(tmp_path):
+    async with virtual_time_world(tmp_path) as w:
+        node = w.nodes["node-1"]
+        node.runtime.start_s = 5
+        await _start_run(w, task("report", "ok"), "report-1")
+        await wait_until(lambda: node.runtime.starting)
+        assert not node.supervisor.list_running_requests()
+        await w.until(lambda state: state.runs["report-1"].status == "running")
+        assert [item.alloc for item in node.supervisor.list_running_requests()] == ["report-1"]
