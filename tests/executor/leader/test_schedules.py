@@ -137,6 +137,17 @@ async def test_run_is_retried_on_another_node_after_node_fault(tmp_path: Path) -
         assert first.node != second.node
 
 
+async def test_run_is_retried_only_once_if_no_node_can_store_its_image(tmp_path):
+    async with virtual_time_world(tmp_path) as w:
+        due = (await _deploy_scheduled_task(w)).next_due_ms
+        for node in w.nodes.values():
+            node.images.fault = "unwritable"
+        _set_clocks(w, due)
+        await w.until(lambda s: len(s.runs) >= 2)
+        assert not await w.ledger.wait_until_or_timeout(10, lambda s: len(s.runs) > 2)
+        assert all(run.node_fault for run in w.ledger.state.runs.values())
+
+
 async def test_long_overdue_runs_are_reported_as_missed(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         due = (await _deploy_scheduled_task(w)).next_due_ms

@@ -179,15 +179,6 @@ async def test_run_fails_once_every_attempt_to_pull_has_failed(tmp_path):
         assert run.reason.endswith("connection refused")
 
 
-async def test_run_that_no_schedule_started_is_left_to_its_caller_after_a_node_fault(tmp_path):
-    async with virtual_time_world(tmp_path) as w:
-        await _start_run(w, task("report", "unwritable"), "report-1")
-        assert (await _wait_for_run(w, "report-1")).node_fault
-        await _start_run(w, task("later"), "later-1")
-        await _wait_for_run(w, "later-1")
-        assert set(w.ledger.state.runs) == {"report-1", "later-1"}
-
-
 async def test_network_repair_is_given_a_container_only_once_it_runs(tmp_path):
     async with virtual_time_world(tmp_path) as w:
         node = w.nodes["node-1"]
