@@ -36,6 +36,14 @@ RUN ["/bin/busybox", "--install", "-s", "/bin"]
 RUN cat /proc/self/attr/current >/build-profile
 CMD ["httpd", "-f", "-p", "8000", "-h", "/data"]
 """,
+    # A pause is too short to be sampled, but the kernel remembers that the file has changed.
+    "expect_event.py": """\
+import select, subprocess, sys
+with open(sys.argv[1]) as events:
+    events.read()
+    subprocess.run(sys.argv[2:], check=True)
+    assert select.select([], [], [events], 1)[2], "the cgroup was never frozen"
+""",
 }
 ADDRESS = "10.99.0.1"
 INSTALL = "curl -fsS http://127.0.0.1:8000/install.sh | sh"
@@ -190,12 +198,10 @@ def check_service_names_and_private_networks(guest: Guest) -> None:
 
 
 def check_backup_pauses_and_resumes_the_container(guest: Guest) -> None:
-    guest.run(
-        f"while sleep 0.1; do cat {_cgroup('db')}/cgroup.events; done >events &\n"
-        "trap 'kill $!' EXIT\n"
-        "mkdir /mnt/backups; mill volume store /mnt/backups; mill volume backup db"
-    )
-    guest.run("grep -x 'frozen 1' events")
+    pid = guest.run(f"echo {_pid('db')}")
+    backup = "mkdir /mnt/backups; mill volume store /mnt/backups; mill volume backup db"
+    guest.run(f"python3 expect_event.py {_cgroup('db')}/cgroup.events sh -ec '{backup}'")
+    assert guest.run(f"echo {_pid('db')}") == pid, "the event must be a pause, not an exit"
     assert guest.run("ls /mnt/backups/volumes/db/snapshots | wc -l") == "1"
     assert guest.run(f"cat {_cgroup('db')}/cgroup.freeze") == "0"
     guest.run("mill delete private")
@@ -227,16 +233,29 @@ def check_docker_keeps_its_own_rules(guest: Guest) -> None:
 def check_traffic_returns_after_the_boot(guest: Guest) -> None:
     _wait_for_traffic(guest)
     assert guest.run(f"cat /proc/{_pid('web')}/attr/current") == PROFILE
-    # This machine's disk is small, and it has no DNS server. Nothing else may be reported.
+    # This machine's disk is small, it has no DNS server, and Debian 12's runc lacks some fixes.
+    # Nothing else may be reported.
     guest.wait_until(
         "{ mill doctor --json >doctor || true; } && grep -q found doctor && "
-        "! grep '\"what\"' doctor | grep -vE 'disk is small|no DNS server'"
+        "! grep '\"what\"' doctor | grep -vE 'disk is small|no DNS server|no known fix'"
     )
 
 
 def check_containers_start_after_a_power_cut(guest: Guest) -> None:
     check_traffic_returns_after_the_boot(guest)
     guest.wait_until("mill exec db -- grep -x 42 /data/answer")
+
+
+def check_command_ends_with_its_client(guest: Guest) -> None:
+    """mill traces the command's processes to end them, which AppArmor must allow."""
+    count = f"$(wc -l <{_cgroup('db')}/cgroup.procs)"
+    command = "mill exec db -- sh -c 'sleep 9999 | cat; touch /data/next'"
+    guest.run(f"systemd-run -q --unit client -E HOME=/root {command}")
+    guest.wait_until(f"test {count} -ge 4")
+    guest.run("systemctl kill -s KILL client")
+    guest.wait_until(f"test {count} = 1")
+    guest.run(f"test ! -e /proc/{_pid('db')}/root/data/next")
+    assert not guest.succeeds("dmesg | grep 'DENIED.*ptrace'")
 
 
 def check_firewalld_in_place_of_ufw(guest: Guest) -> None:
@@ -272,5 +291,9 @@ FIRST_BOOT = (
     check_docker_keeps_its_own_rules,
 )
 SECOND_BOOT = (check_traffic_returns_after_the_boot,)
-THIRD_BOOT = (check_containers_start_after_a_power_cut, check_firewalld_in_place_of_ufw)
+THIRD_BOOT = (
+    check_containers_start_after_a_power_cut,
+    check_command_ends_with_its_client,
+    check_firewalld_in_place_of_ufw,
+)
 """The second boot ends with a power cut, and the others with a shutdown."""
