@@ -66,6 +66,7 @@ async def restart_outside_dev(
         await child.wait()
 
 
+@pytest.mark.soak
 async def test_manually_restarted_node_is_still_managed_by_mill_dev(
     tmp_path: Path, registry: str
 ) -> None:

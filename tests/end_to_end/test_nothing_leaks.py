@@ -45,6 +45,7 @@ service "job" {{
 '''
 
 
+@pytest.mark.soak
 async def test_repeated_deploys_leak_no_resources(
     cluster: EndToEndCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -50,7 +50,7 @@ def add_submodule(repository: GitWorkTree, url: str, commit: str) -> None:
 
 
 @pytest.mark.containers
-@pytest.mark.parametrize("allows_filter", ["false", "true"])
+@pytest.mark.parametrize("allows_filter", ["false", pytest.param("true", marks=pytest.mark.soak)])
 async def test_default_sshd_serves_earlier_commits_and_their_history(
     poller: RepositoryPoller, sshd: SshServer, repository: GitWorkTree, allows_filter: str
 ) -> None:

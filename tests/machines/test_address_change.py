@@ -6,7 +6,7 @@ import pytest
 
 from tests.machines.cluster import LabCluster, LabClusterFactory
 
-pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.containers, pytest.mark.soak, pytest.mark.timeout(400)]
 
 
 def boot_with_new_address(machines: LabCluster, number: int) -> str:

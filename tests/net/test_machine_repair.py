@@ -226,6 +226,7 @@ exec {real} "$@"
 """
 
 
+@pytest.mark.soak
 def test_setup_killed_before_any_command_is_repaired_by_next_run(
     lab_network: LabNetwork, tmp_path: Path
 ) -> None:

@@ -116,7 +116,11 @@ def test_every_name_has_mills_prefix(lab_network: LabNetwork, tmp_path: Path) ->
 
 
 @pytest.mark.containers
-@pytest.mark.parametrize("commit", ["922c2356", "edd86a29"], ids=["0.13.0", "0.12.0"])
+@pytest.mark.parametrize(
+    "commit",
+    ["922c2356", pytest.param("edd86a29", marks=pytest.mark.soak)],
+    ids=["0.13.0", "0.12.0"],
+)
 def test_upgrade_and_downgrade_keep_connections_and_leave_no_rule_of_the_other_version(
     lab_network: LabNetwork, tmp_path: Path, commit: str
 ) -> None:
