@@ -17,6 +17,8 @@ _DOCKER_TIMEOUT_S = 30.0
 _DOCKER_RETRIES = 3
 _DEFAULT_DEADLINE_S = 60
 _MAX_DEADLINE_S = 3600
+_MAX_COUNTED_INTERVAL_S = 60.0
+"""A rare check does not mean a slow start, and a service may be down until the deadline."""
 _MAX_SHOWN_CHARS = 2_000
 """A block goes into a warning, which the cluster stores."""
 
@@ -50,8 +52,8 @@ class DockerHealthCheck(NamedTuple):
         return parent._replace(**{name: value for name, value in self._asdict().items() if value})
 
     def convert_timings(self) -> dict[str, str | int]:
-        """Return the attributes besides `command`. Docker's default times are longer than mill's,
-        so they are set explicitly.
+        """Return the attributes besides `command`. Docker allows a check and a start more time
+        than mill does, so `timeout` and `deadline` are set explicitly.
         """
         attributes: dict[str, str | int] = {}
         if self.interval_s:
@@ -60,7 +62,8 @@ class DockerHealthCheck(NamedTuple):
         retries = self.retries or _DOCKER_RETRIES
         if retries != _DOCKER_RETRIES:
             attributes["unhealthy"] = min(retries, MAX_RETRIES)
-        deadline_s = round(self.start_period_s + (self.interval_s or _DOCKER_INTERVAL_S) * retries)
+        interval_s = min(self.interval_s or _DOCKER_INTERVAL_S, _MAX_COUNTED_INTERVAL_S)
+        deadline_s = round(self.start_period_s + interval_s * retries)
         if deadline_s > _DEFAULT_DEADLINE_S:
             attributes["deadline"] = f"{min(deadline_s, _MAX_DEADLINE_S)}s"
         return attributes

@@ -19,7 +19,8 @@ HEALTH_CHECKS = {
 }
 SERVICES = {
     "port": ("REG/checked:shell", "port = 3000; replicas = 2"),
-    "worker": ("images.mill/checked:shell", ""),
+    "pushed": ("images.mill/checked:shell", "port = 3000"),
+    "worker": ("REG/checked:shell", ""),
     "path": ("REG/checked:shell", 'port = 3000; health { path = "/health" }'),
     "none": ("REG/checked:none", "port = 3000"),
     "invalid": ("REG/checked:invalid", "port = 3000"),
@@ -57,5 +58,5 @@ async def test_deploy_prints_the_block_once_for_each_service_without_a_real_chec
     advice = f"and not its image's HEALTHCHECK. To use that, give the service this block: {block}"
     assert [step.message for phase, step in steps if "HEALTHCHECK" in repr(step)] == [
         f"port only checks its port, {advice}",
-        f"worker only checks that it runs, {advice}",
+        f"pushed only checks its port, {advice}",
     ]

@@ -241,7 +241,7 @@ def test_healthcheck_converts_shell_exec_and_none_forms() -> None:
         interval_ms=90_000,
         timeout_ms=30_000,
         unhealthy=5,
-        deadline_ms=490_000,
+        deadline_ms=340_000,
     )
     exec_form = import_service(
         WEB_COMPOSE + '        healthcheck: {test: ["CMD", "check"], timeout: 3s}\n'

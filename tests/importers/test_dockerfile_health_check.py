@@ -57,7 +57,7 @@ def test_new_converts_the_check_with_its_options(tmp_path: Path) -> None:
         command=("/bin/sh", "-c", script),
         interval_ms=90_000,
         timeout_ms=500,
-        deadline_ms=570_000,
+        deadline_ms=420_000,
         unhealthy=5,
     )
     assert read_health((tmp_path / "app.mill").read_text()) == expected

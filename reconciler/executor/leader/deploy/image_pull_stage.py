@@ -62,16 +62,18 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         await self.ctx.try_propose_commands(*await self._pull(alloc))
 
     def _warn_about_unused_health_checks(self) -> list[c.WarnDeploy]:
-        """Return a warning for each service that checks less than its image's `HEALTHCHECK`."""
+        """Return a warning for each service that checks its port instead of its `HEALTHCHECK`.
+
+        A worker often shares the web service's image, and would fail that image's HTTP check.
+        """
         state = self.ctx.ledger.state
         warnings = set()
         for alloc in state.allocs_of_deploy(self.ctx.deploy_id):
             spec = state.spec_of_alloc(alloc)
             block = self._health_blocks.get(alloc.digest)
-            if block and spec is not None and spec.health.kind in ("tcp", "running"):
-                checked = "its port" if spec.health.kind == "tcp" else "that it runs"
+            if block and spec is not None and spec.health.kind == "tcp":
                 warnings.add(
-                    f"{spec.name} only checks {checked}, and not its image's HEALTHCHECK. To use "
+                    f"{spec.name} only checks its port, and not its image's HEALTHCHECK. To use "
                     f"that, give the service this block: {block}"
                 )
         return [c.WarnDeploy(self.ctx.deploy_id, text, keep=True) for text in sorted(warnings)]
