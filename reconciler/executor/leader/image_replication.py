@@ -13,6 +13,7 @@ from reconciler.executor.storage.image_and_repository_replication import (
     ReplicationLoopBase,
     ReplicationStatus,
     rank_nodes_for_image_replica,
+    should_add_replica,
 )
 from reconciler.executor.storage.image_pruning import remove_expired_images
 from reconciler.executor.storage.image_push import RUNNING_STATUSES, ImageRpcClient
@@ -66,9 +67,12 @@ class PushedImageReplicator(ReplicationLoopBase, kw_only=True):
         """
         image = state.images[name]
         repository = image.names[0].repository
+        candidates: Sequence[str] = ()
+        if should_add_replica(state, image.nodes):  # ranking reads every stored image
+            candidates = rank_nodes_for_image_replica(state, repository, image.nodes)
         return ReplicationStatus(
             image.nodes,
-            rank_nodes_for_image_replica(state, repository, image.nodes),
+            candidates,
             lambda node, holders: self.calls.replicate(node, repository, name, holders),
             lambda nodes: c.SetImageNodes(name, nodes, image.nodes),
         )

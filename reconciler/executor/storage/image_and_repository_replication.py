@@ -73,6 +73,12 @@ def plan_replica_placement(
     return nodes, candidates[0] if live and candidates else ""
 
 
+def should_add_replica(state: State, nodes: tuple[str, ...]) -> bool:
+    """Return True if an item on `nodes` has too few replicas, and another node could take one."""
+    _, target = plan_replica_placement(state, nodes, _eligible_nodes(state, nodes))
+    return bool(target)
+
+
 def rank_nodes_for_image_replica(
     state: State, repository: str, excluded: Collection[str]
 ) -> list[str]:
