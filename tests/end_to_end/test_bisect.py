@@ -15,7 +15,7 @@ from tests.end_to_end.preview_helpers import until_synced
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.ssh_server import run_sshd
 
-pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.containers, pytest.mark.soak, pytest.mark.timeout(600)]
 
 WEB = """
 service "web" {

@@ -73,6 +73,7 @@ async def test_default_sshd_serves_earlier_commits_and_their_history(
 
 
 @pytest.mark.containers
+@pytest.mark.soak
 async def test_default_sshd_serves_a_submodule_that_is_pinned_below_any_branch(
     poller: RepositoryPoller, sshd: SshServer, repository: GitWorkTree, tmp_path: Path
 ) -> None:

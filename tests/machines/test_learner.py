@@ -20,7 +20,7 @@ from tests.end_to_end.seed import SMALL_MANIFEST
 from tests.machines.callers import assert_no_write_lost, background_clients, write_curl_auth_config
 from tests.machines.cluster import LabCluster, lab_cluster
 
-pytestmark = [pytest.mark.containers, pytest.mark.soak, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
 VOTERS_BY_NODE_COUNT = {2: 1, 3: 3, 4: 3, 5: 5, 6: 5}
 STALE_STATUS_PATH = "/v1/status?stale=ok"
 LARGE_SECRET_BYTES = 250_000
@@ -102,6 +102,7 @@ def cluster(learner_cluster: LearnerCluster) -> Iterator[LearnerCluster]:
         learner_cluster.machines.lab.heal()
 
 
+@pytest.mark.soak
 def test_killed_learner_recovers_with_its_containers(cluster: LearnerCluster) -> None:
     machines, learner = cluster.machines, cluster.learner
     term = machines.api(cluster.voter, "/v1/status")[0]["term"]
@@ -136,6 +137,7 @@ def test_learner_with_lost_log_rejoins_from_voters(cluster: LearnerCluster) -> N
     _check_learner_serves(cluster)
 
 
+@pytest.mark.soak
 def test_learner_behind_compacted_log_catches_up_by_snapshot(cluster: LearnerCluster) -> None:
     machines, learner = cluster.machines, cluster.learner
     initial_index = cluster.learner_index()
@@ -164,6 +166,7 @@ def test_learner_behind_compacted_log_catches_up_by_snapshot(cluster: LearnerClu
     _check_learner_serves(cluster)
 
 
+@pytest.mark.soak
 def test_six_nodes_have_five_voters_and_a_serving_learner(cluster: LearnerCluster) -> None:
     cluster.grow(6)
     machines, learner = cluster.machines, cluster.learner

@@ -12,7 +12,7 @@ from tests.end_to_end.seed import THREE_REPLICA_MANIFEST
 from tests.machines.cluster import LabCluster, LabClusterFactory, read_command_line
 from tests.machines.failed_commands import assert_mill_fails
 
-pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.containers, pytest.mark.soak, pytest.mark.timeout(900)]
 
 
 def make_bare_machines(make_machines: LabClusterFactory, count: int) -> LabCluster:

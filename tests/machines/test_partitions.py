@@ -20,7 +20,7 @@ from tests.machines.callers import (
 )
 from tests.machines.cluster import LabCluster
 
-pytestmark = [pytest.mark.containers, pytest.mark.soak, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
 ALL_MACHINES = (1, 2, 3)
 STALE_STATUS_PATH = "/v1/status?stale=ok"
 SUSTAINED_WRITE_COUNT = 30
@@ -57,6 +57,7 @@ def deploy_and_record_baseline(machines: LabCluster) -> ClusterBaseline:
     )
 
 
+@pytest.mark.soak
 def test_partitioned_leader_rejects_writes_and_majority_elects_new_leader(
     machines: LabCluster,
 ) -> None:
@@ -81,6 +82,7 @@ def test_partitioned_leader_rejects_writes_and_majority_elects_new_leader(
     _check_no_failed_requests_or_restarts(machines, baseline, clients)
 
 
+@pytest.mark.soak
 def test_partitioned_follower_rejects_writes_and_others_are_unaffected(
     machines: LabCluster,
 ) -> None:

@@ -35,7 +35,6 @@ def format_report(outcome: RoundOutcome, directory: Path) -> str:
     )
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("plan", sample_points(ROUNDS, 5, 4), ids=lambda plan: plan.fault)
 async def test_client_history_is_linearizable_under_fault(plan: RoundPlan, tmp_path: Path) -> None:
     outcome = await run_on_new_cluster(plan)

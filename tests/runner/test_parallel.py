@@ -65,6 +65,7 @@ def output_lines(capfd: pytest.CaptureFixture[str]) -> list[str]:
     return capfd.readouterr().out.splitlines()
 
 
+@pytest.mark.soak
 def test_passing_run_prints_lane_durations_and_summary(
     root: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -84,6 +85,7 @@ def test_passing_run_prints_lane_durations_and_summary(
     assert any(line.endswith("call     test_other.py::test_slow") for line in lines)
 
 
+@pytest.mark.soak
 def test_timings_include_child_processes_and_order_the_next_run(root: Path) -> None:
     (root / "test_busy.py").write_text(
         "import subprocess, sys\n"
@@ -100,6 +102,7 @@ def test_timings_include_child_processes_and_order_the_next_run(root: Path) -> N
     assert [lane.name for lane in ordered] == ["machines", "new", "busy", "good"]
 
 
+@pytest.mark.soak
 def test_failure_that_passes_in_isolation_is_reported_as_flaky(
     root: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -160,6 +163,7 @@ def test_once(cluster):
         ("raft", {"call": "throw(TimeoutError('the write never appeared'))"}, False),
     ],
 )
+@pytest.mark.soak
 def test_only_timeouts_and_setup_errors_are_retried(
     directory: str, steps: dict[str, str], is_retried: bool, root: Path
 ) -> None:
@@ -208,6 +212,7 @@ def test_run_fails_if_a_lane_fails_or_aborts(
     assert any(line.startswith(f"other: {why}") for line in lines[-5:])
 
 
+@pytest.mark.soak
 def test_summary_lists_skipped_tests_with_their_reason(
     root: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -240,6 +245,7 @@ def test_lanes_are_selected_by_name_and_unknown_name_lists_them() -> None:
         select_lanes(lanes, "git egde")
 
 
+@pytest.mark.soak
 def test_summary_shows_where_a_lane_crashed(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert (
         run_with_passing_lane(root, "import ctypes\ndef test_crashes():\n    ctypes.string_at(0)\n")
@@ -274,6 +280,7 @@ parallel.run([parallel.Lane(name, [f"test_{name}.py"]) for name in ("one", "two"
 """
 
 
+@pytest.mark.soak
 def test_ctrl_c_stops_all_lanes_and_second_one_does_not_interrupt_cleanup(root: Path) -> None:
     markers = [root / f"made by {name}" for name in ("one", "two")]
     for name in ("one", "two"):
