@@ -8,7 +8,7 @@ from reconciler.fsm.images import BaseImage, BuildInputs
 from tests.side_effects.world import World
 
 TOOLS = """
-service "store" { image = "registry.test/store:declares"; port = 80; QUICK }
+service "store" { image = "registry.test/store:declares"; port = 80; bake = "100ms" }
 service "sso" { image = "registry.test/sso:1"; port = 80; QUICK }
 service "closed" {
   image = "registry.test/closed:1"; port = 80; QUICK
