@@ -473,7 +473,7 @@ def looks_like_secret_variable(name: str, value: str | None = None) -> bool:
     ):
         return False
     name_parts = [part.lower() for part in _NAME_WORD_RE.findall(name)]
-    while name_parts and name_parts[-1].isdecimal():
+    while name_parts and (name_parts[-1].isdecimal() or name_parts[-1] == "v"):  # KEY_2, KEY_V2
         name_parts.pop()
     if (
         not name_parts

@@ -29,6 +29,7 @@ PASSWORD = "hunter2hunter2"
         "APP_KEY",
         "ERLANG_COOKIE",
         "TOKEN2",
+        "MASTER_VAULT_KEY_V1",
         "SALT",
     ],
 )
@@ -51,6 +52,7 @@ def test_secret_variable_names_are_detected(name: str) -> None:
         ("AUTHOR", "x"),
         ("PASSWORD", ""),
         ("KEY_SIZE", "2048"),
+        ("TOKEN_URL_V2", "x"),
     ],
 )
 def test_names_resembling_secrets_are_not_detected(name: str, value: str) -> None:
