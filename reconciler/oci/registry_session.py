@@ -41,6 +41,8 @@ _MAX_TOKEN_BODY_BYTES = 1 << 20
 _MIN_RETRY_DELAY_S = 0.5
 MAX_BRIEF_LIMIT_S = 30.0
 """How long a 429 without Retry-After is retried. A longer one is a quota, and lasts for hours."""
+_FAILURE_REPORT_S = 2.0
+"""The part of that time that is left for the last request, and for reporting the failure."""
 MIRROR_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
 """Shorter than for a registry, since another source follows."""
 
@@ -114,8 +116,8 @@ class RegistrySession:
     `auth` is `user:password`, a token, an AWS access key, or a Google service account's JSON key.
     The first request has no credentials. The session answers the registry's challenge, and reuses
     the result for later requests. `retry_budget_s` limits the total wait for rate limits, and
-    `notify` is called before each wait. With `mirror`, the session is with that URL instead of the
-    registry, and has no credentials.
+    `notify` is called before the first wait. With `mirror`, the session is with that URL instead
+    of the registry, and has no credentials.
     """
 
     def __init__(
@@ -142,6 +144,7 @@ class RegistrySession:
         self._retry_budget_s = retry_budget_s
         self._limited_since: float | None = None
         self._notify = notify
+        self._has_notified = False
         self._authorization = ""
         raw_token = self._login.raw_token if self._login else ""
         # Headers must be ASCII.
@@ -223,8 +226,8 @@ class RegistrySession:
                 response = await self._http.send(request, auth=auth, stream=True)
             except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
                 raise self._connection_error(request.url, error) from error
-            wait_s = parse_retry_after_s(response.status_code, response.headers)
-            wait_s = wait_s or self._choose_rate_limit_delay_s(response.status_code)
+            retry_after_s = parse_retry_after_s(response.status_code, response.headers)
+            wait_s = retry_after_s or self._choose_rate_limit_delay_s(response.status_code)
             if not wait_s:
                 return response
             await response.aclose()
@@ -236,9 +239,13 @@ class RegistrySession:
                 )
                 raise self.make_pull_error(message, wait_s=wait_s, status=response.status_code)
             self._retry_budget_s -= wait_s
-            if self._notify:
+            if self._notify and not self._has_notified:
+                self._has_notified = True
+                duration = f"briefly, for up to {MAX_BRIEF_LIMIT_S:g} s in total,"
+                if retry_after_s:
+                    duration = f"{math.ceil(wait_s)} s"
                 self._notify(
-                    f"waiting {math.ceil(wait_s)} s before retrying {request.url.host} "
+                    f"waiting {duration} before retrying {request.url.host} "
                     f"({_describe_status(response.status_code)})"
                 )
             await asyncio.sleep(wait_s)
@@ -256,7 +263,7 @@ class RegistrySession:
         if self._limited_since is None:
             self._limited_since = now
         wait_s = _MIN_RETRY_DELAY_S + random.random()  # noqa: S311  # only jitter
-        is_brief = now - self._limited_since < MAX_BRIEF_LIMIT_S
+        is_brief = now + wait_s + _FAILURE_REPORT_S - self._limited_since < MAX_BRIEF_LIMIT_S
         return wait_s if is_brief and wait_s <= self._retry_budget_s else 0.0
 
     def _connection_error(self, url: httpx.URL, error: Exception) -> ImagePullError:

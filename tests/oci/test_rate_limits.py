@@ -18,7 +18,7 @@ async def test_brief_429_is_waited_out_by_a_lookup_and_a_download() -> None:
         registry.add_image("v1", IMAGE)
         name, config = f"{registry.host}/web:v1", next(iter(IMAGE.blobs))
         registry.statuses["/manifests/v1"] = [429, 429]
-        registry.statuses[f"/blobs/{config}"] = [429]
+        registry.statuses[f"/blobs/{config}"] = [429, 429]
         assert await resolve_image_digest(name, None) == IMAGE.digest
         async with RegistryClient(name, None, notify=notices.append) as client:
             assert await client.fetch_small_blob(config) == IMAGE.blobs[config]

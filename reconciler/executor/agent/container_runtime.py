@@ -586,6 +586,7 @@ class NodeContainerRuntime:
                     error=reason,
                     final=error.final,
                     wait_s=error.wait_s,
+                    rate_limited=error.rate_limited,
                 )
             )
         except (MillError, OSError) as error:

@@ -363,12 +363,13 @@ async def _fetch_blob(
     for delay_s in (*_BLOB_RETRY_DELAYS_S, None):
         try:
             return await write_blob(client, lease, expected, chunks)
-        except (ImagePullError, ContainerRuntimeError) as error:
-            if delay_s is None or (isinstance(error, ImagePullError) and error.final):
-                if isinstance(error, ImagePullError):
-                    raise
+        except ImagePullError as error:
+            if delay_s is None or error.final or error.wait_s or error.rate_limited:
+                raise
+        except ContainerRuntimeError as error:
+            if delay_s is None:
                 raise registry.make_pull_error(f"blob {blob.digest}: {error.what}") from error
-            await asyncio.sleep(delay_s)
+        await asyncio.sleep(delay_s)
     raise AssertionError("internal error: the image download ran out of retries without a result")
 
 

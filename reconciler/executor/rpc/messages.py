@@ -305,6 +305,13 @@ class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     """The image's `HEALTHCHECK` as a `health` block, once the pull is done."""
     node_fault: bool = added_in_format(1, False)
     """The node's runtime or disk has failed, and not the image's source."""
+    rate_limited: bool = added_in_format(1, False)
+    """The registry still responded with 429 after the pull's own retries."""
+
+    @property
+    def is_retryable(self) -> bool:
+        """Whether a failed pull may succeed if it is repeated within seconds."""
+        return not (self.final or self.wait_s or self.rate_limited)
 
 
 class OccupiedPort(VersionedStruct, frozen=True):

@@ -216,6 +216,14 @@ async def test_unexpected_pull_error_rolls_back_deploy(
         assert "nobody thought of this" in ended.failure.reason
 
 
+async def test_pull_with_a_used_up_quota_is_not_repeated_on_any_node(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        ended = await w.has_ended(await w.deploy(service("web", "limited", replicas=1)))
+        assert ended.failure is not None
+        assert ended.failure.has_external_cause
+        assert sum(node.images.pull_count for node in w.nodes.values()) == 1
+
+
 async def test_deploy_avoids_node_that_cannot_persist_request(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         directory = w.nodes["node-1"].directory

@@ -295,7 +295,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         """Yield the progress and errors of a deploy's image pulls, while this node is
         the leader.
         """
-        last_reported: dict[tuple[str, str], int | str] = {}
+        last_reported: dict[tuple[str, str], int] = {}
+        warned: set[tuple[str, str]] = set()  # nodes that share a registry report the same wait
         while True:
             agents = self.agents()
             deploy = self.ledger.state.deploys.get(deploy_id)
@@ -309,8 +310,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
                     if image not in deploy_images:
                         continue  # belongs to another deploy
                     if report.state == "pulling" and report.error:
-                        if last_reported.get(key) != report.error:
-                            last_reported[key] = report.error
+                        if (image, report.error) not in warned:
+                            warned.add((image, report.error))
                             yield DeployWarningEvent(f"{image} on {agent.node}: {report.error}")
                     elif (
                         report.state == "pulling"

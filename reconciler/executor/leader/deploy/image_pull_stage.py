@@ -89,7 +89,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             if report.state == "done":
                 self._health_blocks[alloc.digest] = report.health_block
                 return [c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, report.cached)]
-            if report.final or report.wait_s or attempt == MAX_PULL_ATTEMPTS - 1:
+            if not report.is_retryable or attempt == MAX_PULL_ATTEMPTS - 1:
                 raise DeployFailedError(
                     DeployFailure(
                         reason=f"cannot pull {alloc.image}: {report.error}",

@@ -337,7 +337,7 @@ class TaskRunController(msgspec.Struct):
             return False
         if report.state == "done":
             return True
-        if report.final or report.wait_s or start.failed_pulls == MAX_PULL_ATTEMPTS - 1:
+        if not report.is_retryable or start.failed_pulls == MAX_PULL_ATTEMPTS - 1:
             reason = f"cannot pull {run.image}: {report.error}"
             node_fault = report.node_fault and start.is_unsent
             start.failure = _make_start_failure(run, reason, node_fault=node_fault)
