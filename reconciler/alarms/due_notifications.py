@@ -89,6 +89,8 @@ class ReceiverTracker(msgspec.Struct):
         self, alarms: Iterable[Alarm], sent: Iterable[SentNotification], now_ms: int, now_s: float
     ) -> None:
         """Take in the active alarms and the sent notifications, and update their histories."""
+        if now_ms < self._now_ms:
+            self._move_times_back(self._now_ms - now_ms + round(1000 * (now_s - self._now_s)))
         earlier = self._alarms
         self._alarms = {alarm.id: alarm for alarm in alarms}
         self._records = {record.alarm: record for record in sent if record.to == self.receiver}
@@ -124,6 +126,13 @@ class ReceiverTracker(msgspec.Struct):
             for name, seen in self._observations.items()
             if now_s - seen.last_s <= self.resolve_delay_s or _get_topic(name) in self._open_records
         }
+
+    def _move_times_back(self, shift_ms: int) -> None:
+        """Follow a clock that was set back, as the times of the stored records do."""
+        for history in (self, *self._observations.values(), *self._outages.values()):
+            for field in history.__struct_fields__:
+                if field.endswith("_ms") and (time_ms := getattr(history, field)):
+                    setattr(history, field, time_ms - shift_ms)
 
     def build_due_notification(
         self,
@@ -252,7 +261,8 @@ class ReceiverTracker(msgspec.Struct):
         if not self._is_outage(alarm) or alarm.cause == topic:
             return False
         if alarm.kind == AlarmKind.ERRORS and alarm.id == record.alarm:
-            return alarm.since_ms > record.at_ms  # It cannot flap, because it ends on evidence.
+            # It cannot flap, because it ends on evidence.
+            return record.at_ms < alarm.since_ms <= self._now_ms
         outage = self._outages[topic]
         is_dated = alarm.kind == AlarmKind.NODE or alarm.healthy_ms > record.at_ms
         start_ms = outage.start_ms or (alarm.since_ms if is_dated else 0)
@@ -261,7 +271,7 @@ class ReceiverTracker(msgspec.Struct):
         # From the third outage, it or the recovery before it must be long. The delay counts too.
         is_repeat = record.times > 1 and start_ms - outage.previous_end_ms < MIN_RECOVERY_MS
         wait_s = MIN_RECOVERY_MS / 1000 - self.delay_s if is_repeat else 0
-        return start_ms > record.at_ms and self._now_s - outage.start_s > wait_s
+        return record.at_ms < start_ms <= self._now_ms and self._now_s - outage.start_s > wait_s
 
     def _has_ended(self, alarm: Alarm, seen: _Observation) -> bool:
         """Return True if an alarm only outlasts a failure that needs no message any more."""
