@@ -38,5 +38,6 @@ RELEASES = {
     "0.11.0": 11,
     "0.12.0": 12,
     "0.13.0": 13,
+    "0.14.0": 14,
 }
 """The format version of each release."""
