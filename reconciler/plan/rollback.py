@@ -329,9 +329,12 @@ def list_rollback_warnings(
                 f"{change.service} is unavailable while it restarts, and the data in its volume is "
                 "not rolled back"
             )
+    # A migration runs with every new image, and mill cannot see whether it had work to do.
+    migrations = [f"{text}, if it changed anything" for text in list_migration_warnings(undone)]
+    if migrations:
+        migrations.append("a later hotfix or revert must keep the files of migrations that ran")
     return (
-        # A migration runs with every new image, and mill cannot see whether it had work to do.
-        *(f"{text}, if it changed anything" for text in list_migration_warnings(undone)),
+        *migrations,
         *(
             f"secret {name} returns from version {current} to version {restored}; check that "
             "this value is still valid, and has not leaked"
