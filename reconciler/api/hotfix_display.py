@@ -32,7 +32,7 @@ def summarize_hotfixes(rows: Iterable[HotfixRow]) -> list[HotfixSummary]:
 
 def _summarize(rows: list[HotfixRow]) -> HotfixSummary:
     changes: list[FieldChange] = []
-    files: list[str] = []
+    files: list[HotfixFileRow] = []
     notes: list[str] = []
     for row in rows:
         record = row.record
@@ -41,21 +41,22 @@ def _summarize(rows: list[HotfixRow]) -> HotfixSummary:
         changes += [change for change in row.changes if not (has_files and change.field == "image")]
         if not record:
             continue
-        files += map(_describe_file, record.files)
+        files += record.files
         if record.unknown_reason:
             notes.append(f"its files are unknown: {record.unknown_reason}")
         if record.hold:
             notes.append("it stays until a commit has its changes (--hold)")
+    files.sort(key=lambda file: file.untracked)
     return HotfixSummary(
         first=rows[0],
         workloads=[row.service for row in rows],
         changes=list(dict.fromkeys(changes)),
-        files=list(dict.fromkeys(files)),
+        files=list(dict.fromkeys(map(_describe_file, files))),
         notes=list(dict.fromkeys(notes)),
     )
 
 
 def _describe_file(file: HotfixFileRow) -> str:
     if file.untracked:
-        return f"{file.path} (untracked)"
+        return f"{file.listed_as or file.path} (untracked)"
     return file.path if file.id else f"{file.path} (removed)"

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import os
 import zlib
+from collections import Counter
 from collections.abc import Iterable
 
 import msgspec
 
 from reconciler.errors import Malformed
+from reconciler.oci.build_context import list_parent_directories
 
 MAX_LISTING_BYTES = 1_400_000
 """For the listings and the manifests together. In base64, that fits in a request body."""
@@ -25,6 +27,14 @@ class CheckoutListing(msgspec.Struct, frozen=True):
 
     files: dict[str, tuple[int, str]]
     untracked: tuple[str, ...] = ()
+
+    def find_untracked_directories(self) -> tuple[str, ...]:
+        """Return the topmost directories that have several files, of which git tracks none."""
+        tracked = list_parent_directories(self.files.keys() - set(self.untracked))
+        counts = Counter(
+            min(list_parent_directories([path]) - tracked, default="") for path in self.untracked
+        )
+        return tuple(sorted(name for name, count in counts.items() if name and count > 1))
 
 
 def index_files(entries: Iterable[tuple[str, int, str]]) -> dict[str, tuple[int, str]]:

@@ -695,6 +695,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     - `directory`: the path of the build context in the repository.
     - `unknown_reason`: why `attributes` and `files` are incomplete, or "".
     - `hold`: only a commit that has these changes may replace the hotfix.
+    - `untracked_directories`: the directories that messages name in place of their `files`.
     """
 
     source: str
@@ -706,6 +707,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     files: tuple[HotfixFile, ...] = ()
     unknown_reason: str = ""
     hold: bool = added_in_format(14, False)
+    untracked_directories: tuple[str, ...] = added_in_format(1, ())
 
 
 class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):

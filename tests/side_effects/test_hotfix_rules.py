@@ -134,7 +134,7 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
     shop.write({"shop/cart.py": "fixed cart", "shop/draft.sql": "DROP TABLE"})
     (shop.checkout / "shop/tax.py").unlink()
     shop.edit("shop/app.mill", 'POOL = "1"', 'POOL = "2"')
-    files = "shop/draft.sql (untracked)", "shop/cart.py", "shop/tax.py (removed)"
+    files = "shop/cart.py", "shop/tax.py (removed)", "shop/draft.sql (untracked)"
     with shop.expect(), monkeypatch.context() as patch:
         outputs = [shop.run("mill plan")]
         patch.setattr(io, "TextIOWrapper", Terminal)

@@ -15,6 +15,8 @@ class HotfixFileRow(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     id: str
     untracked: bool
+    listed_as: str | UnsetType = UNSET
+    """The untracked directory that stands for this file in a list."""
 
 
 class HotfixDetails(msgspec.Struct, frozen=True, kw_only=True):

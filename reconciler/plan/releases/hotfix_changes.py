@@ -63,14 +63,14 @@ def _render_attributes(spec: Workload) -> dict[str, str]:
 def list_changed_files(
     committed: FileListing, hotfixed: FileListing, untracked: Collection[str]
 ) -> tuple[HotfixFile, ...]:
-    """Return the files in which a hotfix's build differs from git, the untracked ones first."""
+    """Return the files in which a hotfix's build differs from git, the untracked ones last."""
     files = [
         HotfixFile(path, mode, blob, path in untracked)
         for path, (mode, blob) in hotfixed.items()
         if committed.get(path) != (mode, blob)
     ]
     files += [HotfixFile(path, 0, "") for path in committed.keys() - hotfixed.keys()]
-    return tuple(sorted(files, key=lambda file: (not file.is_untracked, file.path)))
+    return tuple(sorted(files, key=lambda file: (file.is_untracked, file.path)))
 
 
 def limit_record_size(records: Sequence[HotfixRecord]) -> tuple[HotfixRecord, ...]:
@@ -87,6 +87,7 @@ def limit_record_size(records: Sequence[HotfixRecord]) -> tuple[HotfixRecord, ..
                 record,
                 attributes=record.attributes[:kept_files],
                 files=record.files[:kept_files],
+                untracked_directories=record.untracked_directories[:kept_files],
                 unknown_reason=record.unknown_reason or reason,
             )
             sizes[index] = len(msgspec.msgpack.encode(limited[index]))

@@ -113,17 +113,25 @@ def format_file_path(record: HotfixRecord, file: HotfixFile) -> str:
     return printable(posixpath.normpath(posixpath.join(record.directory, file.path)))
 
 
+def format_collapsed_path(record: HotfixRecord, file: HotfixFile) -> str:
+    """Return the path of a hotfix's file, or that of its untracked directory, as git does."""
+    for directory in record.untracked_directories if file.is_untracked else ():
+        if file.path.startswith(f"{directory}/"):
+            return f"{format_file_path(record, msgspec.structs.replace(file, path=directory))}/"
+    return format_file_path(record, file)
+
+
 def list_change_names(record: HotfixRecord) -> list[str]:
     """Name the attributes and files that a hotfix changes."""
     names = [change.field for change in record.attributes]
     for file in record.files:
-        path = format_file_path(record, file)
+        path = format_collapsed_path(record, file)
         if file.is_untracked:
             path += UNTRACKED_MARK
         elif not file.blob:
             path += " (removed)"
         names.append(path)
-    return names
+    return list(dict.fromkeys(names))
 
 
 def describe_changes(records: Iterable[HotfixRecord | None]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from reconciler.api.calls import hotfixes as calls
 from reconciler.api.server import responses
@@ -17,7 +18,11 @@ from reconciler.fsm.state_records import FieldChange, Service, Task
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
-from reconciler.plan.releases.hotfixes import find_running_hotfix, format_file_path
+from reconciler.plan.releases.hotfixes import (
+    find_running_hotfix,
+    format_collapsed_path,
+    format_file_path,
+)
 from reconciler.plan.releases.running import find_service_difference, list_workloads_of_same_hotfix
 from reconciler.plan.rollback import list_warnings_of_discard
 from reconciler.util.containment import map_contained
@@ -98,18 +103,19 @@ def _build_details(state: State, name: str) -> HotfixDetails | UnsetType:
     hotfix = find_running_hotfix(state, name)
     if hotfix is None or (record := hotfix.record) is None:
         return UNSET
-    files = tuple(
-        HotfixFileRow(
+    files = []
+    for file in record.files:
+        row = HotfixFileRow(
             path=format_file_path(record, file), id=file.blob, untracked=file.is_untracked
         )
-        for file in record.files
-    )
+        collapsed = format_collapsed_path(record, file)
+        files.append(row if collapsed == row.path else replace(row, listed_as=collapsed))
     return HotfixDetails(
         id=hotfix.deploy.id,
         commit=record.commit,
         head=record.head,
         hold=record.hold,
-        files=files,
+        files=tuple(files),
         unknown_reason=record.unknown_reason,
     )
 

@@ -30,7 +30,7 @@ from reconciler.plan.releases.hotfix_changes import (
     list_changed_files,
 )
 from reconciler.plan.releases.hotfixes import (
-    format_file_path,
+    format_collapsed_path,
     is_hotfix_held,
     join_with_limit,
     list_change_names,
@@ -172,6 +172,9 @@ class _SourceRecorder:
         live = ComparedCommit(self._dependencies, self._state, self._source, self._live, variables)
         pending = []
         for spec in specs:
+            if listing := self._find_listing(spec):
+                directories = listing.find_untracked_directories()
+                records[spec.name] = replace(records[spec.name], untracked_directories=directories)
             if reason := self._find_obstacle(spec):
                 records[spec.name] = self._mark_as_unknown(records[spec.name], spec, reason)
             else:
@@ -280,7 +283,7 @@ def _add_warnings(
     plan = planned.plan
     questions = list(plan.view.hotfix_warnings or ())
     untracked = dict.fromkeys(
-        format_file_path(record, file)
+        format_collapsed_path(record, file)
         for record in records
         for file in record.files
         if file.is_untracked
