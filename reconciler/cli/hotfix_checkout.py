@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -24,13 +23,11 @@ from reconciler.executor.requests import (
     NamedCommit,
 )
 from reconciler.language.source_text_and_errors import may_manifest_reference_other_files
+from reconciler.util.git_program import run_git
 
 if TYPE_CHECKING:
     from reconciler.git.local_build_context import LocalBuildContext
-    from reconciler.oci.build_context import BuildContextEntry
 
-GIT_TIMEOUT_S = 10.0
-"""A hotfix is urgent. After this time, it continues without the comparison."""
 MAX_COMPARED_SOURCES = 3
 """The comparisons must fit in one request header."""
 
@@ -97,13 +94,17 @@ def list_build_contexts(
     if not contexts:
         return {}  # the common case, which avoids importing dulwich
     from reconciler.executor import checkout_listings
+    from reconciler.git.hotfix_build_context import HotfixBuildContext
     from reconciler.git.local_build_context import repository_root
 
     listings = {}
     remaining_bytes = checkout_listings.MAX_LISTING_BYTES - len(msgspec.json.encode(files))
     for directory, context in contexts.items():
         root = repository_root(Path(directory))
-        entries = _use_git_ids(root, directory, context.entries) if root else context.entries
+        assert isinstance(context, HotfixBuildContext)
+        entries = [
+            (path, mode, context.git_ids.get(path, blob)) for path, mode, blob in context.entries
+        ]
         untracked = sorted(context.find_untracked_paths()) if root else []
         listing = checkout_listings.CheckoutListing(
             checkout_listings.index_files(entries),
@@ -116,57 +117,8 @@ def list_build_contexts(
     return listings
 
 
-def _use_git_ids(
-    root: Path, directory: str, entries: Sequence[BuildContextEntry]
-) -> Sequence[BuildContextEntry]:
-    """Give each file the id that a commit of it would have.
-
-    That differs from the hash of its bytes with Git LFS, converted line endings or SHA-256 ids.
-    """
-    prefix = os.path.relpath(os.path.realpath(directory), root)
-    paths = [os.fsencode(os.path.normpath(os.path.join(prefix, entry.path))) for entry in entries]
-    try:
-        ids = _read_ids_of_unmodified_files(root)
-        others = [
-            path
-            for path, entry in zip(paths, entries, strict=True)
-            if path not in ids and stat.S_ISREG(entry.mode) and b"\n" not in path
-        ]
-        hashes = _run_git(root, ["hash-object", "--stdin-paths"], b"\n".join(others))
-    except (OSError, subprocess.SubprocessError):
-        return entries
-    ids.update(zip(others, hashes.decode().split(), strict=True))
-    return [
-        entry._replace(blob=ids.get(path, entry.blob))
-        for path, entry in zip(paths, entries, strict=True)
-    ]
-
-
-def _read_ids_of_unmodified_files(root: Path) -> dict[bytes, str]:
-    modified = set(_run_git(root, ["ls-files", "-z", "--modified"]).split(b"\0"))
-    ids = {}
-    for line in _run_git(root, ["ls-files", "-z", "-v", "--stage"]).split(b"\0"):
-        details, _, path = line.partition(b"\t")
-        # Any other tag means that git does not look for changes of the file.
-        if details.startswith(b"H ") and path not in modified:
-            ids[path] = details.split()[2].decode()
-    return ids
-
-
-def _run_git(directory: str | Path, arguments: Sequence[str], stdin: bytes = b"") -> bytes:
-    return subprocess.run(
-        ["git", *arguments],
-        cwd=directory,
-        env=os.environ | {"GIT_ALLOW_PROTOCOL": ""},  # a partial clone must not start a fetch
-        input=stdin,
-        capture_output=True,
-        timeout=GIT_TIMEOUT_S,
-        check=True,
-    ).stdout
-
-
 def _list_commits(directory: str, revisions: Sequence[str], *options: str) -> list[NamedCommit]:
-    output = _run_git(
+    output = run_git(
         directory, ["rev-list", "--pretty=oneline", *options, "--end-of-options", *revisions, "--"]
     )
     lines = (line.partition(b" ") for line in output.split(b"\n") if line)

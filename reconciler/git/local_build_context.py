@@ -65,6 +65,17 @@ class BuildContextListing:
             for path, info in zip(paths, stats, strict=True)
         ]
 
+    def would_include(self, path: Path, *, is_directory: bool) -> bool:
+        """Return True if the context would have a tracked file, or any file of a directory."""
+        name = os.path.relpath(path, self._root)
+        if is_directory and Path(self._root).is_relative_to(path):
+            return True
+        if is_outside_context(name):
+            return name in self._dockerfiles
+        if is_directory:
+            return not self._ignored.ignores_contents(name)
+        return not self._ignored(name) and not is_manifest_path(name)
+
     def _read_ignore_file(self, name: str) -> str | None:
         try:
             with open(os.path.join(self._root, name), "rb") as file:

@@ -76,7 +76,12 @@ class DockerignoreMatcher:
 
     def can_skip_directory(self, directory: str) -> bool:
         """Return True if everything inside `directory` is ignored."""
-        return self(directory) and not any(
+        return self(directory) and self.ignores_contents(directory)
+
+    def ignores_contents(self, directory: str) -> bool:
+        """Return True if everything inside `directory` is ignored, even if it is not itself."""
+        # Only a rule for every name matches this one.
+        return (self(directory) or self(f"{directory}/\0\0")) and not any(
             _may_match_inside(pattern, directory) for pattern in self._exceptions
         )
 
@@ -179,6 +184,10 @@ class CombinedDockerignore:
         return all(matcher.can_skip_directory(directory) for matcher in self._matchers) and not any(
             path.startswith(f"{directory}/") for path in self._always_sent
         )
+
+    def ignores_contents(self, directory: str) -> bool:
+        """Return True if no image has a file from inside `directory`."""
+        return all(matcher.ignores_contents(directory) for matcher in self._matchers)
 
     def list_markers(self, files: Iterable[str], directories: Collection[str]) -> list[str]:
         """Return the markers of a context with these files and directories, none of them ignored.

@@ -465,7 +465,9 @@ def _build_deploy_request(
     defaults = base.variables if base else {}
     if base is None and environment:
         defaults = _fetch_environment_variables(settings, environment)
-    files = manifests.load_files_for_deploy_request(paths, defaults | variables, texts)
+    files = manifests.load_files_for_deploy_request(
+        paths, defaults | variables, texts, is_hotfix=bool(base and base.commits)
+    )
     manifests.warn_of_omitted_manifests(settings, paths, files, base.commits if base else ())
     directory = os.path.dirname(os.path.abspath(next(iter(texts))))
     checkouts = list(compare_checkout(directory, base.commits if base else {}))

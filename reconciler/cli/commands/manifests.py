@@ -301,7 +301,11 @@ def _rewrite_atomically(path: Path, data: bytes) -> None:
 
 
 def load_files_for_deploy_request(
-    paths: Sequence[str], variables: Mapping[str, str], manifests: Mapping[str, bytes] | None = None
+    paths: Sequence[str],
+    variables: Mapping[str, str],
+    manifests: Mapping[str, bytes] | None = None,
+    *,
+    is_hotfix: bool = False,
 ) -> dict[str, str | bytes]:
     """Return the manifests and the files they refer to, as the API takes them: text, or bytes for
     binary files. Raises a rejection if a manifest is not text or a referenced file is missing.
@@ -309,7 +313,7 @@ def load_files_for_deploy_request(
     Pass `manifests` if `paths` were read already: a pipe can be read only once.
     """
     manifests = manifests or read_manifest_files(paths)
-    files, lacks = read_referenced_files(manifests, variables)
+    files, lacks = read_referenced_files(manifests, variables, is_hotfix=is_hotfix)
     if lacks:
         from reconciler.language.read import read_manifest
 
@@ -358,7 +362,7 @@ MAX_SUGGESTION_CANDIDATES = 1_000
 
 
 def read_referenced_files(
-    files: Mapping[str, bytes], variables: Mapping[str, str]
+    files: Mapping[str, bytes], variables: Mapping[str, str], *, is_hotfix: bool = False
 ) -> tuple[dict[str, bytes], dict[str, MissingFileReason]]:
     """Read the local files that the manifests refer to, and hash their build contexts.
 
@@ -371,13 +375,17 @@ def read_referenced_files(
     from reconciler.language.top_level_blocks import find_referenced_files
 
     references = find_referenced_files(files, variables)
-    built, lacks = _scan_build_contexts(references)
+    built, lacks = _scan_build_contexts(references, is_hotfix)
     result |= built
     for reference in references:
         if reference.path in result or reference.dockerfile:
             continue
         content = _read_referenced_file(Path(reference.file).parent, reference.path)
         if isinstance(content, bytes):
+            if is_hotfix and b"\r\n" in content:
+                from reconciler.git.hotfix_build_context import restore_line_endings
+
+                content = restore_line_endings(reference.path, content)
             result[reference.path] = content
         else:
             lacks[reference.path] = content
@@ -428,7 +436,7 @@ _scanned_contexts: dict[str, LocalBuildContext] = {}
 
 
 def _scan_build_contexts(
-    references: Iterable[ReferencedFile],
+    references: Iterable[ReferencedFile], is_hotfix: bool
 ) -> tuple[dict[str, bytes], dict[str, MissingFileReason]]:
     """Hash the contents of each image build directory that the manifests refer to.
 
@@ -446,7 +454,7 @@ def _scan_build_contexts(
             for build in builds:
                 _check_build_paths(build)
             result[path] = _scan_build_context(
-                path, [reference.dockerfile for reference in builds]
+                path, [reference.dockerfile for reference in builds], is_hotfix
             ).content_hash.encode()
         except Unprocessable as error:
             lacks[path] = MissingFileReason(error.what, error.hint)
@@ -494,10 +502,15 @@ def _check_build_paths(build: ReferencedFile) -> None:
         ) from error
 
 
-def _scan_build_context(path: str, dockerfiles: Collection[str]) -> LocalBuildContext:
+def _scan_build_context(
+    path: str, dockerfiles: Collection[str], is_hotfix: bool
+) -> LocalBuildContext:
+    from reconciler.git.hotfix_build_context import HotfixBuildContext, check_context_is_complete
     from reconciler.git.local_build_context import LocalBuildContext
 
     directory = Path(path)
+    if is_hotfix:
+        check_context_is_complete(directory, dockerfiles)
     if not directory.is_dir():
         raise Unprocessable(
             f"build context `{path}` not found",
@@ -509,7 +522,8 @@ def _scan_build_context(path: str, dockerfiles: Collection[str]) -> LocalBuildCo
                 f"`{dockerfile}` not found in `{path}`",
                 hint="generate one with mill new, or set `dockerfile` to its name",
             )
-    _scanned_contexts[path] = LocalBuildContext(directory, dockerfiles)
+    context_class = HotfixBuildContext if is_hotfix else LocalBuildContext
+    _scanned_contexts[path] = context_class(directory, dockerfiles)
     return _scanned_contexts[path]
 
 
