@@ -26,6 +26,7 @@ from reconciler.executor.rpc.messages import (
     OccupiedPort,
     VolumeSpaceReport,
 )
+from reconciler.executor.rpc.resource_usage import HANGING_DISK_WARNING
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node.config import NodeConfig
@@ -50,7 +51,6 @@ from reconciler.util.bounded_call import BoundedCall
 from reconciler.util.clock import RealClock
 from reconciler.util.containment import FailureTracker, contain
 
-HANGING_DISK_WARNING = "the file system of its data directory or its volumes does not respond"
 MAX_REPORTED_FAILURES = 100
 """Keeps heartbeats small, but exceeds the number of loops. More failures share one cause."""
 

@@ -18,6 +18,7 @@ import grpc
 import msgspec
 import structlog
 
+from reconciler.executor.leader.suspect_nodes import FailedWorkTracker, describe_node_fault
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.messages import (
@@ -38,8 +39,10 @@ from reconciler.executor.rpc.messages import (
     encode,
 )
 from reconciler.executor.rpc.node_lag import NodeLag
+from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
+from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.clock import Clock
@@ -124,6 +127,8 @@ class AgentConnection(msgspec.Struct):
     version: str = ""
     connection_error: str = ""
     lag: NodeLag | None = None
+    fault_seen_at: float = float("-inf")
+    """When a heartbeat last showed a fault, which explains the work that had failed until then."""
     requests: asyncio.Queue[AgentRequest] = msgspec.field(
         default_factory=lambda: asyncio.Queue(MAX_QUEUED_REQUESTS)
     )
@@ -134,6 +139,11 @@ class AgentConnection(msgspec.Struct):
     def silence_s(self) -> float:
         """The time since the agent's last report, or since this leader's election."""
         return self.clock.monotonic() - self.seen_at
+
+    @property
+    def fault(self) -> str:
+        """The last reported fault of the node's runtime, log, disk or name server, or ""."""
+        return describe_node_fault(self.heartbeat, self.lag)
 
     def send(self, request: AgentRequest) -> None:
         """Queue a request for the agent.
@@ -229,7 +239,10 @@ class AgentConnection(msgspec.Struct):
             case Heartbeat():
                 self.clock_offset_ms = report.at_ms - self.seen_at * 1000
                 self.edge_index = max(self.edge_index, report.edge_index)
+                had_fault = self.fault
                 self.heartbeat = report
+                if had_fault or self.fault:
+                    self.fault_seen_at = self.seen_at
                 if report.removed_digest:
                     self.images = {key for key in self.images if key[1] != report.removed_digest}
             case StartPermitQuery():
@@ -260,6 +273,7 @@ class AgentConnection(msgspec.Struct):
             self.edge_index,
             heartbeat.edge_error,
             heartbeat.log_error,
+            self.fault,
             set(heartbeat.busy),
             heartbeat.righted,
             heartbeat.tunnels,
@@ -293,6 +307,7 @@ class AgentPool:
         self._agents: dict[str, AgentConnection] = {}
         self._next_report = asyncio.Event()
         self.report_count = 0
+        self.failed_work = FailedWorkTracker(clock)
         self.http_failed_ms: dict[str, int] = {}
         """The newest results of `HttpErrorRecorder`, for the alarm rules."""
         self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
@@ -319,6 +334,51 @@ class AgentPool:
             for agent in self._agents.values()
             if not agent.connected or agent.silence_s > self.timings.silence_timeout_s
         }
+
+    def describe_suspicion(self, node: str) -> str:
+        """Return why a node is suspect, or "" if it is not."""
+        agent = self._agents.get(node)
+        if agent is not None and agent.fault:
+            return agent.fault
+        failure = self.failed_work.find_confirmed_failure(node)
+        return failure.reason if failure else ""
+
+    def find_suspects(self) -> dict[str, str]:
+        """Return the suspect nodes with their reasons. Every choice of a node sorts them last."""
+        return {node: reason for node in self._agents if (reason := self.describe_suspicion(node))}
+
+    def list_last_choices(self, spec: Workload | None, digest: str) -> set[str]:
+        """Return the suspects, and the nodes that have just failed this image or container.
+
+        Only a success on another node can show whether the latter are suspect.
+        """
+        return {
+            *self.find_suspects(),
+            *self.failed_work.list_failed_nodes(digest),
+            *self.failed_work.list_failed_nodes((spec, digest)),
+        }
+
+    def _record_work_result(self, agent: AgentConnection, report: AgentReport) -> None:
+        """Record how a pull or a container's creation has ended, before the report is stored."""
+        if isinstance(report, PullReport):
+            if report.state == "done":
+                self.failed_work.record_success(report.digest, agent.node)
+            elif report.state == "failed" and report.is_retryable:
+                reason = f"it could not pull {report.image}: {report.error}"
+                self.failed_work.record_failure(report.digest, agent.node, reason)
+        elif isinstance(report, AllocReport):
+            previous = agent.allocs.get(report.alloc)
+            has_run = previous is not None and previous.phase == "running"
+            is_created = report.phase == "running" and not has_run
+            record = self._ledger.state.find_alloc_or_run(report.alloc)
+            if record is None or not (is_created or report.node_fault):
+                return
+            work = (spec_of_container(self._ledger.state, record), record.digest)
+            if is_created:
+                self.failed_work.record_success(work, agent.node)
+            else:
+                reason = f"it could not start {record.id}: {report.error}"
+                self.failed_work.record_failure(work, agent.node, reason)
 
     def agents_serving_traffic(self, seen_within_s: float = 0.0) -> list[AgentConnection]:
         """Return the agents whose edge proxies a route change waits for: those on nodes that are
@@ -525,6 +585,7 @@ class AgentPool:
         sender.add_done_callback(lambda _: call.cancel())
         try:
             async for report in call:
+                self._record_work_result(agent, report)
                 self.wake_alloc_watchers(agent.handle_report(report))
                 if isinstance(report, Heartbeat):
                     agent.forget_ended_allocs(self._ledger.state)

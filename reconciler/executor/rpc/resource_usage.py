@@ -10,6 +10,8 @@ DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES = 10, 10 << 30
 FULL_DISK_DIVISOR, MAX_FULL_DISK_BYTES, MAX_FULL_DISK_INODES = 100, 16 << 20, 128
 """A file system rejects large writes before its last block is used, so this little counts as none.
 """
+HANGING_DISK_WARNING = "the file system of its data directory or its volumes does not respond"
+"""The leader recognizes this text in heartbeats, so it must not change."""
 MEMORY_RESERVE_DIVISOR = 20
 LIMIT_WARNING_RATIO, LIMIT_REACHED_RATIO = 0.8, 0.98
 

@@ -1,0 +1,99 @@
+"""The evidence that makes a node suspect: a reported fault, or work that failed only there.
+
+A suspect is the last choice for any work, but is never excluded. The evidence is kept in the
+leader's memory, so a new leader knows only the reported faults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+import msgspec
+
+from reconciler.executor.rpc import resource_usage as disks
+from reconciler.executor.rpc.messages import Heartbeat
+from reconciler.executor.rpc.node_lag import NodeLag
+from reconciler.util.clock import Clock
+
+SUSPICION_S = 300.0
+"""How long failed work makes a node suspect, and how long a failure awaits a success elsewhere."""
+MAX_FAILED_NODES = 2
+"""Work that more nodes have failed is probably at fault itself, and moves no further."""
+MAX_REASON_CHARS = 300
+_NEEDED_FOR_STARTS = frozenset(
+    (disks.HOLDS_NODE, disks.HOLDS_RAFT_LOG, disks.HOLDS_CONTAINERS, disks.HOLDS_RUNTIME_FILES)
+)
+
+
+def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
+    """Return the fault of a node's runtime, log, disk or name server, or ""."""
+    if heartbeat.runtime_error:
+        return "containerd is down"
+    if heartbeat.log_error:
+        return f"it cannot write its Raft log: {heartbeat.log_error}"
+    if disks.HANGING_DISK_WARNING in heartbeat.warnings:
+        return disks.HANGING_DISK_WARNING
+    for disk in heartbeat.use.file_systems if heartbeat.use else ():
+        if disk.is_full and _NEEDED_FOR_STARTS.intersection(disk.holds):
+            return "its disk is full"
+    for fault in heartbeat.faults:
+        if fault.name in ("dns", "containerd"):
+            return fault.what
+    if lag is not None and lag.is_log:
+        return lag.description
+    return ""
+
+
+class WorkFailure(msgspec.Struct, frozen=True):
+    """A pull or a container's creation that failed on a node, at a monotonic time."""
+
+    reason: str
+    at_s: float
+
+
+class FailedWorkTracker(msgspec.Struct):
+    """Finds the nodes that failed work which another node then did.
+
+    `work` is any value that is equal for the same pull, or for containers of the same spec.
+    """
+
+    clock: Clock
+    _failures: dict[Hashable, dict[str, WorkFailure]] = msgspec.field(default_factory=dict)
+    _confirmed: dict[str, tuple[Hashable, WorkFailure, float]] = msgspec.field(default_factory=dict)
+    """By node: the work, its failure, and the end of the suspicion."""
+
+    def record_failure(self, work: Hashable, node: str, reason: str) -> None:
+        self._forget_old_failures()
+        failure = WorkFailure(reason[:MAX_REASON_CHARS], self.clock.monotonic())
+        self._failures.setdefault(work, {})[node] = failure
+
+    def record_success(self, work: Hashable, node: str) -> None:
+        self._forget_old_failures()
+        if node in self._confirmed and self._confirmed[node][0] == work:
+            del self._confirmed[node]
+        failures = self._failures.pop(work, {})
+        # If this node failed too, a common cause has ended, such as an outage of the registry.
+        if node not in failures and len(failures) <= MAX_FAILED_NODES:
+            for other, failure in failures.items():
+                self._confirmed[other] = (work, failure, self.clock.monotonic() + SUSPICION_S)
+
+    def list_failed_nodes(self, work: Hashable) -> set[str]:
+        """Return the nodes that have failed work which no node has done since."""
+        self._forget_old_failures()
+        return set(self._failures.get(work, ()))
+
+    def find_confirmed_failure(self, node: str) -> WorkFailure | None:
+        """Return the recent failure that makes a node suspect, or None."""
+        if node not in self._confirmed:
+            return None
+        _, failure, until_s = self._confirmed[node]
+        return failure if self.clock.monotonic() < until_s else None
+
+    def _forget_old_failures(self) -> None:
+        """Forget a work's failures only together, so that hopeless work does not circle."""
+        since_s = self.clock.monotonic() - SUSPICION_S
+        self._failures = {
+            work: failures
+            for work, failures in self._failures.items()
+            if any(failure.at_s > since_s for failure in failures.values())
+        }
