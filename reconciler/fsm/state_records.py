@@ -556,6 +556,10 @@ class DeployFailure(
     """A container failed while a link, node or daemon that it needed was failing."""
     is_held_by_hotfix: bool = added_in_format(1, False)
     """The commit was cancelled after its builds, because it would have undone a hotfix."""
+    has_retry: bool = added_in_format(1, False)
+    """A build or pull failed before anything ran, and its source may retry the commit once."""
+    is_repeat: bool = added_in_format(1, False)
+    """That retry failed in a build or pull too, which needs no further notification."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):

@@ -338,13 +338,14 @@ def explain_build_error(
     the build arguments.
     """
     if any(_DISK_FULL_MESSAGE in text.lower() for text in (error, *output)):
-        return BuildDiskFullError("the build ran out of disk space")
+        return BuildDiskFullError("the build ran out of disk space", is_over_limit=True)
     step_name, error = _STAGE_PREFIX_RE.sub("", step), _ERROR_PREFIX_RE.sub("", error)
     if exit_match := _EXIT_CODE_RE.search(error):
-        killed = (
-            ", which usually means the step ran out of memory" if exit_match[1] == "137" else ""
-        )
-        return _step_error(f"{step_name}: exit status {exit_match[1]}{killed}", output, args)
+        message = f"{step_name}: exit status {exit_match[1]}"
+        if exit_match[1] == "137":
+            message += ", which usually means the step ran out of memory"
+            return BuildError(message, is_over_limit=True)
+        return _step_error(message, output, args)
     if missing := _MISSING_FILE_RE.search(error):
         return BuildError(
             f"{step_name or 'the Dockerfile'}: {missing[1]} not found in the build context",
@@ -353,7 +354,10 @@ def explain_build_error(
             f"!{missing[1].strip('/')} to .dockerignore",
         )
     message = f"{step_name}: {error}" if step_name and step_name not in error else error
-    return _step_error(message, (), ()) if has_network_error([error]) else BuildError(message)
+    if has_network_error([error]):
+        return _step_error(message, (), ())
+    # BuildKit reports ENOMEM instead of an exit code if it has seen the OOM kill.
+    return BuildError(message, is_over_limit=error.endswith("cannot allocate memory"))
 
 
 def _step_error(message: str, output: Collection[str], args: Iterable[str]) -> BuildError:
@@ -801,6 +805,7 @@ class BaseImageResolver:
                         f"{error.reason}, and the secret in registry_auth is not allowed "
                         f"for {host}",
                         final=error.final,
+                        rate_limited=error.rate_limited,
                         hint=f"ask an admin to run: mill secret set NAME --registry {host}",
                     ) from error
             self._logged_in[image] = await self._stack.enter_async_context(
@@ -837,6 +842,7 @@ class BaseImageResolver:
             return BuildError(
                 f"cannot pull the base image {image}: {error.reason}",
                 is_external=not error.final,
+                is_over_limit=error.rate_limited or bool(error.wait_s),
                 hint=error.hint,
             )
         return BuildError(

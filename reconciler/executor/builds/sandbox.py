@@ -101,13 +101,18 @@ The two policies are separate, because one with both settings removes only what 
 
 
 class BuildError(MillError):
-    """A build produced no image. `is_external`: the Dockerfile is not the cause."""
+    """A build produced no image. `is_external`: the Dockerfile is not the cause. `is_over_limit`:
+    the build ran out of time, memory, disk space or a registry's quota.
+    """
 
     problem_type = "build-failed"
 
-    def __init__(self, what: str, *, is_external: bool = False, hint: str = "") -> None:
+    def __init__(
+        self, what: str, *, is_external: bool = False, is_over_limit: bool = False, hint: str = ""
+    ) -> None:
         super().__init__(what, hint=hint)
         self.is_external = is_external
+        self.is_over_limit = is_over_limit
 
 
 class BuildDiskFullError(BuildError):
