@@ -18,6 +18,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source
 from reconciler.fsm.successfully_deployed_commits import has_workloads
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.releases.delayed_retry import add_retry_notice_to_hint
 from reconciler.plan.releases.history import (
     ReleaseHistory,
     find_release_history,
@@ -104,6 +105,8 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         line = f"mill git show {name}"
     elif is_commit_deploy(deploy, name) and _has_failed_before_switch(state, deploy):
         what = f"{describe_commit(deploy.origin)} was rolled back by {deploy.id}: {reason}"
+        if deploy.origin.commit == source.head:
+            hint = add_retry_notice_to_hint(state, source, hint)
         who = describe_impact_of_failure(state, source)
         who = (
             "the previous version has not come back" if deploy.outcome == "rollback_failed" else who
@@ -147,7 +150,9 @@ def _has_failed_before_switch(state: State, deploy: Deploy) -> bool:
     runs = [run for run in state.runs.values() if run.deploy == deploy.id]
     if any(run.exit_code for run in runs):
         return True  # It may have changed data, whatever made it fail.
-    return (deploy.pulls_begun or bool(runs)) and not failure.has_external_cause
+    if failure.has_external_cause or failure.is_repeat:
+        return False
+    return deploy.pulls_begun or bool(runs)
 
 
 def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:

@@ -18,6 +18,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.delayed_retry import add_retry_notice_to_hint
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfixes import group_by_hotfix, list_hotfixed_workloads
 from reconciler.plan.releases.next_step import (
@@ -115,6 +116,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     if source.status == "failing" and source.head and source.head[:7] not in reason:
         reason = f"commit {source.head[:7]}: {reason}"
     target = "a higher tag" if source.tags else f"to {source.branch}"
+    hint = step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target)
     return Alarm(
         kind=AlarmKind.SOURCE,
         subject=name,
@@ -126,7 +128,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         who=describe_impact_of_failure(state, source),
         headline=f"new commits of {name} are not being deployed",
         line=step.command if step else _suggest_command(state, source),
-        hint=step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target),
+        hint=add_retry_notice_to_hint(state, source, hint),
     )
 
 

@@ -230,7 +230,10 @@ class NodeServer:
             RepositoryRpcClient(self.ledger, self.credentials),
         )
         self.warm_up = DeployWarmUp(
-            self.ledger, self.parser, PeerClient(self.ledger, self.credentials)
+            self.ledger,
+            self.parser,
+            PeerClient(self.ledger, self.credentials),
+            lambda: self.leadership.agents,
         )
         self.poller = RepositoryPoller(
             hosted=HostedRepositoryAccess(self.repositories),

@@ -35,8 +35,14 @@ from reconciler.executor.leader.admission.authorization import (
 )
 from reconciler.executor.leader.admission.deploy_commands import set_rollback_target_revision
 from reconciler.executor.leader.admission.image_rights import find_rights_of_build
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.container_start_request import encrypted_registry_credentials
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
+from reconciler.executor.leader.nodes.cluster_faults import (
+    blame_cluster_fault,
+    describe_builder_fault,
+)
+from reconciler.executor.leader.suspect_nodes import MAX_FAILED_NODES
 from reconciler.executor.requests import PreDeployBuildFailedError
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.executor.storage.image_push import ClusterImageRegistry
@@ -60,6 +66,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ImageBuildSpec, Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.delayed_retry import list_failed_attempts
 from reconciler.plan.resource_reservations import reservations_by_node
 from reconciler.plan.skip_unchanged_images import (
     revise_deploy_for_unchanged_images,
@@ -77,6 +84,8 @@ MAX_INLINE_CONTEXT_BYTES, INLINE_CONTEXT_FORMAT = 1 << 20, 5
 Replicating it to two nodes first would take longer than most small builds, and the repository still
 has it.
 """
+
+BUILDER_LABEL = "builder"
 
 REVISE_FORMAT = 6
 """The first format with `ReviseDeploy`. With an older node, a deploy keeps its original plan."""
@@ -120,6 +129,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
                 build = _ImageBuild(
                     self,
                     ctx.ledger,
+                    ctx.agents,
                     ctx.current_deploy_record.origin,
                     term,
                     ctx.deploy_id,
@@ -144,6 +154,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
     async def build_before_deploy(
         self,
         ledger: Ledger,
+        agents: AgentPool,
         term: int,
         spec: Workload,
         origin: DeployTrigger,
@@ -168,6 +179,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         build = _ImageBuild(
             self,
             ledger,
+            agents,
             origin,
             term,
             build_id,
@@ -235,6 +247,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
 
     builds: BuildCoordinator
     ledger: Ledger
+    agents: AgentPool
     origin: DeployTrigger
     term: int
     name: str
@@ -249,47 +262,44 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         Returns None if the deploy has finished, or another leader has built the image.
         """
         owner = self.spec.name
-        assert self.spec.build is not None, "that is why it is unbuilt"
+        state = self.ledger.state
+        attempts = list_failed_attempts(state, self.origin.source, self.origin.commit)
+        earlier = [deploy.failure for deploy in attempts if deploy.failure]
+        suspects = self.agents.find_suspects()
         errors: list[str] = []
-        for node in rank_build_nodes(self.ledger.state, owner, self.node_offset):
-            context = await self._prepare_context(self.spec.build, node, is_retry=bool(errors))
-            started_at = asyncio.get_running_loop().time()
-            if not await self.on_start(node):
-                return None
+        failures: list[DeployFailure] = []
+        for node in rank_build_nodes(state, owner, self.node_offset, suspects, earlier):
+            fault = describe_builder_fault(self.agents, node.name)
+            if fault and failures:
+                continue
             lines: deque[str] = deque(maxlen=FAILURE_LOG_LINES)
-            versions = current_build_secret_versions(
-                self._state_with_deploy_secrets(), self.spec.build
-            )
-            try:
-                last_step = await self._run_on_node(
-                    node, self._build_request(self.spec.build, node, context), lines
-                )
-            except Unavailable as error:
-                last_step = BuildProgress(error=error.what, outside=True, unable=True)
-            if last_step.digest:
-                await self._record_login_registries(last_step.asked)
-                await self._record_inputs(last_step, versions)
-                return _FinishedBuild(
-                    last_step.digest, round((asyncio.get_running_loop().time() - started_at) * 1000)
-                )
-            log.warning(
-                "build_failed",
-                deploy=self.name,
+            result = await self._attempt(node, lines, is_retry=bool(errors or failures))
+            if not isinstance(result, BuildProgress):
+                return result
+            if result.unable:
+                errors.append(result.error)
+                continue
+            failure = DeployFailure(
+                reason=f"cannot be built: {result.error}",
                 service=owner,
                 node=node.name,
-                reason=last_step.error,
+                logs=tuple(lines),
+                has_external_cause=result.outside,
+                has_retry=not result.is_over_limit,
             )
-            if not last_step.unable:
-                raise DeployFailedError(
-                    DeployFailure(
-                        reason=f"cannot be built: {last_step.error}",
-                        service=owner,
-                        node=node.name,
-                        logs=tuple(lines),
-                        has_external_cause=last_step.outside,
-                    )
-                )
-            errors.append(last_step.error)
+            fault = fault or describe_builder_fault(self.agents, node.name)
+            if fault and not result.outside:
+                failure = blame_cluster_fault(state, failure, fault)
+            elif result.outside and not result.is_over_limit:
+                reason = f"it could not build {owner}: {result.error}"
+                self.agents.failed_work.record_failure(self.spec.image, node.name, reason)
+            else:
+                raise DeployFailedError(failure)
+            failures.append(failure)
+            if len(failures) == MAX_FAILED_NODES:
+                break
+        if failures:
+            raise DeployFailedError(failures[-1])
         raise DeployFailedError(
             DeployFailure(
                 reason="no node can build it: "
@@ -298,6 +308,39 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                 has_external_cause=True,
             )
         )
+
+    async def _attempt(
+        self, node: Node, lines: deque[str], *, is_retry: bool
+    ) -> _FinishedBuild | BuildProgress | None:
+        """Build on one node. Return the node's last message if that fails, or else as `run`."""
+        build = self.spec.build
+        assert build is not None, "that is why it is unbuilt"
+        context = await self._prepare_context(build, node, is_retry=is_retry)
+        started_at = asyncio.get_running_loop().time()
+        if not await self.on_start(node):
+            return None
+        versions = current_build_secret_versions(self._state_with_deploy_secrets(), build)
+        try:
+            last_step = await self._run_on_node(
+                node, self._build_request(build, node, context), lines
+            )
+        except Unavailable as error:
+            last_step = BuildProgress(error=error.what, outside=True, unable=True)
+        if last_step.digest:
+            self.agents.failed_work.record_success(self.spec.image, node.name)
+            await self._record_login_registries(last_step.asked)
+            await self._record_inputs(last_step, versions)
+            return _FinishedBuild(
+                last_step.digest, round((asyncio.get_running_loop().time() - started_at) * 1000)
+            )
+        log.warning(
+            "build_failed",
+            deploy=self.name,
+            service=self.spec.name,
+            node=node.name,
+            reason=last_step.error,
+        )
+        return last_step
 
     def _state_with_deploy_secrets(self) -> State:
         return state_with_deploys_secret_versions(self.ledger.state, self.name)
@@ -463,6 +506,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                     reason=f"cannot get the build context: {error}",
                     service=self.spec.name,
                     has_external_cause=error.status >= Unavailable.status,
+                    has_retry=True,
                 )
             ) from error
 
@@ -514,11 +558,18 @@ def merge_node_build_errors(errors: list[str]) -> str:
     )
 
 
-def rank_build_nodes(state: State, name: str, node_offset: int = 0) -> list[Node]:
+def rank_build_nodes(
+    state: State,
+    name: str,
+    node_offset: int = 0,
+    suspects: Collection[str] = (),
+    failures: Collection[DeployFailure] = (),
+) -> list[Node]:
     """Return the nodes that can build for a service or task, best first.
 
-    The node that built it last comes first, because it has most layers cached. The others are
-    sorted by free memory and rotated by `node_offset`, to spread concurrent builds.
+    `failures` are those of the commit's earlier attempts. One that may be the commit's fault does
+    not move the build off the labeled nodes. The node that built last has most layers cached. Equal
+    nodes are sorted by free memory and rotated by `node_offset`, to spread concurrent builds.
     """
     service = state.services.get(name)
     live = service.find_revision(service.live) if service else None
@@ -533,12 +584,22 @@ def rank_build_nodes(state: State, name: str, node_offset: int = 0) -> list[Node
             reservations[node.name].memory_bytes if node.name in reservations else 0
         )
 
+    def rank(node: Node) -> tuple[int, ...]:
+        own_failures = [failure for failure in failures if failure.node == node.name]
+        return (
+            node.name in suspects,
+            sum(failure.has_external_cause for failure in own_failures),
+            BUILDER_LABEL not in node.labels,
+            len(own_failures),
+            node.name != last,
+        )
+
     nodes = sorted(
         (node for node in state.nodes.values() if node.is_schedulable),
         key=lambda node: (-free(node), node.name),
     )
     start = node_offset % len(nodes) if nodes else 0
-    return sorted([*nodes[start:], *nodes[:start]], key=lambda node: node.name != last)
+    return sorted([*nodes[start:], *nodes[:start]], key=rank)
 
 
 # -- build output, which any node can read from the building nodes ---------------------------------

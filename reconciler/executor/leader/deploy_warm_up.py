@@ -6,12 +6,13 @@ Each takes about half a second to start, and stops by itself once it is idle.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 
 from reconciler.errors import MillError
 from reconciler.executor.builds.sandbox import BuildSandbox, check_build_prerequisites
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.builds import rank_build_nodes
 from reconciler.executor.rpc.peer_client import PeerClient, RpcMethod
 from reconciler.fsm.state import State
@@ -33,10 +34,17 @@ async def start_buildkit(sandbox: BuildSandbox, _request: bool) -> bool:
 class DeployWarmUp:
     """Prepares for the deploy of a source that has built before. A failure only costs time."""
 
-    def __init__(self, ledger: Ledger, parser: ParserPool, peers: PeerClient) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        parser: ParserPool,
+        peers: PeerClient,
+        get_agents: Callable[[], AgentPool | None],
+    ) -> None:
         self._ledger = ledger
         self._parser = parser
         self._peers = peers
+        self._get_agents = get_agents
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_commits: dict[str, str] = {}
 
@@ -61,7 +69,10 @@ class DeployWarmUp:
         workloads = () if source.is_suspended else _list_built_workloads(state, source.name)
         if workloads and self._ledger.is_leader:
             self._run_in_background(self._parser.start())
-        for node in {node.name for name in workloads for node in rank_build_nodes(state, name)[:1]}:
+        agents = self._get_agents()
+        suspects = agents.find_suspects() if agents else {}
+        rankings = [rank_build_nodes(state, name, suspects=suspects) for name in workloads]
+        for node in {nodes[0].name for nodes in rankings if nodes}:
             self._run_in_background(self._start_buildkit_on(node))
 
     async def close(self) -> None:

@@ -68,6 +68,11 @@ from reconciler.git.sources.sync_memory import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.delayed_retry import (
+    RETRY_DELAY_MS,
+    RETRY_NOTICE,
+    find_deploy_to_retry,
+)
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
 
@@ -123,6 +128,7 @@ class SourceSync:
         self._requested = SyncOptions()
         self._replaced_builds = 0  # builds in a row that a newer commit has replaced
         self._held_by: list[tuple[str, str]] = []  # the hotfixes when a commit was last held
+        self._retried_deploy = ""  # the failed deploy whose commit was last read for its retry
         self.timer = PollTimer()
         self.is_suspending = False
         # Take over the options of a `mill git sync` that an earlier leader could not act on.
@@ -174,6 +180,7 @@ class SourceSync:
         wait_s, now_ms = due_at - asyncio.get_running_loop().time(), self._ledger.clock.wall_ms()
         if source is not None and not memory.failed_polls:
             wait_s = min(wait_s, seconds_until_gates_may_open(source, now_ms))
+            wait_s = min(wait_s, self._seconds_until_retry(source) or wait_s)
         await self.timer.wait(wait_s, now_ms)
 
     async def poll_and_record_errors(self) -> None:
@@ -206,7 +213,8 @@ class SourceSync:
         if self._moves and await self._moves.review_pending_moves(source):
             source = self._get_source()
             self._remember(settled_head="")
-        poll_result = await self._read_next_commit(source, options)
+        retry = await self._begin_due_retry(source)
+        poll_result = await self._read_next_commit(self._lift_quarantine(source, retry), options)
         emptying_commit = self._moves and await self._moves.find_commit_that_removes_all_manifests(
             source, poll_result
         )
@@ -215,6 +223,7 @@ class SourceSync:
         source = self._ledger.state.sources.get(source.name, source)
         if self._is_suspended(source):
             return
+        source = self._lift_quarantine(source, retry)
         await self._record_rewrite(source, poll_result)
         options |= self._gatekeeper.pop_user_confirmations(poll_result)
         options |= SyncOptions(no_cache=self._memory.no_cache_pending)
@@ -235,9 +244,38 @@ class SourceSync:
                     )
                 await self._record(command)
             case DeployCommitDecision(commit):
+                if retry is not None and retry.origin.commit == commit.sha:
+                    options |= SyncOptions(no_cache=retry.origin.no_cache)
                 await self._deploy_through_gates(source, commit, options)
             case _:
                 assert_never(decision)
+
+    def _seconds_until_retry(self, source: Source) -> float:
+        """Return the time until a failed build or pull is retried, or 0 if none has to wait."""
+        deploy = find_deploy_to_retry(self._ledger.state, source)
+        if deploy is None:
+            return 0.0
+        return max(0, deploy.ended_ms + RETRY_DELAY_MS - self._ledger.clock.wall_ms()) / 1000
+
+    async def _begin_due_retry(self, source: Source) -> Deploy | None:
+        """Return the failed deploy whose retry is due, and have its commit read again."""
+        deploy = find_deploy_to_retry(self._ledger.state, source)
+        if deploy is None or self._seconds_until_retry(source):
+            return None
+        # A gate might select this commit although the branch has a newer one.
+        if source.gates and await self._repositories.find_head(source) not in ("", source.head):
+            return None
+        if self._retried_deploy != deploy.id:
+            self._retried_deploy = deploy.id
+            self._remember(settled_head="")
+        return deploy
+
+    def _lift_quarantine(self, source: Source, retry: Deploy | None) -> Source:
+        """Return the source as a poll should see it: a commit whose retry is due counts as new."""
+        if retry is None or find_deploy_to_retry(self._ledger.state, source) is None:
+            return source
+        others = tuple(commit for commit in source.quarantined if commit != retry.origin.commit)
+        return replace(source, quarantined=others)
 
     async def _read_next_commit(self, source: Source, options: SyncOptions) -> PollResult:
         last = choose_commit_to_skip(self._ledger.state, source, self._memory, options)
@@ -506,6 +544,8 @@ class SourceSync:
             # The status is lost with the next commit, but `mill git wait` may ask later.
             is_known = command.head in (source.applied, command.quarantine, *source.quarantined)
             command = msgspec.structs.replace(command, rejects_head=not is_known)
+            if is_known and self._seconds_until_retry(replace(source, head=command.head)):
+                command = replace(command, reason=f"{command.reason}; {RETRY_NOTICE}")
         await self._ledger.propose_command(command)
         log.info(
             "source_observed",

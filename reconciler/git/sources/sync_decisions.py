@@ -28,6 +28,7 @@ from reconciler.git.reader.reader_messages import (
 )
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, find_deploy_to_retry
 
 MAX_REASON_CHARS = 2_000
 MAX_BACKOFF_S = 300.0
@@ -244,7 +245,8 @@ def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePo
 
 
 def _observe_quarantined(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
-    if source.status == "failing" and source.head == sha:
+    is_outdated = source.reason.endswith(RETRY_NOTICE) and not find_deploy_to_retry(state, source)
+    if source.status == "failing" and source.head == sha and not is_outdated:
         return None
     deploy = find_last_git_deploy(state, source.name, sha)
     reason = deploy.failure.reason if deploy and deploy.failure else "it was rolled back before"

@@ -66,13 +66,14 @@ class FailureTracker:
         self._last_changes: dict[str, ServiceChange | TaskChange] = {}
 
     def add_commit(self, deploy: Deploy) -> None:
-        """Record a commit's failure, unless it was cancelled or had an external cause."""
+        """Record a commit's failure, unless it was cancelled or may have had an external cause."""
         failure = deploy.failure
         if (
             not deploy.is_finished
             or failure is None
             or failure.has_external_cause
             or failure.cancelled
+            or failure.has_retry
         ):
             return
         versions, culprit = list_versions(self._state, deploy), failure.service

@@ -29,6 +29,7 @@ from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
+from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
@@ -115,9 +116,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         )
 
     async def _start_rollback(self, failure: DeployFailure) -> None:
-        failure = attribute_failure(
-            self.ctx.ledger, self.ctx.agents, self.ctx.current_deploy_record, failure
-        )
+        deploy = self.ctx.current_deploy_record
+        failure = attribute_failure(self.ctx.ledger, self.ctx.agents, deploy, failure)
+        failure = decide_delayed_retry(self.ctx.ledger.state, deploy, failure)
         log.warning(
             "deploy_failed",
             deploy=self.ctx.deploy_id,

@@ -15,7 +15,9 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.spec import Workload, referenced_service_names
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.capacity import find_node_for_replica, find_node_for_task_run
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.delayed_retry import list_failed_attempts
 from reconciler.plan.volumes import start_blocked_reason
 
 CLUSTER_FAULT_FORMAT = 12
@@ -36,14 +38,27 @@ def attribute_failure(
         *_iter_node_faults(state, agents, nodes),
         *_iter_lasting_faults(ledger, agents, deploy, nodes),
     )
-    if not faults:
-        return failure
+    return blame_cluster_fault(state, failure, faults[0]) if faults else failure
+
+
+def blame_cluster_fault(state: State, failure: DeployFailure, fault: str) -> DeployFailure:
+    """Return the failure with a diagnosed fault as its cause, so that its source waits."""
     return replace(
         failure,
-        reason=f"{failure.reason}; the likely cause: {faults[0][:MAX_FAULT_CHARS]}",
+        reason=f"{failure.reason}; the likely cause: {fault[:MAX_FAULT_CHARS]}",
         has_external_cause=True,
         has_cluster_fault=state.all_nodes_support_format(CLUSTER_FAULT_FORMAT),
     )
+
+
+def describe_builder_fault(agents: AgentPool, node: str) -> str:
+    """Return the diagnosed fault of a node that can make a build step fail, or ""."""
+    agent = agents.get_if_connected(node)
+    if agent is None:
+        return ""
+    outbound = (fault.what for fault in agent.heartbeat.faults if fault.name in OUTBOUND_CHECKS)
+    fault = agent.fault or next(outbound, "")
+    return fault and f"{node}: {fault}"
 
 
 def check_fault_has_ended(ledger: Ledger, agents: AgentPool, source: str, commit: str) -> None:
@@ -55,17 +70,53 @@ def check_fault_has_ended(ledger: Ledger, agents: AgentPool, source: str, commit
     deploy = find_last_git_deploy(state, source, commit)
     if deploy is None or deploy.failure is None or not deploy.failure.has_cluster_fault:
         return
-    # The next attempt avoids a node that takes no containers.
-    nodes = [
-        name
-        for name in _list_involved_nodes(state, deploy, deploy.failure)
-        if state.nodes[name].is_schedulable
-    ]
-    for fault in _iter_lasting_faults(ledger, agents, deploy, nodes):
+    for fault in _iter_unavoidable_faults(ledger, agents, deploy, deploy.failure):
         raise Conflict(
             f"{deploy.id} failed during a fault that has not ended: {fault[:MAX_FAULT_CHARS]}",
             hint=f"the source then retries by itself; to retry now: mill git sync {source} --retry",
         )
+
+
+def _iter_unavoidable_faults(
+    ledger: Ledger, agents: AgentPool, deploy: Deploy, failure: DeployFailure
+) -> Iterator[str]:
+    """Yield the faults that the next attempt of a failed deploy would meet again."""
+    state = ledger.state
+    usable = sorted(name for name, node in state.nodes.items() if node.is_schedulable)
+    if not deploy.pulls_begun and not failure.alloc:  # a build has failed
+        faults = [describe_builder_fault(agents, name) for name in usable]
+        if all(faults):
+            yield from faults
+        return
+    nodes = [name for name in _list_involved_nodes(state, deploy, failure) if name in usable]
+    if _can_avoid_suspect(state, agents, deploy, failure):
+        nodes = []
+    yield from _iter_lasting_faults(ledger, agents, deploy, nodes)
+
+
+def _can_avoid_suspect(
+    state: State, agents: AgentPool, deploy: Deploy, failure: DeployFailure
+) -> bool:
+    """Return True if a workload failed on a suspect, and a healthy node has room for it.
+
+    Only the first retry relies on that, because other replicas may still be placed on the suspect.
+    """
+    suspects = agents.find_suspects()
+    attempts = list_failed_attempts(state, deploy.origin.source, deploy.origin.commit)
+    if failure.node not in suspects or len(attempts) > 1:
+        return False
+    if (task := deploy.find_task_change(failure.service)) and task.spec_hash in state.task_specs:
+        node = find_node_for_task_run(state, state.task_specs[task.spec_hash], "", suspects)
+        return isinstance(node, str)
+    change = deploy.find_service_change(failure.service)
+    spec = state.specs.get(change.spec_hash) if change else None
+    if spec is None:
+        return False
+    healthy = state.nodes.keys() - suspects.keys()
+    node = find_node_for_replica(
+        state, spec.name, spec.cpu_milli, spec.memory_bytes, "", healthy, spec
+    )
+    return isinstance(node, str)
 
 
 def _list_involved_nodes(state: State, deploy: Deploy, failure: DeployFailure) -> list[str]:
