@@ -56,6 +56,8 @@ def extract_deploys(state: State) -> dict[str, Deploy]:
 
 
 def _interrupt_watch(deploy: Deploy) -> Deploy:
+    if deploy.carried_watch:
+        return replace(deploy, carried_watch=replace(deploy.carried_watch, until_ms=0, joins=""))
     if not deploy.watch_until_ms:
         return deploy
     return replace(

@@ -270,6 +270,7 @@ class Allocation(
     - `local_restarts`: further starts, which its node made without a leader.
     - `volume_folders_while_unknown`: its volume directories, while it is lost but may still serve.
     - `failed_starts`: how many starts in a row had failed before the current one.
+    - `failures`: how often it has crashed or turned unhealthy while it was live.
     """
 
     id: str
@@ -303,6 +304,7 @@ class Allocation(
     local_restarts: int = added_in_format(9, 0)
     failed_starts: int = added_in_format(12, 0)
     volume_folders_while_unknown: tuple[str, ...] = added_in_format(12, ())
+    failures: int = added_in_format(1, 0)
 
     @property
     def is_unknown(self) -> bool:
@@ -727,6 +729,38 @@ class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
     is_held: bool = False
 
 
+class WatchedWorker(ImmutableRecord, frozen=True):
+    """A service with neither a route nor `watch` that a watched deploy replaces.
+
+    `recovered_ms`: when its old version last recovered from repeated failures, or 0.
+    """
+
+    service: str
+    recovered_ms: int = 0
+
+
+class CarriedWatchFailure(ImmutableRecord, frozen=True):
+    """The reason why a service has not passed a carried watch."""
+
+    service: str
+    reason: str
+    at_ms: int
+
+
+class CarriedWatch(ImmutableRecord, frozen=True, kw_only=True):
+    """The rest of a watch that a later deploy has interrupted. It rolls nothing back.
+
+    It lasts until `until_ms`, and for as long as the watch of the deploy `joins`. Once it has
+    ended, `until_ms` is 0.
+    """
+
+    until_ms: int
+    joins: str = ""
+    failures: tuple[CarriedWatchFailure, ...] = ()
+    passed: tuple[str, ...] = ()
+    ended_ms: int = 0
+
+
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """One attempt to move the cluster from one set of revisions to another.
 
@@ -789,6 +823,13 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
     hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
+    watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
+    carried_watch: CarriedWatch | None = added_in_format(1, None)
+
+    @property
+    def carried_until_ms(self) -> int:
+        """The earliest end of the carried watch, or 0 if none is running."""
+        return self.carried_watch.until_ms if self.carried_watch else 0
 
     @property
     def watch_period_ms(self) -> int:

@@ -288,6 +288,11 @@ class AllocSupervisor:
         running = (report for report in self.list_alloc_reports() if report.phase == "running")
         return HealthyAllocs(tuple(report.alloc for report in running if report.healthy))
 
+    async def probe_now(self, alloc: str) -> bool | None:
+        """Return whether an allocation passes an extra probe, or None if it cannot be probed."""
+        actor = self._actors.get(alloc)
+        return await actor.probe_now() if actor else None
+
     def begin_shutdown(self) -> None:
         """Stop accepting requests and report all allocations as absent, so traffic moves elsewhere.
 
@@ -829,6 +834,16 @@ class AllocRunner(msgspec.Struct):
             ):
                 reported_ms = since_ms
                 await self._report_health(request, tracker, result, since_ms)
+
+    async def probe_now(self) -> bool | None:
+        """Run an extra probe. Counting it would shorten the outage that `unhealthy` tolerates."""
+        request, pause_count = self.request, self.pause_counts[self.alloc]
+        if request is None or self.report.phase != "running" or pause_count % 2:
+            return None
+        target = self.runtime.get_health_probe_target(request)
+        result = await self._probe_once(request, target, first=False)
+        was_paused = pause_count != self.pause_counts[self.alloc]
+        return None if was_paused or result.is_node_fault else result.passed
 
     async def _probe_once(
         self, request: StartRequest, target: ProbeTarget, *, first: bool

@@ -30,6 +30,7 @@ from reconciler.executor.rpc.messages import (
     Heartbeat,
     HeartbeatAck,
     NodeInventory,
+    ProbeReport,
     PullReport,
     PullRequest,
     SessionHello,
@@ -115,6 +116,8 @@ class AgentConnection(msgspec.Struct):
     """The removed allocations that had to be stopped with SIGKILL."""
     awaiting_permit: set[str] = msgspec.field(default_factory=set)
     """The runs that were refused a permit to start."""
+    probes: dict[str, bool | None] = msgspec.field(default_factory=dict)
+    """The result of the last ProbeRequest for each allocation."""
     pulls: dict[tuple[str, str], PullReport] = msgspec.field(default_factory=dict)
     """The progress of the pulls that have not ended, by image and digest."""
     images: set[tuple[str, str]] = msgspec.field(default_factory=set)
@@ -218,21 +221,7 @@ class AgentConnection(msgspec.Struct):
                 self.connected, self.connection_error = True, ""
             case AllocReport():
                 subject = report.alloc
-                self.awaiting_permit.discard(report.alloc)
-                previous = self.allocs.get(report.alloc)
-                if report.phase != "starting" and (
-                    previous is None or previous.phase == "starting"
-                ):
-                    self.progress_at = self.seen_at
-                if report.phase == "absent":
-                    self.allocs.pop(report.alloc, None)
-                    self._sent_starts.pop(report.alloc, None)
-                    self.removed_allocs.add(report.alloc)
-                    if report.timed_out:
-                        self.killed_allocs.add(report.alloc)
-                else:
-                    self.allocs[report.alloc] = report
-                    self.removed_allocs.discard(report.alloc)
+                self._handle_alloc_report(report)
             case PullReport():
                 subject = report.image
                 self._handle_pull_report(report)
@@ -245,6 +234,9 @@ class AgentConnection(msgspec.Struct):
                     self.fault_seen_at = self.seen_at
                 if report.removed_digest:
                     self.images = {key for key in self.images if key[1] != report.removed_digest}
+            case ProbeReport():
+                subject = report.alloc
+                self.probes[report.alloc] = report.passed
             case StartPermitQuery():
                 subject = report.alloc
                 self.awaiting_permit.add(report.alloc)
@@ -253,6 +245,22 @@ class AgentConnection(msgspec.Struct):
         if subject != "" or self._watched_fields() != before:
             self.wake()  # an unchanged heartbeat wakes no waiters
         return subject
+
+    def _handle_alloc_report(self, report: AllocReport) -> None:
+        self.awaiting_permit.discard(report.alloc)
+        previous = self.allocs.get(report.alloc)
+        if report.phase != "starting" and (previous is None or previous.phase == "starting"):
+            self.progress_at = self.seen_at
+        if report.phase == "absent":
+            self.allocs.pop(report.alloc, None)
+            self.probes.pop(report.alloc, None)
+            self._sent_starts.pop(report.alloc, None)
+            self.removed_allocs.add(report.alloc)
+            if report.timed_out:
+                self.killed_allocs.add(report.alloc)
+        else:
+            self.allocs[report.alloc] = report
+            self.removed_allocs.discard(report.alloc)
 
     def _handle_pull_report(self, report: PullReport) -> None:
         key = (report.image, report.digest)

@@ -233,8 +233,23 @@ class IngressLagNotice(VersionedStruct, frozen=True, tag="ingress_lag", since=13
     index: int
 
 
+class ProbeRequest(VersionedStruct, frozen=True, tag="probe", since=15):
+    """A request to run an allocation's health check once, without changing its health."""
+
+    term: int
+    alloc: str
+
+
+class ProbeReport(VersionedStruct, frozen=True, tag="probed", since=15):
+    """The response to a ProbeRequest. `passed` is None if the container could not be probed."""
+
+    alloc: str
+    passed: bool | None
+
+
 AgentRequest = (
     IngressLagNotice
+    | ProbeRequest
     | SessionHello
     | PullRequest
     | StartRequest
@@ -524,7 +539,7 @@ class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True)
     version: str = added_in_format(1, "")
 
 
-AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory | StartPermitQuery
+AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory | StartPermitQuery | ProbeReport
 
 
 MAX_TAIL_LINES = 10_000
