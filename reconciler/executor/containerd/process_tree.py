@@ -6,6 +6,9 @@ a crashed backend: it ends all sessions and runs crash recovery.
 
 But a shell that has reaped its child starts the next command. So all processes are held, and each
 parent runs only until it has reaped its children. It gets its signal before it runs again.
+
+Other programs may do work before they reap, and only their main thread can be held. They get no
+time to reap, unless that is all they are waiting for, or PostgreSQL would inherit their children.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import NamedTuple
 
 from reconciler.executor.containerd.cgroups import wait_until_thawed
@@ -36,6 +40,9 @@ _MAX_REAP_SLEEP_S = 0.5
 """A parent that sleeps for longer is not waiting for its children."""
 _POLL_INTERVAL_S = 0.02
 _STEP_POLL_INTERVAL_S = 0.0005
+_SHELLS = frozenset(b"sh ash bash csh dash ksh mksh tcsh zsh timeout".split())
+"""The programs that reap before they go on. `timeout` waits for a signal, as some shells do."""
+POSTGRES_PROGRAMS = frozenset({"postgres", "postmaster"})
 
 
 async def end_process_tree(cgroup: str, leader: int, grace_s: float) -> None:
@@ -72,6 +79,7 @@ class _ProcessStatus(NamedTuple):
     state: bytes
     parent: int
     session: int
+    threads: int
     ignored: int
     caught: int
 
@@ -94,7 +102,10 @@ class _ProcessTree:
         self._sessions = {leader}
         self._tracer = ProcessTracer()
         self._held: set[int] = set()
+        self._signalled: set[int] = set()
+        self._was_waiting: dict[int, bool] = {}
         self._reap_steps: Counter[int] = Counter()
+        self._must_leave_no_orphan = any(map(_is_postgres_as_pid_1, pids_in_cgroup(cgroup)))
 
     def end(self, grace_s: float) -> None:
         if grace_s:
@@ -121,7 +132,8 @@ class _ProcessTree:
         stop its children itself. What a process starts after its signal is left alone.
         """
         impatient_at = time.monotonic() + timeout_s / 2
-        self._hold(self._list_processes().keys(), signum)
+        self._signalled.clear()
+        self._hold_all(signum)
         for _ in _poll(timeout_s):
             # Only a process that stopped before the listing cannot have a child that it lacks.
             stopped = self._tracer.poll()
@@ -142,9 +154,23 @@ class _ProcessTree:
                     ready.add(pid)
             self._send_signal(ready | self._reap_children(childless), signum)
 
+    def _hold_all(self, signum: int) -> None:
+        """Hold the processes. Signal those with threads now, before they see a child end."""
+        processes = self._list_processes()
+        threaded = {pid for pid, status in processes.items() if status.threads > 1}
+        if self._must_leave_no_orphan:
+            threaded.clear()
+        self._hold(processes.keys() - threaded, signum)
+        if threaded:
+            self._send_signal(threaded, signum)
+            time.sleep(_POLL_INTERVAL_S)  # Go and Java catch the signal before they exit
+            processes = self._list_processes()
+            self._hold({pid for pid in processes if processes[pid].parent not in processes}, signum)
+
     def _hold(self, pids: Iterable[int], signum: int) -> None:
         """Hold processes. One that cannot be traced is signalled at once, so it does not go on."""
-        for pid in sorted(set(pids) - self._held):
+        for pid in sorted(set(pids) - self._held - self._signalled):
+            self._was_waiting[pid] = _read_proc_file(pid, "wchan").startswith(b"do_wait")
             if self._tracer.hold(pid):
                 self._held.add(pid)
             else:
@@ -156,6 +182,7 @@ class _ProcessTree:
             _kill(pid, signum)
             self._tracer.release(pid)
         self._held -= pids
+        self._signalled |= pids
         self._tracer.poll()
 
     def _reap_children(self, pids: set[int]) -> set[int]:
@@ -167,8 +194,11 @@ class _ProcessTree:
         ready = set()
         for pid in pids:
             children = {child: status for child, status in everyone.items() if status.parent == pid}
-            is_dying = not all(status.is_zombie for status in children.values())
-            if not is_dying and self._run_until_reaped(pid, children.keys()):
+            if not all(status.is_zombie for status in children.values()):
+                continue
+            only_waits = self._was_waiting[pid] and len(children) == 1
+            may_reap = only_waits or self._must_leave_no_orphan or _is_shell(pid)
+            if not may_reap or self._run_until_reaped(pid, children.keys()):
                 ready.add(pid)
         return ready
 
@@ -225,8 +255,28 @@ def _read_statuses(pids: Iterable[int]) -> dict[int, _ProcessStatus]:
     for pid in pids:
         with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             fields = file.read().rpartition(b")")[2].split()
-            statuses[pid] = _ProcessStatus(fields[0], *(int(fields[i]) for i in (1, 3, 30, 31)))
+            statuses[pid] = _ProcessStatus(fields[0], *(int(fields[i]) for i in (1, 3, 17, 30, 31)))
     return statuses
+
+
+def _read_proc_file(pid: int, name: str) -> bytes:
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/{name}").read_bytes()
+    return b""
+
+
+def _is_shell(pid: int) -> bool:
+    """Recognize a shell by its arguments, because a script's process is named after the script."""
+    arguments = _read_proc_file(pid, "cmdline").split(b"\0")[:2]
+    names = [argument.rpartition(b"/")[2].removeprefix(b"-") for argument in arguments]
+    return (names[-1] if names[0] == b"busybox" else names[0]) in _SHELLS
+
+
+def _is_postgres_as_pid_1(pid: int) -> bool:
+    if os.fsdecode(_read_proc_file(pid, "comm")).strip() not in POSTGRES_PROGRAMS:
+        return False
+    lines = _read_proc_file(pid, "status").splitlines()
+    return any(line.startswith(b"NSpid:") and line.endswith(b"\t1") for line in lines)
 
 
 def _kill(pid: int, signum: int) -> None:

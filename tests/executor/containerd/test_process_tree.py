@@ -48,6 +48,25 @@ COMMANDS = (
 """A pipeline, a new session, a loop, a shell that catches SIGHUP, a child that ignores it, and a
 shell that ignores it and forks all the time.
 """
+SLEEP = ("/usr/bin/sleep", "999")
+POSTGRES = (
+    "/usr/bin/python3",
+    "-Sc",
+    "import time; open('/proc/1/comm', 'w').write('postgres'); time.sleep(999)",
+)
+"""A first process that only has PostgreSQL's name."""
+PYTHON_PRELUDE = f"""
+import os, threading
+def start(): return os.spawnl(os.P_NOWAIT, "/usr/bin/tail", *{HANG.split()})
+def go_on(): open("/marks/went-on", "w")
+def run(): os.waitpid(start(), 0); go_on()
+"""
+IMPATIENT_PROGRAMS = (
+    "threading.Thread(target=run).start()",
+    "r, w = os.pipe(); os.dup2(w, 1); start(); os.close(w); os.close(1); open(r).read(); go_on()",
+    "start(); run()",
+)
+"""They work in a thread, read a child's output before waiting, or wait for one of two children."""
 
 
 @dataclass
@@ -90,7 +109,10 @@ def busybox() -> BuiltTestImage:
 
 @pytest.fixture
 async def container(
-    client: ContainerdClient, tmp_path: Path, busybox: BuiltTestImage
+    client: ContainerdClient,
+    tmp_path: Path,
+    busybox: BuiltTestImage,
+    request: pytest.FixtureRequest,
 ) -> AsyncIterator[Container]:
     with serve_fake_registry() as registry:
         registry.add_image("v1", busybox)
@@ -103,7 +125,7 @@ async def container(
     programs = [path for path in map(Path, ("/usr", "/lib", "/lib64")) if path.exists()]
     binds = [BindMount(str(path.resolve()), str(path), True) for path in programs]
     spec = ContainerSpecFactory(tmp_path, image).spec(
-        command=("/usr/bin/sleep", "999"),
+        entrypoint=getattr(request, "param", SLEEP),
         user="0",
         binds=(*binds, BindMount(str(marks), "/marks", False)),
     )
@@ -196,3 +218,49 @@ async def test_forwarded_interrupt_reaches_children_first(container: Container) 
     assert await process.wait() == 128 + signal.SIGINT
     await process.clean_up(has_exited=True)
     container.assert_untouched()
+
+
+def _run_python(program: str) -> tuple[str, ...]:
+    return "/usr/bin/python3", "-Sc", PYTHON_PRELUDE + program
+
+
+@pytest.mark.parametrize("grace_s", [5.0, 0.0])
+async def test_ended_program_takes_no_further_step(container: Container, grace_s: float) -> None:
+    processes = [
+        await container.start(*shell, *_run_python(program))
+        for program in IMPATIENT_PROGRAMS
+        for shell in ((), ("/usr/bin/dash", "-c", f'"$@"; {GO_ON}', "sh"))
+    ]
+    await container.wait_for_hanging(len(processes) + 2)
+    await asyncio.gather(*(item.clean_up(has_exited=False, grace_s=grace_s) for item in processes))
+    assert not (container.marks / "went-on").exists()
+    assert all("(tail) Z" in line for line in container.list_other_processes())
+
+
+@pytest.mark.parametrize(
+    ("container", "program"),
+    [
+        (SLEEP, "run()"),
+        (POSTGRES, "start(); start(); os.wait(); os.wait(); go_on()"),
+        (POSTGRES, "start(); threading.Thread(target=os.wait).start()"),
+    ],
+    indirect=["container"],
+)
+async def test_program_reaps_its_children_if_it_only_waits_or_postgres_would_inherit_them(
+    container: Container, program: str
+) -> None:
+    process = await container.start(*_run_python(program))
+    await container.wait_for_hanging(program.count("start();") or 1)
+    await wait_until(
+        lambda: all(") S" in line for line in container.list_other_processes()), "the parent waits"
+    )
+    await process.clean_up(has_exited=False)
+    container.assert_untouched()
+
+
+async def test_trap_of_a_script_below_a_shell_has_time_to_run(container: Container) -> None:
+    script = f"trap '/usr/bin/sleep 0.2 && echo > /marks/cleaned; exit' HUP; {HANG}; {GO_ON}"
+    process = await container.start("/usr/bin/dash", "-c", f'/usr/bin/dash -c "{script}"; {GO_ON}')
+    await container.wait_for_hanging(1)
+    await process.clean_up(has_exited=False)
+    container.assert_untouched("cleaned")
