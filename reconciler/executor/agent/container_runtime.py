@@ -28,7 +28,11 @@ from reconciler.executor.agent.container_runtime_interface import (
 )
 from reconciler.executor.agent.container_secrets import ContainerSecrets
 from reconciler.executor.agent.exec import ExecSessionManager
-from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
+from reconciler.executor.agent.health_probes import (
+    ProbeTarget,
+    ProbeUnavailableError,
+    ResourceLimitViolationCounts,
+)
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import (
@@ -62,6 +66,7 @@ from reconciler.executor.containerd.containers import (
 from reconciler.executor.containerd.exec import (
     KILLED_EXIT_CODE,
     list_tcp_listeners,
+    read_spec_for_probe,
     run_probe_command,
 )
 from reconciler.executor.containerd.oci_runtime_spec import (
@@ -72,6 +77,7 @@ from reconciler.executor.containerd.oci_runtime_spec import (
     TmpfsMount,
     resolve_container_argv,
 )
+from reconciler.executor.containerd.process_tree import POSTGRES_PROGRAMS
 from reconciler.executor.containerd.pull import get_declared_volumes, list_images, remove_image
 from reconciler.executor.rpc.messages import (
     MAX_TAIL_LINES,
@@ -94,7 +100,7 @@ from reconciler.net.probe_sockets import open_health_check_socket, open_probe_so
 from reconciler.oci.image import ImageConfig
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.containment import contain
-from reconciler.util.processes import process_age_s
+from reconciler.util.processes import pids_in_cgroup, process_age_s
 from reconciler.versioned_structs import copy_shared_fields
 
 if TYPE_CHECKING:
@@ -279,6 +285,7 @@ class NodeContainerRuntime:
                     init=select_init_program(
                         resolve_container_argv(image.config, request.entrypoint, request.command),
                         required=request.init,
+                        can_forward_signals=_can_init_forward_signals(request),
                     ),
                     confined=request.seccomp == "default",
                     **copy_shared_fields(request, ContainerSpec, *_EXPLICIT_SPEC_FIELDS),
@@ -504,6 +511,8 @@ class NodeContainerRuntime:
                     self._exec_sessions.directory,
                     mask,
                 )
+            except RuntimeUnavailableError as error:
+                raise ProbeUnavailableError(error.what) from None
             except ContainerRuntimeError as error:
                 raise OSError(translate_runc_error(mask(error.what))) from None
             if code is None:
@@ -516,6 +525,14 @@ class NodeContainerRuntime:
                 return list_tcp_listeners(pid) if pid else None
             return None
 
+        async def has_exited_unseen() -> bool:
+            if not pids_in_cgroup(cgroup):
+                try:
+                    await read_spec_for_probe(self._client, request.alloc)
+                except ContainerRuntimeError as error:
+                    return isinstance(error, RuntimeUnavailableError)
+            return False
+
         cgroup = f"{self._cgroup_prefix}/{request.alloc}"
         return ProbeTarget(
             request.address or LOOPBACK,
@@ -527,6 +544,7 @@ class NodeContainerRuntime:
             limit_hits=lambda: _read_limit_hits(cgroup),
             can_poll_port=True,
             command_start_s=PROBE_COMMAND_START_S,
+            has_exited_unseen=has_exited_unseen,
             mask=mask,
         )
 
@@ -792,14 +810,27 @@ def _filesystem_type(directory: Path, mount_types: dict[str, str]) -> str:
     return next((mount_types[path] for path in ancestors if path in mount_types), "")
 
 
-def select_init_program(args: Sequence[str], *, required: bool) -> str:
+def _can_init_forward_signals(request: StartRequest) -> bool:
+    """Return False if the program may switch to a user whom an init process may not signal."""
+    dropped = (
+        {"KILL", "SETUID"} if "ALL" in request.drop_capabilities else request.drop_capabilities
+    )
+    missing = set(dropped).difference(request.capabilities)
+    return "KILL" not in missing or "SETUID" in missing
+
+
+def select_init_program(
+    args: Sequence[str], *, required: bool, can_forward_signals: bool = True
+) -> str:
     """Return the path of the init program for a container that runs `args`, or "" for none.
 
     Node.js gets one by default. It catches SIGTERM and re-raises it to exit, which the kernel
-    ignores for PID 1, so every stop would last until its timeout.
+    ignores for PID 1, so every stop would last until its timeout. So does PostgreSQL, which as
+    PID 1 takes a killed orphan for a crashed backend, unless it would then miss its stop signal.
     """
+    programs = _NODEJS_PROGRAMS | POSTGRES_PROGRAMS if can_forward_signals else _NODEJS_PROGRAMS
     tokens = [word for arg in args[:4] for word in arg.split()[:2]]
-    if not required and _NODEJS_PROGRAMS.isdisjoint(posixpath.basename(word) for word in tokens):
+    if not required and programs.isdisjoint(posixpath.basename(word) for word in tokens):
         return ""
     init_path = shutil.which(_INIT_PROGRAM)
     if init_path is None and required:

@@ -38,6 +38,8 @@ initialize new data with a temporary server that is reachable only inside the co
 """
 
 MAX_LISTENERS = 5
+LISTENERS_TIMEOUT_S = 1.0
+"""The listening ports are only a hint, and reading them needs containerd, which may be down."""
 MAX_REDIRECTS = 5
 BODY_TIMEOUT_S = 0.5
 """How long to wait for the body of a rejection. The status is sufficient without it."""
@@ -77,6 +79,14 @@ ListenAddresses = tuple[tuple[str, int], ...]
 
 async def _unknown_listeners() -> None:
     return None
+
+
+async def _assume_alive() -> bool:
+    return False
+
+
+class ProbeUnavailableError(Exception):
+    """The node cannot run a health command, which says nothing about the container."""
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -120,7 +130,8 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
     which the supervisor can wait for the port to open. `command_start_s`: the time that `run` may
     take in addition to the timeout, which it then applies itself. `mask` removes the container's
-    secrets from its responses; `run` has applied it already.
+    secrets from its responses; `run` has applied it already. `has_exited_unseen`: its processes
+    are gone, and the runtime cannot report that.
     """
 
     address: str
@@ -133,6 +144,7 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     can_poll_port: bool = False
     command_start_s: float = 0.0
     mask: SecretMask = mask_nothing
+    has_exited_unseen: Callable[[], Awaitable[bool]] = _assume_alive
 
 
 def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:
@@ -154,6 +166,8 @@ async def run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool = Fa
 
 
 async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -> ProbeResult:
+    if probe.kind in ("running", "command") and await target.has_exited_unseen():
+        return ProbeResult(False, "the container has exited")
     timeout_s = probe.timeout_ms / 1000
     start_s = target.command_start_s if probe.kind == "command" else 0.0
     try:
@@ -176,6 +190,9 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
                     )
                 case _:
                     assert_never(probe.kind)
+    except ProbeUnavailableError as error:
+        detail = f"the node cannot run the health check: {error}"
+        return ProbeResult(False, detail, is_node_fault=True)
     except TimeoutError:
         if probe.kind == "command":
             return ProbeResult(False, f"{_describe_command(probe)} timed out after {timeout_s:g} s")
@@ -195,7 +212,7 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
                 False, f"port {target.port} closed the connection without a response"
             )
         is_refused = error.errno == errno.ECONNREFUSED
-        hint = describe_listening_ports(await target.listeners(), target.port) if is_refused else ""
+        hint = await _explain_refusal(target) if is_refused else ""
         return ProbeResult(
             False, f"port {target.port}: {reason}{hint}", connection_refused=is_refused
         )
@@ -208,6 +225,13 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
     except h11.RemoteProtocolError as error:
         reason = target.mask(str(error))
         return ProbeResult(False, f"port {target.port} does not speak HTTP: {reason}")
+
+
+async def _explain_refusal(target: ProbeTarget) -> str:
+    with contextlib.suppress(TimeoutError):
+        async with timeout_excluding_stalls(LISTENERS_TIMEOUT_S):
+            return describe_listening_ports(await target.listeners(), target.port)
+    return ""
 
 
 def _describe_command(probe: ProbeConfig) -> str:

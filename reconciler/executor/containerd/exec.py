@@ -30,6 +30,7 @@ from reconciler.executor.containerd.client import (
     ContainerdClient,
     ContainerRuntimeError,
     RuntimeNotFoundError,
+    RuntimeUnavailableError,
 )
 from reconciler.executor.containerd.containers import (
     ProcessExit,
@@ -54,6 +55,8 @@ from reconciler.util.secret_masking import SecretMask, mask_nothing
 PIPE_BUFFER_BYTES = 1024 * 1024
 HANGUP_GRACE_S = 5.0
 """How long a command may take to exit by itself after the user disconnects."""
+_PROBE_LOOKUP_TIMEOUT_S = 5.0
+"""Less than the time that a health command has to start, so that containerd gets the blame."""
 PAUSE_WAIT_S, _PAUSE_POLL_INTERVAL_S = 20.0, 0.5
 """How long a command waits for a container that a backup has paused."""
 _PAUSED_ERROR = "cannot exec in a paused"
@@ -570,6 +573,17 @@ class LastOutputLineReader:
             ]
 
 
+async def read_spec_for_probe(client: ContainerdClient, container_id: str) -> bytes:
+    """Return a container's OCI spec. Raises `RuntimeUnavailableError` if containerd is at fault."""
+    try:
+        async with timeout_excluding_stalls(_PROBE_LOOKUP_TIMEOUT_S):
+            return (await get_container_record(client, container_id)).spec.value
+    except RuntimeNotFoundError:
+        raise
+    except (TimeoutError, ContainerRuntimeError) as error:
+        raise RuntimeUnavailableError(f"containerd cannot look up {container_id}") from error
+
+
 async def run_probe_command(
     client: ContainerdClient,
     container_id: str,
@@ -586,9 +600,7 @@ async def run_probe_command(
     `RuntimeNotFoundError` if the container is not running, and `ContainerRuntimeError` if the
     program does not exist. The next agent finds the command by a directory below `base_dir`.
     """
-    main_process = msgspec.json.decode(
-        (await get_container_record(client, container_id)).spec.value
-    )["process"]
+    main_process = msgspec.json.decode(await read_spec_for_probe(client, container_id))["process"]
     exec_id = _new_exec_id(container_id)
     # Use separate pipes, because two streams in one pipe have no defined order. Without an output,
     # runc provides a read-only /dev/null, and curl, wget and Python fail on their first write.

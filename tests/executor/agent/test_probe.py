@@ -15,6 +15,7 @@ from reconciler.executor.agent.health_probes import (
     HealthTracker,
     ProbeResult,
     ProbeTarget,
+    ProbeUnavailableError,
     describe_listening_ports,
     next_probe_delay_ms,
     run_probe,
@@ -345,3 +346,19 @@ def test_health_changes_after_consecutive_passes_or_failures() -> None:
         tracker.record_probe_result(ProbeResult(passed, ""), 0)
         states.append(tracker.healthy)
     assert states == [None, None, None, True, True, True, True, True, True, False]
+
+
+async def test_without_the_runtime_only_a_dead_container_fails_its_probes() -> None:
+    async def run(*_: object) -> tuple[int, str]:
+        raise ProbeUnavailableError("containerd is down")
+
+    async def has_exited() -> bool:
+        return True
+
+    alive = msgspec.structs.replace(make_target(free_port()), run=run, listeners=asyncio.Future)
+    dead = msgspec.structs.replace(alive, has_exited_unseen=has_exited)
+    for kind, target in (("command", alive), ("command", dead), ("running", dead), ("tcp", dead)):
+        probe = ProbeConfig(kind=kind, command=("check",), unhealthy=1)
+        tracker = HealthTracker(probe, healthy=True)
+        tracker.record_probe_result(await run_probe(probe, target), 0)
+        assert tracker.healthy == (target is alive), kind

@@ -143,11 +143,14 @@ def test_clean_exit_and_signals_are_described() -> None:
         (("docker-entrypoint.sh", "node", "server.js"), True),
         (("docker-entrypoint.sh", "/bin/sh", "-c", "exec node server.js"), True),
         (("/usr/local/bin/npm", "start"), True),
+        (("docker-entrypoint.sh", "postgres"), True),
+        (("/usr/lib/postgresql/15/bin/postgres", "-D", "/data"), True),
+        (("postgrest",), False),
         (("python", "node.py"), False),
         (("/bin/server",), False),
     ],
 )
 @pytest.mark.programs("tini-static")
-def test_nodejs_gets_init_process(args: tuple[str, ...], gets: bool) -> None:
+def test_nodejs_and_postgres_get_init_process(args: tuple[str, ...], gets: bool) -> None:
     assert bool(select_init_program(args, required=False)) == gets
     assert select_init_program(args, required=True)
