@@ -13,6 +13,7 @@ from reconciler.util.containment import contain
 
 Link = tuple[str, str]
 """The node that has tested a link, and the node at its other end."""
+DRAIN_HINT = "; until then, drain the node, because its containers keep old service addresses"
 
 
 def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
@@ -27,6 +28,8 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
             port = state.nodes[name].log.rpartition(":")[2]
             causes = (alarm.id for alarm in closed if alarm.subject == name and port in alarm.what)
             cause = f"{AlarmKind.LOG}:{name}" if health.log_error else next(causes, "")
+            has_other_node = any(n.is_schedulable and n.name != name for n in state.nodes.values())
+            can_drain = health.lag.is_log and has_other_node and not state.nodes[name].draining
             yield make_alarm(
                 AlarmKind.LAG,
                 name,
@@ -36,8 +39,9 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
                 since_ms=health.lag.since_ms,
                 cause=cause if health.lag.is_log else "",
                 scope="traffic",
+                line=f"mill drain {name}" if can_drain else "",
                 hint=f"check that TCP {port} is open between {name} and the other nodes, and that "
-                "its disk responds"
+                f"its disk responds{DRAIN_HINT * can_drain}"
                 if health.lag.is_log
                 else f"check whether Envoy or the DNS process hangs on {name}",
             )

@@ -22,7 +22,7 @@ from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
 from reconciler.alarms.incident_memory import IncidentMemory
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
-from reconciler.alarms.link_rules import evaluate_link_alarms
+from reconciler.alarms.link_rules import DRAIN_HINT, evaluate_link_alarms
 from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.lower_causes import link_to_lower_causes
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
@@ -41,6 +41,7 @@ from reconciler.alarms.volume_rules import (
 )
 from reconciler.executor.rpc.messages import FailureReport
 from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import FakeClock
 from reconciler.util.containment import FailureTracker, contain
 
@@ -112,6 +113,9 @@ def _link_causes(all_alarms: Sequence[Alarm]) -> tuple[Alarm, ...]:
     }
     for alarm in list(linked.values()):
         root = find_root_cause(alarm, linked)
+        if alarm.kind == AlarmKind.LAG and alarm.line and not root.line:
+            # Only the advice of a root cause is shown.
+            root = replace(root, hint=root.hint + DRAIN_HINT, line=alarm.line)
         if root.id != alarm.id:  # A root cause is as severe as its worst symptom.
             worst = min(root.severity, alarm.severity, key=SEVERITY_RANK.__getitem__)
             own = root.own_severity or root.severity
