@@ -21,6 +21,7 @@ class SharedLog:
         self.replicas: dict[str, LogReplica] = {}
         self.leader: str | None = None
         self.term = 0
+        self.allows_transfers = False
 
     def open_replica(self, settings: RaftSettings, machine: StateMachine) -> LogReplica:
         """Return a replacement for `RaftReplica`."""
@@ -77,7 +78,11 @@ class LogReplica:
         return SnapshotAndEntriesToReplay(0, None, list(enumerate(self._log.entries[:index], 1)))
 
     async def transfer_leadership(self, to: str | None = None) -> None:
-        raise Unavailable("this log cannot transfer the leadership")
+        if to is None or not self._log.allows_transfers:
+            raise Unavailable("this log cannot transfer the leadership")
+        self._require_leadership()
+        self.on_leadership_changed(False, self.term)
+        self._log.elect(to)
 
     def follower_progress(self) -> dict[str, object]:
         return {}
