@@ -107,6 +107,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `retry`: let a source deploy a version that was rolled back before.
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
     `rollbacks`: the services whose rollback a resume has ended. That discards no hotfix.
+    `resolved`: the workloads whose hotfix a user has resolved with this commit or an ancestor.
     `hold`: only a commit that has the changes of this hotfix may replace it.
     `listings`: the packed `CheckoutListing` of each build context, by its content hash.
     `is_untrusted`: the caller may not read secrets (such as the author of an unmerged branch), so
@@ -140,13 +141,14 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     allowed_project: str = ""
     checkouts: tuple[CheckoutComparison, ...] = ()
     rollbacks: tuple[str, ...] = ()
+    resolved: tuple[str, ...] = ()
     hold: bool = False
     listings: dict[str, bytes] = {}
 
     @property
     def replaced_changes(self) -> tuple[str, ...]:
         """The workloads that get the commit's version, even if the commit does not change them."""
-        return (*self.discards, *self.rollbacks)
+        return (*self.discards, *self.rollbacks, *self.resolved)
 
 
 class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"):

@@ -40,6 +40,7 @@ from reconciler.fsm.state_records import (
     MAX_REPOSITORIES,
     GitRef,
     HostedRepository,
+    HotfixResolution,
     PreviewApprovalDecision,
     RefUpdate,
     Service,
@@ -78,6 +79,19 @@ def put_source(state: State, command: c.PutSource) -> State:
     )
 
 
+def resolve_hotfix(state: State, command: c.ResolveHotfix) -> State:
+    """Record the commit that has a hotfix's fix, in place of an earlier declaration."""
+    source = require_source(state, command.source).name
+    resolution = HotfixResolution(source, command.commit, state.time_ms)
+    deploys = dict(state.deploys)
+    for hotfix in command.hotfixes:
+        if hotfix not in deploys:
+            raise ResourceMissingError(f"deploy {hotfix} not found")
+        others = (item for item in deploys[hotfix].resolutions if item.source != source)
+        deploys[hotfix] = replace(deploys[hotfix], resolutions=(*others, resolution))
+    return replace(state, deploys=deploys)
+
+
 def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     """Record the result of polling a source. `since_ms` changes only when the status does."""
     source = require_source(state, command.name)
@@ -108,7 +122,7 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     rejected = tuple(commit for commit in source.rejected if commit != command.applied)
     if command.rejects_head and command.head not in rejected:
         rejected = (*rejected, command.head)[-MAX_QUARANTINED_COMMITS:]
-    updated = replace(updated, rejected=rejected)
+    updated = replace(updated, rejected=rejected, held_by=command.held_by)
     if command.applied and command.redeployed and command.redeployed == source.redeploy_index:
         updated = replace(updated, redeploy_index=0, history_changed=False)
     if command.rewritten:

@@ -716,6 +716,28 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     untracked_directories: tuple[str, ...] = added_in_format(1, ())
 
 
+class HotfixResolution(ImmutableRecord, frozen=True, since=15):
+    """A user's declaration that a source's `commit` has the fix of a hotfix."""
+
+    source: str
+    commit: str
+    at_ms: int
+
+
+class HotfixComparison(ImmutableRecord, frozen=True, kw_only=True):
+    """How a commit differs from the deploy `hotfix`. It words the advice, and decides nothing.
+
+    `differences` names attributes and files. `can_resolve`: the commit is the head of the branch,
+    and has changed one of those in another way.
+    """
+
+    hotfix: str
+    commit: str
+    differences: str = ""
+    has_fix: bool = False
+    can_resolve: bool = False
+
+
 class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
     """The changes of the deploy `hotfix` to a workload, which a commit lacks.
 
@@ -727,6 +749,7 @@ class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
     hotfix: str
     unless_digest: str = ""
     is_held: bool = False
+    comparison: HotfixComparison | None = added_in_format(1, None)
 
 
 class WatchedWorker(ImmutableRecord, frozen=True):
@@ -823,6 +846,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
     hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
+    resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
     carried_watch: CarriedWatch | None = added_in_format(1, None)
 
@@ -1151,6 +1175,9 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     resume: SourceResume | None = added_in_format(12, None)
     rejected: tuple[str, ...] = added_in_format(1, ())
     """The latest commits that failed without being quarantined, as for an invalid manifest."""
+    held_by: tuple[str, ...] = added_in_format(1, ())
+    """The workloads whose hotfixes are the cause of the status `held`."""
+    hotfix_comparisons: tuple[HotfixComparison, ...] = added_in_format(1, ())
 
     @property
     def is_suspended(self) -> bool:

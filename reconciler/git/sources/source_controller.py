@@ -198,6 +198,8 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         applied="",
         quarantined=(),
         rejected=(),
+        held_by=(),
+        hotfix_comparisons=(),
         rewritten="",
         rewritten_ms=0,
         hold=None,
