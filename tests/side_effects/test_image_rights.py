@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.executor.builds.builder import BUILD_IMAGE_RPC
 from reconciler.fsm.commands import PushImage
-from reconciler.fsm.images import is_cluster_image_allowed
+from reconciler.fsm.images import BaseImage, BuildInputs, is_cluster_image_allowed
 from tests.releases.forge import FORGE_URL
 from tests.side_effects.outside import Registry, make_digest, running_cluster
 from tests.side_effects.world import QUICK, REPOSITORY, World
@@ -48,12 +48,12 @@ def world(tmp_path: Path) -> Iterator[World]:
         assert not cluster.loop.errors
 
 
-def push_image(world: World, name: str) -> None:
+def push_image(world: World, name: str, tag: str = "v1") -> None:
     cluster = world.cluster
     command = PushImage(
         repository=name,
-        tag="v1",
-        digest=make_digest(name),
+        tag=tag,
+        digest=make_digest(name) if tag == "v1" else make_digest(name, tag),
         size_bytes=1,
         nodes=(*cluster.processes,),
     )
@@ -113,6 +113,14 @@ def is_deployed(world: World, image: str, source: str, name: str = "photos") -> 
         return True
     assert "is not allowed to use the image" in row["reason"]
     return False
+
+
+def record_build_requests(world: World) -> list[Any]:
+    requests: list[Any] = []
+    for process in world.cluster.processes.values():
+        build = process.handlers[BUILD_IMAGE_RPC]
+        process.handlers[BUILD_IMAGE_RPC] = lambda r, build=build: requests.append(r) or build(r)
+    return requests
 
 
 def test_limited_token_gets_only_its_own_images(world: World) -> None:
@@ -178,10 +186,7 @@ def test_build_gets_the_same_rule_for_its_base_images(world: World) -> None:
     """The building node reads the Dockerfile, so it must be told what the deploy may use."""
     own, foreign = (list_references(world, name)[:2] for name in ("photos-site", "ledger"))
     user = world.create_user("ci", "--service photos --service photos-site")
-    requests = []
-    for process in world.cluster.processes.values():
-        build = process.handlers[BUILD_IMAGE_RPC]
-        process.handlers[BUILD_IMAGE_RPC] = lambda r, build=build: requests.append(r) or build(r)
+    requests = record_build_requests(world)
     world.write({"shop/site/page": "from git"})
     world.push("Change the site")
     world.run("mill git sync prod")
@@ -196,3 +201,57 @@ def test_build_gets_the_same_rule_for_its_base_images(world: World) -> None:
         for image in (*kept, *foreign, "images.mill/shop:v1"):
             is_allowed = is_cluster_image_allowed(images, image, request.bound, request.own_digests)
             assert is_allowed == (image in kept), image
+
+
+def test_stack_keeps_the_repositories_that_it_runs_and_gains_no_other(world: World) -> None:
+    user = world.create_user("ci", "--service photos --service photos-site")
+    for name in ("shop", "shop/admin"):
+        push_image(world, name, "v2")
+    built = list_references(world, "photos-site")[1].partition("@")[2]
+    assert is_deployed(world, f'image = "{PRIVATE}@{built}"', "prod")
+    assert not is_deployed(world, f'image = "{PRIVATE}@{LIVE}"', "prod")
+    for first, second in (
+        ("images.mill/shop:v1", "images.mill/shop:v2"),
+        (f"{PRIVATE}@{make_digest(17)}", f"{PRIVATE}@{make_digest(18)}"),
+    ):
+        assert not is_deployed(world, f'image = "{first}"', "prod")
+        assert "ask an admin to deploy photos" in get_source(world, "prod")["reason"]
+        world.run("mill deploy")
+        assert is_deployed(world, f'image = "{first}"', "prod")
+        write(world, f'image = "{second}"')
+        world.run("mill plan", user=user)
+        assert is_deployed(world, f'image = "{second}"', "prod")
+    for image in ("images.mill/shop/admin:v2", list_references(world, "ledger")[0]):
+        assert not is_deployed(world, f'image = "{image}"', "prod")
+
+
+def test_token_gains_no_image_from_another_service_in_its_manifest(world: World) -> None:
+    user = world.create_user("ci", "--service photos")
+    service = 'service "%s" { image = "images.mill/shop:v1"; QUICK }\n'
+    world.write({"both/app.mill": service % "shop" + service % "photos"})
+    result = user.run(f"mill plan {world.checkout}/both")
+    assert result.text.count("this token is not allowed to use the image") == 1
+
+
+def test_preview_gets_productions_images_and_base_images_that_need_no_login(world: World) -> None:
+    for name in ("example.com", "base"):
+        push_image(world, name)
+    push_image(world, "base", "v2")
+    world.run("mill git set prod --services ''")
+    base = BaseImage("images.mill/base:v1", make_digest("base"))
+    world.registry.build_inputs = BuildInputs(bases=(base,))
+    world.write({"shop/site/page": "production"})
+    images = (f"{PRIVATE}@{make_digest('public')}", "images.mill/example.com:v1")
+    for image in images:
+        assert is_deployed(world, f'image = "{image}"', "prod")
+    requests = record_build_requests(world)
+    world.registry.build_inputs = None
+    world.git("push", "-q", "origin", "HEAD:refs/heads/idea")
+    world.write({"shop/site/page": "preview"})
+    world.run("mill git previews prod --host '*.preview.example.com'")
+    private = f"registry.test/team/photos@{make_digest('registry.test/team/photos:v1', 0)}"
+    for image in (private, f"{PRIVATE}@{LIVE}", *images):
+        assert is_deployed(world, f'image = "{image}"', "prod-idea") == (image in images), image
+    (request,) = requests
+    assert {base.digest, make_digest("base", "v2")} <= set(request.own_digests)
+    assert make_digest("shop") not in request.own_digests

@@ -4,7 +4,9 @@ A node runs any image that the cluster has, whatever name its digest comes with,
 registry. So admission must keep a stack from the images of others. A stack may use:
 
 - what it runs or can roll back to, and what `--after` promotes;
-- what its repository has built;
+- other versions from the repositories of those images and of their pushed base images;
+- for a preview or an environment, the same for production's images that need no login;
+- what its git repository has built;
 - what was pushed under its services' names or, for a preview or an environment, production's;
 - an external image, unless another stack pulls it with a login and this reference has none.
 """
@@ -20,6 +22,7 @@ from reconciler.fsm.images import is_cluster_image_allowed, strip_cluster_regist
 from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.language.build_block import BUILT_IMAGE_REPOSITORY
 from reconciler.language.spec import Workload
 from reconciler.oci.image import ImageRef
 from reconciler.plan.releases.commit_deploys import list_released_changes, list_removed_services
@@ -28,12 +31,15 @@ from reconciler.plan.releases.commit_deploys import list_released_changes, list_
 class ImageRights(NamedTuple):
     """The images of a limited stack, which consists of `workloads`: those with one of these
     `references`, and those in the cluster's registry with one of these `names` or `digests`.
+
+    The stack may also take new versions from `repositories`, which are `REGISTRY/REPOSITORY`.
     """
 
     workloads: frozenset[str]
     names: frozenset[str]
     digests: frozenset[str]
     references: frozenset[str]
+    repositories: frozenset[str]
 
 
 class _ImageUse(NamedTuple):
@@ -51,13 +57,42 @@ class _PrivateImages(NamedTuple):
 def find_rights_of_workloads(state: State, names: Collection[str]) -> ImageRights:
     """Return the rights of a token that is limited to these services and tasks."""
     uses = [use for use in _iter_image_uses(state) if use.spec.name in names]
-    pinned = (f"{image_repository(use.spec.image)}@{use.digest}" for use in uses)
+    return _find_rights_from_uses(state, names, uses)
+
+
+def _find_rights_from_uses(
+    state: State, names: Collection[str], uses: Sequence[_ImageUse]
+) -> ImageRights:
+    images = {(use.spec.image, use.digest) for use in uses} | _list_pushed_bases(state, uses)
+    pinned = (f"{image_repository(image)}@{digest}" for image, digest in images)
+    # All builds share one repository, and a digest of the cluster runs under any external name.
+    repositories = {
+        image_repository(image)
+        for image, digest in images
+        if strip_cluster_registry_prefix(image) or digest not in state.images
+    } - {BUILT_IMAGE_REPOSITORY}
+    pushed = set(map(strip_cluster_registry_prefix, repositories))
+    digests = {i.digest for i in state.images.values() for n in i.names if n.repository in pushed}
     return ImageRights(
         workloads=frozenset(names),
         names=frozenset(names),
-        digests=frozenset(use.digest for use in uses),
-        references=frozenset((*pinned, *(use.spec.image for use in uses))),
+        digests=frozenset((*digests, *(digest for _, digest in images))),
+        references=frozenset((*pinned, *(image for image, _ in images))),
+        repositories=frozenset(repositories),
     )
+
+
+def _list_pushed_bases(state: State, uses: Iterable[_ImageUse]) -> set[tuple[str, str]]:
+    """Return the reference and digest of each base image that builds took from the cluster."""
+    built = {strip_cluster_registry_prefix(use.spec.image) for use in uses if use.spec.build}
+    return {
+        (base.image, base.digest)
+        for image in state.images.values()
+        for name in image.names
+        if name.inputs and f"{name.repository}:{name.tag}" in built
+        for base in name.inputs.bases
+        if strip_cluster_registry_prefix(base.image)
+    }
 
 
 def find_rights_of_source(
@@ -76,13 +111,20 @@ def find_rights_of_source(
     else:
         own = {use.spec.name for use in uses if use.owner == source.name}
         own.update(spec.name for spec in specs)
-    rights = find_rights_of_workloads(state, own)
-    own_specs = [*specs, *(use.spec for use in uses if use.spec.name in own)]
+    own_uses = [use for use in uses if use.spec.name in own]
+    own_specs = [*specs, *(use.spec for use in own_uses)]
     if preview is not None:
         production = [use for use in uses if use.owner == preview.parent_source]
     else:
         originals = {spec.name_in_production for spec in own_specs if spec.environment}
         production = [use for use in uses if use.spec.name in originals]
+    inherited = [
+        use
+        for use in production
+        if (preview is not None or not _has_other_manifests(use, source, state))
+        and (strip_cluster_registry_prefix(use.spec.image) or not use.spec.registry_auth)
+    ]
+    rights = _find_rights_from_uses(state, own, [*own_uses, *inherited])
     family = own | {use.spec.name for use in production}
     names = family | _list_pushed_names(use.spec for use in production)
     # Anyone can put a name into a manifest, so it counts only if no other stack has a claim to it.
@@ -133,6 +175,10 @@ def guess_image_owner(state: State, rights: ImageRights, image: str) -> str:
         is_same = spec.image == image or (digest and digest == deployed)
         if is_same and spec.name not in rights.workloads:
             return spec.name
+    for spec, _, _ in _iter_image_uses(state):
+        is_private = spec.registry_auth and not spec.build and spec.name not in rights.workloads
+        if is_private and image_repository(spec.image) == image_repository(image):
+            return f"a repository that {spec.name} uses with a login"
     stored = state.images[digest].names if digest in state.images else ()
     name = stored[0].repository if stored else strip_cluster_registry_prefix(image)
     name = _first_component(name).partition("@")[0].partition(":")[0]
@@ -146,6 +192,9 @@ def _can_use_image(
     digest = spec.image.partition("@")[2]
     if digest and f"{repository}@{digest}" in rights.references:
         return True
+    is_kept = repository in rights.repositories
+    if is_kept and not digest:
+        return True
     if strip_cluster_registry_prefix(spec.image):
         return is_cluster_image_allowed(state.images, spec.image, rights.names, rights.digests)
     if digest in state.images:
@@ -155,7 +204,7 @@ def _can_use_image(
     holders = {name for name, other in private.images if other == digest}
     if spec.registry_auth:  # a login to one repository is no right to the digests of another
         return not holders or repository in holders
-    return not holders and repository not in private.repositories
+    return not holders and (is_kept or repository not in private.repositories)
 
 
 def _list_private_images(state: State, rights: ImageRights) -> _PrivateImages:
