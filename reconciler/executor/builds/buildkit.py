@@ -86,6 +86,8 @@ from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.secret_masking import SecretMask, build_mask
 
 CHUNK_BYTES = 1 << 20
+LAYER_COMPRESSION_LEVEL = "1"
+"""The fastest level of gzip. Uncompressed layers take longer to store."""
 MAX_LINE_CHARS = 1_000
 _VARIABLE_IN_RUNC_ERROR_RE = re.compile(r'(runc run failed: .*?"[^"=]*=).*')
 """runc quotes a variable that it refuses, and the value may be a build secret."""
@@ -153,6 +155,7 @@ class BuildJob(msgspec.Struct, frozen=True):
     client: ContainerdClient
     lease: str
     no_cache: bool = False
+    file_salt: bytes = b""
 
 
 async def build_image(
@@ -223,7 +226,11 @@ async def _solve(
             **{f"build-arg:{name}": value for name, value in job.args.items()},
         },
         SourcePolicy=_source_policy(job.bases.digests_by_reference, session),
-        Exporters=[pb.Exporter(Type="oci", Attrs={"tar": "false", "compression-level": "1"})],
+        Exporters=[
+            pb.Exporter(
+                Type="oci", Attrs={"tar": "false", "compression-level": LAYER_COMPRESSION_LEVEL}
+            )
+        ],
     )
     watch_task = asyncio.create_task(watcher.follow(control, ref))
     try:
@@ -489,7 +496,7 @@ class _SessionHandler(grpc.GenericRpcHandler):
                 sources = [
                     os.fsdecode(unquote_to_bytes(path.replace("+", " "))) for path in sources
                 ]
-            batches = send_context(self._job.context, sources, request)
+            batches = send_context(self._job.context, sources, self._job.file_salt, request)
         try:
             async for batch in batches:
                 yield batch
@@ -696,8 +703,8 @@ class BaseImageResolver:
                 ):
                     raise PushRejectedError(
                         "the token or source of this deploy has no access to the image",
-                        hint="use a base image that was built from the same git repository, or "
-                        f"that is named after one of: {', '.join(self._allowed_services)}",
+                        hint="run `mill push IMAGE NAME/base:TAG` and use that name in FROM; NAME "
+                        f"must be one of: {', '.join(self._allowed_services)}",
                     )
                 digest = await self._known_images.resolve_tag_to_digest(image, None)
                 origin = await self._stack.enter_async_context(

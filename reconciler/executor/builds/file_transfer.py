@@ -23,6 +23,8 @@ _DATA = 2
 _END = 3
 _GO_DIRECTORY_MODE = 1 << 31 | 0o755
 _GO_SYMLINK_MODE = 1 << 27 | 0o777
+_SALT_ATTRIBUTE = "mill.salt"
+"""BuildKit hashes a file's extended attributes. Linux cannot store this one, so no image has it."""
 _PATTERN_START_RE = re.compile(r"(?:^|/)[^/]*[*?\[\\].*", re.S)
 
 
@@ -43,14 +45,15 @@ async def send_dockerfile(
 
 
 async def send_context(
-    context: ReceivedContext, sources: Sequence[str], requests: AsyncIterator[bytes]
+    context: ReceivedContext, sources: Sequence[str], salt: bytes, requests: AsyncIterator[bytes]
 ) -> AsyncIterator[list[bytes]]:
     """Send the context, or at least the `sources` that the Dockerfile's steps name, if any.
 
+    `salt` becomes part of the cache key of each file that BuildKit requests.
     Raises FileNotKeptError if BuildKit requests a file that the node has not received.
     """
     context.copy.is_complete = False
-    paths, listing = await asyncio.to_thread(_list_context, context, sources)
+    paths, listing = await asyncio.to_thread(_list_context, context, sources, salt)
 
     def record_transfer() -> None:
         context.copy.files = context.list_files_to_keep()
@@ -89,13 +92,14 @@ async def _transfer(
 
 
 def _list_context(
-    context: ReceivedContext, sources: Sequence[str]
+    context: ReceivedContext, sources: Sequence[str], salt: bytes
 ) -> tuple[list[str], list[bytes]]:
     """Return the paths in the order that BuildKit requires, and the packet that describes each."""
     paths = sorted(
         _select_paths(context, sources), key=lambda path: os.fsencode(path).replace(b"/", b"\0")
     )
     now_ns = time.time_ns()
+    xattrs = {_SALT_ATTRIBUTE: salt} if salt else None
     listing = []
     for path in paths:
         file = context.files.get(path)
@@ -111,7 +115,11 @@ def _list_context(
             )
         else:
             packet = _encode_stat(
-                path=file.path, mode=file.mode & 0o777, size=file.size, modTime=file.mtime_ns
+                path=file.path,
+                mode=file.mode & 0o777,
+                size=file.size,
+                modTime=file.mtime_ns,
+                xattrs=xattrs,
             )
         listing.append(packet)
     return paths, listing
@@ -132,5 +140,5 @@ def _select_paths(context: ReceivedContext, sources: Sequence[str]) -> list[str]
     return paths if any(file.mode == SYMLINK_MODE for file in files) else selected
 
 
-def _encode_stat(**fields: int | bytes) -> bytes:
+def _encode_stat(**fields: object) -> bytes:
     return bytes(pb.Packet(stat=fields).SerializeToString())

@@ -1185,10 +1185,9 @@ async def test_kept_files_serve_no_other_stack_and_no_upload(
 
 
 @module_event_loop
-async def test_files_are_sent_again_without_the_cache_or_after_another_used_the_cache_mounts(
+async def test_files_are_sent_again_without_the_cache_but_not_after_another_stacks_cache_mount(
     builder: ImageBuilder, tmp_path: Path
 ) -> None:
-    """Tools such as make would take the other build's results for those of older files."""
     dockerfile = (
         "FROM images.mill/base:v1\n"
         "RUN --mount=target=/src --mount=type=cache,target=/made cat /src/line\nCOPY . /\n"
@@ -1196,12 +1195,140 @@ async def test_files_are_sent_again_without_the_cache_or_after_another_used_the_
     production = Stack(builder, tmp_path / "production", dockerfile)
     await production.build()
     first_ns = production.find_kept_file().stat().st_mtime_ns
+    await Stack(builder, tmp_path / "preview", dockerfile).build()
     production.write(line="1")
     assert await production.build() == "changed"
     assert production.find_kept_file().stat().st_mtime_ns == first_ns
-    await Stack(builder, tmp_path / "preview", dockerfile).build()
-    production.write(line="2")
-    assert await production.build() == "all again"
-    assert production.find_kept_file().stat().st_mtime_ns > first_ns
+    assert not os.listxattr(production.find_kept_file())
     request = replace(await production.make_request(), no_cache_reason="a test")
     assert await production.build(request) == "all again"
+
+
+# -- cache mounts ----------------------------------------------------------------------------------
+
+MAKEFILE = "out/page: out/core.o out/web.o\n\tcat $^ > $@\nout/%.o: %\n\tcat $< > $@\n"
+MAKE_DOCKERFILE = """\
+# syntax=docker/dockerfile:1
+FROM images.mill/make:v1
+WORKDIR /app
+COPY Makefile core ./
+COPY web .
+ARG THEN=true
+RUN --mount=type=cache,target=/app/out{options} make && echo "page: $(cat out/page)" && $THEN
+"""
+
+
+class MakeProject:
+    """Compiles two files with GNU make, which keeps its results in a cache mount."""
+
+    def __init__(self, builder: ImageBuilder, directory: Path) -> None:
+        self.builder = builder
+        self.directory = directory
+        self.dockerfile = MAKE_DOCKERFILE.format(options="")
+        self.lines: list[str] = []
+
+    async def build(self, stack: str, code: str, service: str = "web", **args: str) -> str:
+        """Build `code`, which has one character for each file, and return the compiled page."""
+        project = self.directory.name
+        makefile = f"{MAKEFILE}# {project}\n"
+        request = await make_build_request(
+            self.builder,
+            self.directory,
+            {"Dockerfile": self.dockerfile, "Makefile": makefile, "core": code[0], "web": code[1]},
+            ImageBuildSpec(args=tuple(BuildArg(*arg) for arg in args.items())),
+        )
+        request = replace(
+            request,
+            deploy=os.urandom(4).hex(),
+            stack=stack and f"{stack} {project}",
+            service=f"{service}-{project}",
+        )
+        lines = self.lines = []
+        async for step in self.builder.run_build(request):
+            lines += step.lines
+        assert step.digest, (step.error, lines)
+        return "".join(line.removeprefix("page: ") for line in lines if line.startswith("page: "))
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def make_image(cluster: ImageCluster) -> None:
+    ldd = await asyncio.to_thread(subprocess.check_output, ["ldd", "/usr/bin/make"], text=True)
+    paths = {word: Path(word) for word in ("/usr/bin/make", *ldd.split()) if word.startswith("/")}
+    paths |= {"/bin/sh": find_busybox()}
+    files = [LayerFile(name[1:], path.read_bytes(), mode=0o755) for name, path in paths.items()]
+    image = build_image([build_layer(files)], {"Env": ["PATH=/bin:/usr/bin"]})
+    (await push_as_docker(cluster.registry_client(), "make", "v1", image)).raise_for_status()
+
+
+@pytest.fixture
+def project(builder: ImageBuilder, make_image: None, tmp_path: Path) -> MakeProject:
+    return MakeProject(builder, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ",id=../../out,sharing=locked",
+        *(
+            pytest.param(options, marks=pytest.mark.soak)
+            for options in ("", ",id=out", ",sharing=private", "/../../../app/out")
+        ),
+    ],
+)
+@module_event_loop
+async def test_production_gets_its_own_code_during_and_after_other_builds(
+    project: MakeProject, options: str
+) -> None:
+    project.dockerfile = MAKE_DOCKERFILE.format(options=options)
+    assert await project.build("prod", "a1") == "a1"
+    preview = asyncio.create_task(project.build("preview", "b1", THEN="sleep 300000"))
+    try:
+        await wait_until(lambda: "page: b1" in project.lines, "the preview has compiled")
+        assert await project.build("", "c1") == "c1"
+        assert await project.build("prod", "a2") == "a2"
+        assert "cat core > out/core.o" not in project.lines
+    finally:
+        preview.cancel()
+        await asyncio.wait({preview})
+
+
+@module_event_loop
+async def test_production_compiles_a_change_that_staging_copied_earlier(
+    project: MakeProject,
+) -> None:
+    """Staging's cached `COPY` has a file that is older than production's last results."""
+    assert await project.build("staging", "b1") == "b1"
+    assert await project.build("prod", "a1") == "a1"
+    assert await project.build("prod", "b2") == "b2"
+
+
+@pytest.mark.soak
+@module_event_loop
+async def test_upload_gets_no_code_of_a_discarded_upload_or_of_another_service(
+    project: MakeProject,
+) -> None:
+    assert await project.build("", "a1") == "a1"
+    assert await project.build("", "b1") == "b1"
+    assert await project.build("", "a2") == "a2"
+    assert await project.build("", "c2", service="api") == "c2"
+    await project.builder.sandbox.close()
+    assert await project.build("", "a3") == "a3"
+    assert any(line.endswith("COPY Makefile core ./ (cached)") for line in project.lines)
+    assert "cat core > out/core.o" not in project.lines
+
+
+@pytest.mark.soak
+@module_event_loop
+async def test_namespace_argument_divides_a_stacks_mounts_and_selects_no_others(
+    project: MakeProject,
+) -> None:
+    project.dockerfile = (
+        "FROM images.mill/make:v1\nARG BUILDKIT_CACHE_MOUNT_NS=shared\nCOPY core .\n"
+        "RUN --mount=type=cache,target=/out cat core >>/out/all && echo page: $(cat /out/all) "
+        "$BUILDKIT_CACHE_MOUNT_NS\n"
+    )
+    _, namespace_name = (await project.build("prod", "a1")).split()
+    for stack in ("preview", "prod"):
+        page = await project.build(stack, "b1", BUILDKIT_CACHE_MOUNT_NS=namespace_name)
+        assert page.startswith("b ")
+    assert (await project.build("prod", "c1")).startswith("ac ")

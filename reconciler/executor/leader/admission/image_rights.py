@@ -18,6 +18,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from reconciler.errors import Malformed
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.images import is_cluster_image_allowed, strip_cluster_registry_prefix
 from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state import State
@@ -65,11 +66,13 @@ def _find_rights_from_uses(
 ) -> ImageRights:
     images = {(use.spec.image, use.digest) for use in uses} | _list_pushed_bases(state, uses)
     pinned = (f"{image_repository(image)}@{digest}" for image, digest in images)
+    running = {workload_image_and_digest(state, use.spec.name) for use in uses}
     # All builds share one repository, and a digest of the cluster runs under any external name.
     repositories = {
         image_repository(image)
         for image, digest in images
-        if strip_cluster_registry_prefix(image) or digest not in state.images
+        if strip_cluster_registry_prefix(image)
+        or ((image, digest) in running and digest not in state.images)
     } - {BUILT_IMAGE_REPOSITORY}
     pushed = set(map(strip_cluster_registry_prefix, repositories))
     digests = {i.digest for i in state.images.values() for n in i.names if n.repository in pushed}

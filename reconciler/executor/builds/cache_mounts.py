@@ -1,0 +1,43 @@
+"""Keep each stack's cache mounts (`RUN --mount=type=cache`) apart from the others'. Pure.
+
+Tools such as make and cargo reuse any result in a mount that is newer than its source file. So a
+build must get neither another stack's results nor another stack's file times.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from collections.abc import Mapping
+
+NAMESPACE_ARG = "BUILDKIT_CACHE_MOUNT_NS"
+"""BuildKit names a mount `NAMESPACE/ID` and never treats that as a path, so `..` has no effect.
+It takes the namespace from the request only, not from an `ARG` line.
+"""
+_CACHE_MOUNT_RE = re.compile(rb"(?im)^(?![ \t]*#).*type=[\"']?cache")
+
+
+def compute_mount_namespace(stack: str, service: str, args: Mapping[str, str]) -> str:
+    """Return the namespace of a stack's mounts or, if `stack` is "", of a service's uploads.
+
+    A namespace in the manifest's `args` only divides those mounts further.
+    """
+    parts = (stack, "" if stack else service, args.get(NAMESPACE_ARG, ""))
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
+
+
+def mentions_cache_mount(dockerfile: bytes | None) -> bool:
+    return _CACHE_MOUNT_RE.search(dockerfile or b"") is not None
+
+
+def choose_file_salt(dockerfile: bytes | None, namespace: str, *, is_upload: bool) -> bytes:
+    """Return the value to add to the cache key of each changed file, or b"" for none.
+
+    The key has no times, so a `COPY` that staging has cached would give production a changed file
+    that is older than production's results. Uploads also go back to earlier content, as after a
+    discarded hotfix, so each has a new value.
+    """
+    if not mentions_cache_mount(dockerfile):
+        return b""
+    return secrets.token_bytes(16) if is_upload else namespace.encode()
