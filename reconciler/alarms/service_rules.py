@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.deploy_outages import find_deploy_outage
 from reconciler.alarms.incident_memory import INCIDENT_WINDOW_MS
 from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
 from reconciler.fsm.events import ClusterEventData
@@ -103,20 +104,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             history = histories.get(name, _FailureHistory())
             cause = _find_failed_dependency(spec, state, by_service)
             if history.oom_kills:
-                victim = f"a process of {name}" if history.oom_survivor else name
-                machine = f"{history.full_node} ran " if history.full_node else ""
-                yield make_alarm(
-                    AlarmKind.OOM,
-                    name,
-                    "failed",
-                    f"{victim} was killed: {machine}{OUT_OF_MEMORY}",
-                    since_ms=history.oom_killed_ms,
-                    failed_ms=history.last_oom_ms,
-                    line=f"mill logs {history.oom_survivor}"
-                    if history.oom_survivor
-                    else f"mill logs {history.alloc} --previous",
-                    hint=_oom_hint(spec, history.full_node),
-                )
+                yield _oom_alarm(name, spec, history)
                 cause = f"oom:{name}" if _was_last_exit_oom(live, history) else cause
             if history.process_limit_alloc:
                 yield make_alarm(
@@ -144,6 +132,11 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     line=f"mill logs {history.alloc} --previous",
                 )
                 cause = f"restarts:{name}"
+            if desired and (outage := find_deploy_outage(state, spec, allocs, now_ms)):
+                yield msgspec.structs.replace(
+                    outage, who=_describe_outage_impact(name, spec, state)
+                )
+                continue
             available = healthy + sum(
                 alloc.is_restarting_after_planned_exit
                 and now_ms - alloc.started_ms < spec.health.deadline_ms
@@ -202,6 +195,23 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 allocs=allocs,
                 is_planned=_is_relocating(state, spec, allocs, now_ms),
             )
+
+
+def _oom_alarm(name: str, spec: ServiceSpec, history: _FailureHistory) -> Alarm:
+    victim = f"a process of {name}" if history.oom_survivor else name
+    machine = f"{history.full_node} ran " if history.full_node else ""
+    return make_alarm(
+        AlarmKind.OOM,
+        name,
+        "failed",
+        f"{victim} was killed: {machine}{OUT_OF_MEMORY}",
+        since_ms=history.oom_killed_ms,
+        failed_ms=history.last_oom_ms,
+        line=f"mill logs {history.oom_survivor}"
+        if history.oom_survivor
+        else f"mill logs {history.alloc} --previous",
+        hint=_oom_hint(spec, history.full_node),
+    )
 
 
 def _was_last_exit_oom(live: list[Allocation], history: _FailureHistory) -> bool:

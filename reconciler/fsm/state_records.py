@@ -304,6 +304,8 @@ class Allocation(
     local_restarts: int = added_in_format(9, 0)
     failed_starts: int = added_in_format(12, 0)
     volume_folders_while_unknown: tuple[str, ...] = added_in_format(12, ())
+    vacated_ms: int = added_in_format(1, 0)
+    """When a deploy began to stop it before the commit; 0 also if an older version did that."""
     failures: int = added_in_format(1, 0)
 
     @property

@@ -292,6 +292,25 @@ def test_replicas_that_a_deploy_stops_raise_no_alarm_until_it_fails(
     assert "service:db" in active_alarms(cluster)
 
 
+@pytest.mark.parametrize(("port", "excused_ms"), [(80, 60_000), (None, 660_000)])
+def test_slow_stop_in_a_deploy_is_an_outage_only_for_a_service_with_a_port(
+    cluster: PlanningCluster, port: int | None, excused_ms: int
+) -> None:
+    spec = replace(make_service("app", singleton=True), port=port, stop_timeout_ms=600_000)
+    cluster.deploy(spec)
+    spec = replace(spec, image="app:v2")
+    cluster.submit(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
+    deploy = cluster.submit(
+        c.StartDeploy(changes=cluster.plan(spec).changes, origin=DeployTrigger(), budget_ms=DAY_MS)
+    ).active_deploy
+    assert active_alarms(cluster, later_ms=excused_ms) == {}
+    cluster.submit(c.StopOldReplicas(deploy, "app", (0,), records_time=True))
+    assert active_alarms(cluster, later_ms=excused_ms - 1) == {}
+    alarm = active_alarms(cluster, later_ms=excused_ms)["service:app"]
+    assert alarm.what.endswith("the old version to stop, with a deadline of 10m")
+    assert "data" not in alarm.hint
+
+
 def test_per_node_service_has_time_to_start_on_a_new_node(cluster: PlanningCluster) -> None:
     spec = make_service("logs", per_node=True)
     cluster.deploy(spec)

@@ -22,7 +22,7 @@ from tests.upgrade.versions import (
     extract_release,
 )
 
-IGNORED_FACTS = ("watch_passed_ms", "kept_tasks", "task_specs")
+IGNORED_FACTS = ("watch_passed_ms", "vacated_ms", "kept_tasks", "task_specs")
 """The parts of the state that follow from fields which an older release ignores."""
 
 

@@ -1,0 +1,66 @@
+"""The alarm for a service that a running deploy keeps down. Pure."""
+
+from __future__ import annotations
+
+from reconciler.alarms.alarm import Alarm
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, Deploy, persistent_volumes
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.spec import ServiceSpec
+from reconciler.language.value_formatting import format_duration
+from reconciler.plan.first_starts import get_health_deadline_ms
+
+EXCUSED_OUTAGE_MS = 60_000
+
+
+def find_deploy_outage(
+    state: State, spec: ServiceSpec, allocs: list[Allocation], now_ms: int
+) -> Alarm | None:
+    """Return an alarm if a deploy stopped the service a minute ago, and no new replica serves."""
+    deploy = state.running_deploy_for_workload(spec.name)
+    if deploy is None or deploy.committed or deploy.outcome != "running":
+        return None
+    change = deploy.find_service_change(spec.name)
+    if change is None or not change.slots or spec.name not in dict(deploy.vacated):
+        return None
+    if any(alloc.status == "healthy" and (alloc.live or alloc.is_routed_early) for alloc in allocs):
+        return None
+    old = [alloc for alloc in allocs if alloc.deploy != deploy.id]
+    since_ms = _find_outage_start_ms(deploy, spec, old)
+    if now_ms - since_ms < EXCUSED_OUTAGE_MS:
+        return None
+    if any(alloc.status == "stopping" for alloc in old):
+        awaited = "the old version to stop"
+        deadline_ms = spec.stop_timeout_ms
+    else:
+        awaited = "the new version to become healthy"
+        deadline_ms = get_health_deadline_ms(state, state.specs[change.spec_hash])
+    summary = (
+        f"{spec.name} is down: deploy {deploy.id} is waiting for {awaited}, with a deadline of "
+        f"{format_duration(deadline_ms)}"
+    )
+    hint = f"check its logs (mill logs {spec.name}); cancelling the deploy starts the old version"
+    if persistent_volumes(spec) or spec.folders:
+        hint += " on the present data, and the new version may have changed its volume"
+    command = f"mill cancel {deploy.id}"
+    return Alarm(
+        kind=AlarmKind.SERVICE,
+        subject=spec.name,
+        severity="now",
+        what=summary,
+        told=(f"{summary}; {hint}: {command}",),
+        since_ms=since_ms,
+        hint=hint,
+        line=command,
+    )
+
+
+def _find_outage_start_ms(deploy: Deploy, spec: ServiceSpec, old: list[Allocation]) -> int:
+    """Return when the old replicas lost their traffic. A worker works until it has exited."""
+    times_ms = [deploy.started_ms]
+    for alloc in old:
+        if alloc.port is None:
+            times_ms.append(alloc.ended_ms or alloc.vacated_ms + spec.stop_timeout_ms)
+        else:
+            times_ms.append(alloc.vacated_ms or alloc.ended_ms)
+    return max(times_ms)

@@ -1,0 +1,45 @@
+"""A deploy excuses an outage for one minute."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from tests.releases.ordinary_stack import FILES, Fault, Stack, running_stack
+
+PATIENT_FILES = {name: text.replace('"15s"', '"5m"') for name, text in FILES.items()}
+
+
+def list_outages(stack: Stack) -> list[dict[str, Any]]:
+    alarms = stack.reader.get_json("/v1/alarms")["alarms"]
+    return [alarm for alarm in alarms if alarm["kind"] == "service"]
+
+
+def test_recreate_that_hangs_raises_an_alarm_whose_command_ends_the_outage(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files=PATIENT_FILES) as stack:
+        stack.faults["db", "v2"] = Fault("sick")
+        stack.push("v2", "db")
+        stack.wait_until(lambda: stack.has_container("db", "v2"), "the new version starts")
+        stack.cluster.wait(55)
+        assert list_outages(stack) == []
+        stack.cluster.wait(6)
+        (alarm,) = list_outages(stack)
+        deploy = alarm["line"].removeprefix("mill cancel ")
+        assert alarm["severity"] == "now"
+        for command in ("mill alarms", "mill status"):
+            text = " ".join(stack.run(command).text.split())
+            for part in (f"deploy {deploy}", "deadline of 5m", "present data", alarm["line"]):
+                assert part in text
+        stack.run(alarm["line"])
+        stack.cluster.wait(10)
+        assert stack.list_serving("db") == {frozenset({"v1"})}
+        assert list_outages(stack) == []
+
+
+def test_slow_deploy_raises_no_alarm_while_its_services_serve(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files=PATIENT_FILES) as stack:
+        stack.faults["blog", "v2"] = Fault("sick")
+        stack.push("v2", "db", "blog")
+        stack.cluster.wait(80)
+        assert not stack.cluster.is_idle
+        assert list_outages(stack) == []
