@@ -29,6 +29,10 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     connection_error: str = ""
     """The leader's error when it connects to the agent, including the address."""
     runtime_error: str = ""
+    suspicion: str = ""
+    """Why the node is suspect."""
+    is_suspicion_unexplained: bool = False
+    """It has failed work, and has not reported a fault since. A fault has its own alarm."""
     lag: NodeLag | None = None
     links: LinkReport | None = None
     faults: tuple[str, ...] = ()

@@ -9,6 +9,7 @@ from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.link_rules import list_nodes_that_reach
 from reconciler.alarms.resource_rules import evaluate_resource_alarms
 from reconciler.alarms.service_rules import list_recent_notes
+from reconciler.errors import reports_full_disk
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.events import ClusterEventData
@@ -61,6 +62,8 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     hint="check containerd on that node",
                     scope="node",
                 )
+            if report.is_suspicion_unexplained:
+                yield _suspect_alarm(name, report.suspicion)
             if report.faults:
                 lines = tuple(f"{name}: {fault}" for fault in report.faults)
                 yield Alarm(
@@ -121,6 +124,20 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
             "last node was upgraded, or start it now with: mill encrypt",
             line="mill encrypt",
         )
+
+
+def _suspect_alarm(name: str, reason: str) -> Alarm:
+    summary = f"{name} is suspect: {reason}"
+    return Alarm(
+        kind=AlarmKind.MACHINE,
+        subject=name,
+        part="suspect",
+        severity="soon",
+        what=summary,
+        told=(summary,),
+        cause=f"{AlarmKind.DISK}:{name}" if reports_full_disk(reason) else "",
+        hint=f"another node did that work; check the disk, containerd and network of {name}",
+    )
 
 
 def _is_fault_relevant(state: State, observed: AlarmEvaluationInputs, fault: MachineFault) -> bool:

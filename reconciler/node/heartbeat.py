@@ -15,7 +15,7 @@ from reconciler.executor.agent.drift_correction import DriftCorrector
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import NodeVolumeManager
 from reconciler.executor.containerd.cdi_devices import list_device_names
-from reconciler.executor.containerd.daemon import ContainerdSupervisor
+from reconciler.executor.containerd.daemon import ContainerdSupervisor, daemon_paths
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.messages import (
     ClosedRouteReport,
@@ -204,7 +204,11 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
         owners = {(port.protocol, port.port): port.by for port in self.port_monitor.ports_in_use}
         keys = sorted(self.edge.ingress_ports.occupied.values())
         occupied = [OccupiedPort(*key, owners.get(key, "")) for key in keys]
-        faults = *self.host_monitor.faults, *find_port_conflicts(occupied, keys)
+        faults = [*self.host_monitor.faults, *find_port_conflicts(occupied, keys)]
+        if error := self.containerd_supervisor.database_error:
+            log_path = daemon_paths(Path(self.config.runc_root).parent).log
+            what = f"containerd cannot read its database: {error}"
+            faults.append(MachineFault("containerd", what, f"tail -n 50 {log_path}"))
         return list({fault.name: fault for fault in faults}.values())
 
     def _outdated_companion_warnings(self) -> Iterator[str]:

@@ -645,6 +645,7 @@ class NodeServer:
                 lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
                 is_dev_cluster=self.config.overlay == "hub",
             ),
+            find_suspects=lambda: self.leadership.find_suspects(),  # noqa: PLW0108  # set later
             sealer=SecretEncryptor(self.cluster_key, os.urandom),
             repositories=HotfixRepositories(self.ledger, self.poller, self._read_secret),
             image_volumes=ImageVolumeCache(

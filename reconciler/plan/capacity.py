@@ -36,9 +36,13 @@ from reconciler.plan.volumes import allowed_nodes_for_workload, start_blocked_re
 
 
 def find_other_node_for_replica(
-    state: State, spec: ServiceSpec, digest: str, excluded_node: str
+    state: State,
+    spec: ServiceSpec,
+    digest: str,
+    *excluded_nodes: str,
+    suspects: Collection[str] = (),
 ) -> str | None:
-    """Return the best node other than `excluded_node` for one more replica of a service,
+    """Return the best node other than `excluded_nodes` for one more replica of a service,
     or None.
     """
     if spec.per_node:
@@ -49,8 +53,9 @@ def find_other_node_for_replica(
         spec.cpu_milli,
         spec.memory_bytes,
         digest,
-        {name for name in state.nodes if name != excluded_node},
+        state.nodes.keys() - excluded_nodes,
         spec,
+        suspects=suspects,
     )
     return result if isinstance(result, str) else None
 
@@ -65,6 +70,7 @@ def find_node_for_replica_or_none(
     *,
     count_standbys: bool = True,
     also_reserved: Mapping[str, NodeReservation] | None = None,
+    suspects: Collection[str] = (),
 ) -> str | None:
     """Return the best node in `allowed` for one more replica of a service, or None if it fits on
     none.
@@ -81,6 +87,7 @@ def find_node_for_replica_or_none(
         allowed,
         count_standbys=count_standbys,
         also_reserved=also_reserved,
+        suspects=suspects,
     )
     return result if isinstance(result, str) else None
 
@@ -96,6 +103,7 @@ def find_node_for_replica(
     *,
     count_standbys: bool = True,
     also_reserved: Mapping[str, NodeReservation] | None = None,
+    suspects: Collection[str] = (),
 ) -> str | CapacityShortage:
     """Return the node for one more replica, or the shortage that prevents its placement.
 
@@ -122,7 +130,9 @@ def find_node_for_replica(
         healing_service=service,
     )
     reservations = add_reservations(reservations, also_reserved or {})
-    placement = place_replicas([demand], nodes.values(), reservations, nodes_by_image_digest(state))
+    placement = place_replicas(
+        [demand], nodes.values(), reservations, nodes_by_image_digest(state), suspects
+    )
     if placement.shortages:
         reason, _ = constraint_blocked_reason(state, spec) if spec else ("", "")
         shortage = placement.shortages[0]
@@ -133,7 +143,11 @@ def find_node_for_replica(
 
 
 def find_node_for_task_run(
-    state: State, spec: TaskSpec, digest: str, excluded_nodes: Collection[str] = ()
+    state: State,
+    spec: TaskSpec,
+    digest: str,
+    excluded_nodes: Collection[str] = (),
+    suspects: Collection[str] = (),
 ) -> str | CapacityShortage:
     """Return a node for a run of `spec`, or the shortage that prevents its placement."""
     nodes = [node for node in state.nodes.values() if node.name not in excluded_nodes]
@@ -151,6 +165,7 @@ def find_node_for_task_run(
         nodes,
         reservations_by_node(state, count_previews=is_preview_workload(spec)),
         nodes_by_image_digest(state),
+        suspects,
     )
     if not placement.shortages:
         return placement.slots[spec.name][0].node
@@ -235,7 +250,12 @@ def _requested_resources(specs: Iterable[Workload]) -> Iterator[tuple[int, int]]
 
 
 def choose_preview_volume_node(
-    state: State, name: str, manifest: Manifest, needs_bytes: int, free_bytes: Mapping[str, int]
+    state: State,
+    name: str,
+    manifest: Manifest,
+    needs_bytes: int,
+    free_bytes: Mapping[str, int],
+    suspects: Collection[str] = (),
 ) -> str:
     """Return the single node for all volumes of a preview, so that any service can mount several.
 
@@ -257,6 +277,7 @@ def choose_preview_volume_node(
         state.nodes.values(),
         reservations_by_node(state),
         nodes_by_image_digest(state),
+        suspects,
     )
     if placement.shortages:
         raise InsufficientCapacityError(

@@ -184,12 +184,13 @@ def make_deploy_plan(
     tasks: Iterable[DesiredTask] = (),
     alarms: Iterable[AlarmSpec] = (),
     log_exports: Iterable[LogExportSpec] = (),
+    suspects: Collection[str] = (),
 ) -> DeployPlan:
     """Return the deterministic plan that brings `state` to the desired services and tasks.
 
     `remove` may name services, tasks, alarms and log exports. The caller must have checked
     references. `warnings` precede the plan's own, and `strategy` overrides each service's setting.
-    A manual deploy prunes only `project`.
+    A manual deploy prunes only `project`. The nodes in `suspects` are the last choice.
 
     Raises OwnershipConflictError, NameConflictError, RouteConflictError or
     InsufficientCapacityError (all HTTP 409).
@@ -255,7 +256,7 @@ def make_deploy_plan(
     volume_handovers = find_volume_transfers_between_services(
         after, pre_deploy_tasks(task_diffs), state
     )
-    placement = _place_services(diffs, live, state, strategy, volume_handovers, owner)
+    placement = _place_services(diffs, live, state, strategy, volume_handovers, owner, suspects)
     slots = placement.slots
     choices = {
         change_diff.service: finalize_rollout_strategy(
@@ -275,7 +276,7 @@ def make_deploy_plan(
         state,
         removed | {change_diff.task for change_diff in task_diffs if change_diff.spec is None},
     )
-    task_nodes = _place_task_runs(task_diffs, state)
+    task_nodes = _place_task_runs(task_diffs, state, suspects)
     all_warnings = _limit_warnings(
         (
             *warnings,
@@ -356,13 +357,14 @@ def _place_services(
     strategy: Strategy | None,
     volume_handovers: Sequence[VolumeTransferBetweenServices],
     owner: str,
+    suspects: Collection[str],
 ) -> PlacementResult:
     starting = [
         change_diff.spec
         for change_diff in diffs
         if change_diff.spec is not None and change_diff.action in ("create", "update")
     ]
-    allowed_nodes = allowed_nodes_by_service(starting, state)
+    allowed_nodes = allowed_nodes_by_service(starting, state, suspects)
     removed = {change_diff.service for change_diff in diffs if change_diff.action == "remove"}
     # A removed service frees its capacity for the service that takes over its volume.
     before = {
@@ -408,7 +410,7 @@ def _place_services(
     )
     requests = [_guarantee_kept_replicas(request, reservations, state) for request in requests]
     nodes_by_digest = nodes_by_image_digest(state)
-    placement = place_replicas(requests, nodes, reservations, nodes_by_digest)
+    placement = place_replicas(requests, nodes, reservations, nodes_by_digest, suspects)
     if placement.shortages and any(len(request.strategies) > 1 for request in requests):
         # A service that could surge may have taken capacity that others need even to roll.
         fallback = place_replicas(
@@ -416,17 +418,20 @@ def _place_services(
             nodes,
             reservations,
             nodes_by_digest,
+            suspects,
         )
         placement = placement if fallback.shortages else fallback
     elif state.oldest_watched_deploy_id:  # spare the standbys if an equally good placement exists
         with_standbys = reservations_by_node(
             state, count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs))
         )
-        sparing_standbys = place_replicas(requests, nodes, with_standbys, nodes_by_digest)
+        sparing_standbys = place_replicas(requests, nodes, with_standbys, nodes_by_digest, suspects)
         placement = (
             sparing_standbys
             if not sparing_standbys.shortages
             and sparing_standbys.strategies == placement.strategies
+            and sparing_standbys.count_replicas_on(suspects)
+            <= placement.count_replicas_on(suspects)
             else placement
         )
     if placement.shortages:
@@ -508,7 +513,9 @@ def _check_node_availability(
         )
 
 
-def _place_task_runs(diffs: Sequence[TaskDiff], state: State) -> dict[str, str]:
+def _place_task_runs(
+    diffs: Sequence[TaskDiff], state: State, suspects: Collection[str]
+) -> dict[str, str]:
     """Return the node for each task that the deploy runs.
 
     Runs need capacity only in addition to the current containers, because they finish before the
@@ -523,7 +530,9 @@ def _place_task_runs(diffs: Sequence[TaskDiff], state: State) -> dict[str, str]:
         count_standbys=False,
         count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs)),
     )
-    placement = place_replicas(requests, nodes, reservations, nodes_by_image_digest(state))
+    placement = place_replicas(
+        requests, nodes, reservations, nodes_by_image_digest(state), suspects
+    )
     if placement.shortages:
         _check_node_availability(
             placement.shortages, {diff.task: diff.spec for diff in diffs if diff.spec}, state

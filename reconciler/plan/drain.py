@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -78,7 +78,9 @@ def next_allocs_to_move(state: State) -> list[Allocation]:
     return list(first.values())
 
 
-def find_replacement_node(state: State, alloc: Allocation) -> str | CapacityShortage:
+def find_replacement_node(
+    state: State, alloc: Allocation, suspects: Collection[str] = ()
+) -> str | CapacityShortage:
     """Return the node for an allocation's replacement, or the shortage that prevents
     its placement.
     """
@@ -86,7 +88,13 @@ def find_replacement_node(state: State, alloc: Allocation) -> str | CapacityShor
         node.name for node in state.nodes.values() if node.status == "ready" and not node.draining
     }
     return find_node_for_replica(
-        state, alloc.service, alloc.cpu_milli, alloc.memory_bytes, alloc.digest, ready
+        state,
+        alloc.service,
+        alloc.cpu_milli,
+        alloc.memory_bytes,
+        alloc.digest,
+        ready,
+        suspects=suspects,
     )
 
 

@@ -1,7 +1,8 @@
 """Choose nodes for replicas, as a pure function of the nodes, their reservations and the requests.
 
 A service's replicas are first spread across nodes. Ties go to the node with the largest free share
-of its scarcer resource, then to a node that has the image, then to the first by name.
+of its scarcer resource, then to a node that has the image, then to the first by name. A suspect
+node gets a replica only if no other node can take it.
 
 CPU that a workload has only by default counts in that share, but never has to fit on a node.
 """
@@ -30,6 +31,8 @@ from reconciler.plan.rollout_strategy import RolloutStrategy
 MAX_SHORTAGES = 50
 """The maximum number of shortages to report; each one costs a scan of all nodes."""
 
+_SUSPECT_LEVEL = 10**6
+"""A suspect node ranks as if it had this many more replicas."""
 _SHARE_SCALE = 10**12
 """The scale of free shares. Shares are integers, so that every node computes the same order."""
 
@@ -119,21 +122,40 @@ class PlacementResult(msgspec.Struct, frozen=True):
     strategies: dict[str, RolloutStrategy] = msgspec.field(default_factory=dict)
     shortages: tuple[CapacityShortage, ...] = ()
 
+    def count_replicas_on(self, nodes: Collection[str]) -> int:
+        return sum(slot.node in nodes for slots in self.slots.values() for slot in slots)
+
 
 def place_replicas(
     requests: Iterable[PlacementRequest],
     nodes: Iterable[Node],
     usage: Mapping[str, NodeReservation],
     nodes_by_digest: Mapping[str, frozenset[str]],
+    suspects: Collection[str] = (),
 ) -> PlacementResult:
     """Choose a node for every replica of the requested services, and report a capacity shortage for
     the first 50 services that do not fit.
 
     `usage` is the capacity already reserved, including kept allocations. The largest services are
     placed first, because they fit in the fewest places. A service that does not fit reserves
-    nothing.
+    nothing. `suspects` are the last choice, unless the other nodes would then be too full for a
+    service or for its strategy.
     """
-    pool = NodePool(nodes, usage)
+    requests = list(requests)
+    nodes = list(nodes)
+    result = _place_in_pool(requests, NodePool(nodes, usage), nodes_by_digest)
+    if suspects:
+        avoiding = _place_in_pool(requests, NodePool(nodes, usage, suspects), nodes_by_digest)
+        if not avoiding.shortages and avoiding.strategies == result.strategies:
+            return avoiding
+    return result
+
+
+def _place_in_pool(
+    requests: Iterable[PlacementRequest],
+    pool: NodePool,
+    nodes_by_digest: Mapping[str, frozenset[str]],
+) -> PlacementResult:
     slots: dict[str, tuple[ReplicaSlot, ...]] = {}
     strategies: dict[str, RolloutStrategy] = {}
     shortages: list[CapacityShortage] = []
@@ -244,7 +266,13 @@ def _assign_slots(
 class NodePool:
     """The schedulable nodes and their free capacity, ordered with the most free first."""
 
-    def __init__(self, nodes: Iterable[Node], usage: Mapping[str, NodeReservation]) -> None:
+    def __init__(
+        self,
+        nodes: Iterable[Node],
+        usage: Mapping[str, NodeReservation],
+        suspects: Collection[str] = (),
+    ) -> None:
+        self._suspects = suspects
         self._capacities = {
             node.name: _free_capacity(node, usage.get(node.name, NodeReservation()))
             for node in nodes
@@ -282,7 +310,12 @@ class NodePool:
         `replicas_per_node` counts the service's kept replicas.
         """
         spreader = _ReplicaSpreader(
-            request, replicas_per_node, nodes_with_image, self._capacities, self._heap
+            request,
+            replicas_per_node,
+            nodes_with_image,
+            self._capacities,
+            self._heap,
+            self._suspects,
         )
         chosen: list[str] = []
         while len(chosen) < count and (capacity := spreader.find_best_node()) is not None:
@@ -398,6 +431,7 @@ class _ReplicaSpreader(msgspec.Struct):
     nodes_with_image: frozenset[str]
     capacities: dict[str, _NodeCapacity]
     shared_heap: list[tuple[int, str]]
+    suspects: Collection[str]
     heaps: dict[int, list[tuple[int, str]]] = msgspec.field(default_factory=dict)
     touched: set[str] = msgspec.field(default_factory=set)
     level: int = 0
@@ -412,7 +446,9 @@ class _ReplicaSpreader(msgspec.Struct):
             if capacity is not None:
                 return self._prefer_node_with_image(capacity)
             higher_levels = [level for level in self.heaps if level > self.level]
-            if not higher_levels or self.demand.per_node:
+            if self.demand.per_node:
+                higher_levels = [level for level in higher_levels if level == _SUSPECT_LEVEL]
+            if not higher_levels:
                 return None
             self.level = min(higher_levels)
 
@@ -423,8 +459,11 @@ class _ReplicaSpreader(msgspec.Struct):
         self.touched.add(capacity.name)
         self._push(capacity)
 
+    def _get_level(self, node: str) -> int:
+        return self.replicas_per_node[node] + _SUSPECT_LEVEL * (node in self.suspects)
+
     def _push(self, capacity: _NodeCapacity) -> None:
-        heap = self.heaps.setdefault(self.replicas_per_node[capacity.name], [])
+        heap = self.heaps.setdefault(self._get_level(capacity.name), [])
         heapq.heappush(heap, (capacity.sort_key, capacity.name))
 
     def _find_most_free_node(self) -> _NodeCapacity | None:
@@ -438,12 +477,12 @@ class _ReplicaSpreader(msgspec.Struct):
             heapq.heappop(heap)
             if current and self.level == 0 and name not in self.touched:
                 self.touched.add(name)
-                if self.replicas_per_node[name]:
+                if self._get_level(name):
                     self._push(capacity)
         return None
 
     def _is_candidate(self, capacity: _NodeCapacity) -> bool:
-        return self.replicas_per_node[capacity.name] == self.level and capacity.can_fit(self.demand)
+        return self._get_level(capacity.name) == self.level and capacity.can_fit(self.demand)
 
     def _prefer_node_with_image(self, best: _NodeCapacity) -> _NodeCapacity:
         """Return a node that has the image, if one at this level is as free as `best`; otherwise

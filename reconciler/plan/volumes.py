@@ -5,7 +5,7 @@ data.
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -392,7 +392,7 @@ def abandoned_volume_warnings(
 
 
 def allowed_nodes_by_service(
-    specs: Iterable[ServiceSpec], state: State
+    specs: Iterable[ServiceSpec], state: State, suspects: Collection[str] = ()
 ) -> Mapping[str, frozenset[str] | None]:
     """Map each service of a deploy to the nodes that may run it. Services that share a volume get
     the same node, which is chosen here if the volume has none yet.
@@ -416,7 +416,11 @@ def allowed_nodes_by_service(
             for spec in group
             if (n := nodes_allowed_by_volumes(state, spec, in_deploy=True)) is not None
         ]
-        allowed = eligible.intersection(*bound) if bound else _choose_node_for_group(group, state)
+        allowed = (
+            eligible.intersection(*bound)
+            if bound
+            else _choose_node_for_group(group, state, suspects)
+        )
         by_service |= {spec.name: allowed for spec in group}
     return by_service
 
@@ -443,7 +447,11 @@ def volumes_moving_together(state: State, name: str) -> tuple[str, ...]:
 
 
 def find_volume_move_target(
-    state: State, names: Iterable[str], needs_bytes: int, free_bytes: Mapping[str, int]
+    state: State,
+    names: Iterable[str],
+    needs_bytes: int,
+    free_bytes: Mapping[str, int],
+    suspects: Collection[str] = (),
 ) -> str | CapacityShortage:
     """Return a node that can take these volumes and all their services, or the shortage that
     prevents the move. `free_bytes` is the free disk space of the nodes that have reported it.
@@ -472,7 +480,9 @@ def find_volume_move_target(
     request = combined_placement_request(min(names), specs, candidates & eligible)
     others = [node for name, node in sorted(state.nodes.items()) if name not in current_nodes]
     reservations = reservations_by_node(state, count_previews=is_preview_workload(*specs))
-    placement = place_replicas([request], others, reservations, nodes_by_image_digest(state))
+    placement = place_replicas(
+        [request], others, reservations, nodes_by_image_digest(state), suspects
+    )
     if not placement.shortages:
         return placement.slots[request.service][0].node
     shortage = placement.shortages[0]
@@ -529,14 +539,16 @@ def group_by_shared_volumes(specs: Iterable[ServiceSpec]) -> list[list[ServiceSp
     return [members for _, members in groups]
 
 
-def _choose_node_for_group(group: list[ServiceSpec], state: State) -> frozenset[str]:
+def _choose_node_for_group(
+    group: list[ServiceSpec], state: State, suspects: Collection[str]
+) -> frozenset[str]:
     """Return a set with the best node for all services of `group` together. If no node fits them,
     return all that they may run on.
     """
     request = combined_placement_request(group[0].name, group, common_eligible_nodes(state, group))
     reservations = reservations_by_node(state, count_previews=is_preview_workload(*group))
     slots = place_replicas(
-        [request], state.nodes.values(), reservations, nodes_by_image_digest(state)
+        [request], state.nodes.values(), reservations, nodes_by_image_digest(state), suspects
     ).slots.get(request.service, ())
     return frozenset(slot.node for slot in slots) or common_eligible_nodes(state, group)
 

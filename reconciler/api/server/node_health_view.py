@@ -51,7 +51,7 @@ class NodeHealthView(msgspec.Struct, frozen=True):
         agents = self.get_agents()
         agent = agents.get(node) if agents else None
         local_failures = self.local_failures() if node == self.local_node else ()
-        if agent is None or not agent.connected:
+        if agents is None or agent is None or not agent.connected:
             return ReportedNodeHealth(
                 failures=local_failures,
                 voter=self.has_vote(node),
@@ -60,18 +60,23 @@ class NodeHealthView(msgspec.Struct, frozen=True):
                 if agent and agent.connection_error
                 else "",
             )
+        failure = agents.failed_work.find_confirmed_failure(node)
         return ReportedNodeHealth(
             voter=self.has_vote(node),
             log_error=self.raft_log_error(node),
             failures=local_failures if node == self.local_node else agent.heartbeat.failures,
             runtime_error=agent.heartbeat.runtime_error,
+            suspicion=agents.describe_suspicion(node),
+            is_suspicion_unexplained=failure is not None
+            and not agent.fault
+            and failure.at_s > agent.fault_seen_at,
             lag=agent.lag,
             links=agent.heartbeat.links,
             faults=agent.heartbeat.warnings,
             usage=agent.heartbeat.use,
             certificate_expires_ms=agent.heartbeat.certificate_expires_ms,
             failed_checks=agent.heartbeat.faults,
-            clock_skew_ms=agents.clock_skew_ms(agent) if agents else 0,
+            clock_skew_ms=agents.clock_skew_ms(agent),
             advisories=agent.heartbeat.advisories,
             log_exports=agent.heartbeat.log_exports,
             closed_routes=agent.heartbeat.closed_routes,

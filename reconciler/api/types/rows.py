@@ -496,7 +496,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
 
     `allocations` counts its active allocations, and `version` is its mill version. `disk` describes
     its data disk, and is absent while the node does not report. Only `GET /v1/nodes` has `in_use`,
-    for the nodes that respond.
+    for the nodes that respond. `suspect` says why the node is the last choice for new work.
     """
 
     id: str
@@ -514,6 +514,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     in_use: NodeContainerUse | UnsetType = UNSET
     advisories: tuple[MissingNodeFeatureNotice, ...] | UnsetType = UNSET
     labels: tuple[str, ...] | UnsetType = UNSET
+    suspect: str | UnsetType = UNSET
 
 
 class NodeList(ApiResponse, frozen=True, kw_only=True):

@@ -76,6 +76,10 @@ def list_nodes(settings: CliSettings) -> None:
         headers.append("LABELS")
         for cells, node in zip(rows, response.nodes, strict=True):
             cells.append(",".join(node.labels or ()))
+    if any(node.suspect for node in response.nodes):
+        headers.append("SUSPECT")
+        for cells, node in zip(rows, response.nodes, strict=True):
+            cells.append(node.suspect or "-")
     print_table(settings, raw, headers, rows)
     if not settings.json:
         for warning in response.warnings or ():

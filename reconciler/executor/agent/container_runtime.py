@@ -41,7 +41,7 @@ from reconciler.executor.agent.volumes import (
     VolumeMounts,
     ephemeral_volume_mount_paths,
 )
-from reconciler.executor.containerd import containers
+from reconciler.executor.containerd import containers, grpc_methods
 from reconciler.executor.containerd.cgroups import (
     container_memory_budget,
     count_denied_forks,
@@ -297,7 +297,10 @@ class NodeContainerRuntime:
             return image.config.volumes
         except ContainerStartError:
             raise
-        except (ImagePullError, VolumeMissingError, Unprocessable) as error:
+        except ImagePullError as error:
+            may_move = not (error.final or error.wait_s or error.rate_limited)
+            raise ContainerStartError(format_start_error(error), node_fault=may_move) from error
+        except (VolumeMissingError, Unprocessable) as error:
             raise ContainerStartError(format_start_error(error), node_fault=False) from error
         except (MillError, OSError) as error:
             if request.memory_bytes and (memory_error := diagnose_memory_controller()):
@@ -307,6 +310,9 @@ class NodeContainerRuntime:
                     ": ".join(filter(None, memory_error)), node_fault=True
                 ) from error
             is_node_fault = not any(text in str(error).lower() for text in WORKLOAD_ERROR_MESSAGES)
+            if request.once and isinstance(error, RuntimeUnavailableError):
+                # An unanswered start may have taken effect, so the run must not move.
+                is_node_fault = error.at != grpc_methods.TASK_START.path
             raise ContainerStartError(
                 format_start_error(error, (mount.path for mount in request.mounts)),
                 node_fault=is_node_fault,

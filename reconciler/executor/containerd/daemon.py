@@ -34,6 +34,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.containerd import grpc_methods, reset_process_limits
+from reconciler.executor.containerd.generated import leases_pb2
 from reconciler.executor.containerd.reset_process_limits import MAX_OPEN_FILES
 from reconciler.executor.containerd.state_directory import (
     drop_stale_state_link,
@@ -379,6 +380,25 @@ def _is_serving(socket: Path) -> bool:
     return True
 
 
+def _check_database(socket: Path) -> str:
+    """Return the error of a call that reads the daemon's database, or "". Blocks.
+
+    With a damaged database, containerd 1.6 still answers a version request.
+    """
+    with grpc.insecure_channel(f"unix:{socket}") as channel:
+        list_leases = channel.unary_unary(
+            grpc_methods.LEASE_LIST.path,
+            request_serializer=leases_pb2.ListRequest.SerializeToString,
+            response_deserializer=grpc_methods.LEASE_LIST.response_type.FromString,
+        )
+        try:
+            metadata = (("containerd-namespace", "mill-check"),)
+            list_leases(leases_pb2.ListRequest(), metadata=metadata, timeout=DATABASE_TIMEOUT_S)
+        except grpc.RpcError as error:
+            return error.details() or error.code().name
+    return ""
+
+
 def _is_containerd(argv: list[str], config_args: tuple[str, str]) -> bool:
     return Path(argv[0]).name == "containerd" and tuple(argv[1:3]) == config_args
 
@@ -424,6 +444,7 @@ def _unmount_below(directory: Path) -> None:
 
 HEALTH_CHECK_INTERVAL_S, UNHEALTHY_CHECK_INTERVAL_S = 30.0, 10.0
 """How often to check that a running daemon still responds. An exit is noticed at once."""
+DATABASE_TIMEOUT_S = 5.0
 UPGRADE_CHECK_INTERVAL_S = 6.0
 RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
 
@@ -446,6 +467,8 @@ class ContainerdSupervisor:
         self._directory = directory
         self._on_change = on_change
         self.error = ""
+        self.database_error = ""
+        """Why a daemon that responds cannot read its database. This only makes a suspect."""
         self.outdated_reason = ""
         """Why an outdated daemon was left running."""
 
@@ -480,10 +503,12 @@ class ContainerdSupervisor:
                     if await asyncio.to_thread(find_daemon_pid, self._directory) != pid:
                         return
                 if await asyncio.to_thread(is_daemon_responding, self._directory):
+                    await self._update_database_error()
                     self._set_error("")
                 elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
                     self._set_error(f"it is not responding (process {pid})")
-                interval_s = UNHEALTHY_CHECK_INTERVAL_S if self.error else HEALTH_CHECK_INTERVAL_S
+                has_failed = self.error or self.database_error
+                interval_s = UNHEALTHY_CHECK_INTERVAL_S if has_failed else HEALTH_CHECK_INTERVAL_S
                 await wait_for_first_completed(
                     asyncio.shield(exited),
                     sleep_until_next_tick(interval_s),
@@ -502,6 +527,12 @@ class ContainerdSupervisor:
         except (MillError, OSError, subprocess.SubprocessError) as error:
             self.outdated_reason = str(error)
         self._on_change()
+
+    async def _update_database_error(self) -> None:
+        error = await asyncio.to_thread(_check_database, daemon_paths(self._directory).socket)
+        if error != self.database_error:
+            self.database_error = error
+            self._on_change()
 
     def _set_error(self, error: str) -> None:
         if error != self.error:

@@ -18,7 +18,11 @@ import grpc
 import msgspec
 import structlog
 
-from reconciler.executor.leader.suspect_nodes import FailedWorkTracker, describe_node_fault
+from reconciler.executor.leader.suspect_nodes import (
+    FailedWorkTracker,
+    describe_node_fault,
+    describe_runtime_fault,
+)
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.messages import (
@@ -354,6 +358,10 @@ class AgentPool:
     def find_suspects(self) -> dict[str, str]:
         """Return the suspect nodes with their reasons. Every choice of a node sorts them last."""
         return {node: reason for node in self._agents if (reason := self.describe_suspicion(node))}
+
+    def has_failed_runtime(self, node: str) -> bool:
+        agent = self._agents.get(node)
+        return agent is not None and bool(describe_runtime_fault(agent.heartbeat))
 
     def list_last_choices(self, spec: Workload | None, digest: str) -> set[str]:
         """Return the suspects, and the nodes that have just failed this image or container.

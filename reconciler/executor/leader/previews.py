@@ -115,6 +115,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
                 if (newest := state.backups[original].newest_snapshot)
             ),
             self.free_disk_bytes(),
+            self.deploys.admission.find_suspects(),
         )
         for volume, original in new.items():
             await self._restore_volume(request, volume, original, node)

@@ -25,10 +25,17 @@ _NEEDED_FOR_STARTS = frozenset(
 )
 
 
-def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
-    """Return the fault of a node's runtime, log, disk or name server, or ""."""
+def describe_runtime_fault(heartbeat: Heartbeat) -> str:
+    """Return why a node can neither start nor stop containers, or ""."""
     if heartbeat.runtime_error:
         return "containerd is down"
+    return next((fault.what for fault in heartbeat.faults if fault.name == "containerd"), "")
+
+
+def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
+    """Return the fault of a node's runtime, log, disk or name server, or ""."""
+    if reason := describe_runtime_fault(heartbeat):
+        return reason
     if heartbeat.log_error:
         return f"it cannot write its Raft log: {heartbeat.log_error}"
     if disks.HANGING_DISK_WARNING in heartbeat.warnings:
@@ -37,7 +44,7 @@ def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
         if disk.is_full and _NEEDED_FOR_STARTS.intersection(disk.holds):
             return "its disk is full"
     for fault in heartbeat.faults:
-        if fault.name in ("dns", "containerd"):
+        if fault.name == "dns":
             return fault.what
     if lag is not None and lag.is_log:
         return lag.description

@@ -212,6 +212,7 @@ class ReplicationLoopBase(msgspec.Struct):
 
     item_kind: ClassVar[str] = "image"
     ledger: Ledger
+    find_suspects: Callable[[], Collection[str]] = tuple
     _retry_after: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
     _verified_until: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
 
@@ -278,6 +279,8 @@ class ReplicationLoopBase(msgspec.Struct):
         Any change is recorded in the Raft log.
         """
         available = [node for node in item.candidates if (name, node) not in self._retry_after]
+        if available:
+            available.sort(key=self.find_suspects().__contains__)
         new_nodes, target = plan_replica_placement(state, item.nodes, available)
         if target and await self._replicate_to(state, name, item, target):
             new_nodes = (

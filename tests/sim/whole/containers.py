@@ -8,6 +8,8 @@ starting), `done` (soon exits with 0) or `gone` (missing from the registry).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from reconciler.executor.agent.alloc_supervisor import lease_path_for
@@ -20,7 +22,9 @@ from reconciler.executor.leader.rehearsal.simulation_fakes import (
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     SimulatedContainerRuntime as MadeUp,
 )
-from reconciler.executor.rpc.messages import PullRequest, StartRequest
+from reconciler.executor.rpc.messages import PullReport, PullRequest, StartRequest
+from reconciler.fsm.images import strip_cluster_registry_prefix
+from tests.sim.whole.sicknesses import HEALTHY
 
 if TYPE_CHECKING:
     from tests.sim.whole.world import SimClusterNode
@@ -56,6 +60,9 @@ class SimContainers(MadeUp):
         super().__init__(lambda: node.world.now_s)
         self._node = node
         self._world = node.world
+        self.sickness = HEALTHY
+        self.sick_since_s = 0.0
+        self._stalled_syncs = 0
         self.faulty_until_s = (
             0.0  # until then: a full disk, runtime errors and an unreachable registry
         )
@@ -66,6 +73,9 @@ class SimContainers(MadeUp):
 
     def step(self) -> None:
         """End the containers whose exit time has come."""
+        if self.sickness.log == "slow" and self._node.disk.syncs > self._stalled_syncs:
+            self._stalled_syncs = self._node.disk.syncs
+            self._node.paused_until_s = self._world.now_s + self.sickness.delay_s
         for alloc, container in self.by_alloc.items():
             if container.exit_status is None and container.exits_at_s <= self._world.now_s:
                 succeeds = tag_of(container.request.image) == TAG_DONE
@@ -117,10 +127,45 @@ class SimContainers(MadeUp):
         await asyncio.sleep(
             min(timeout_s, self._world.rng.choice(OPERATION_DURATIONS_S[operation]))
         )
+        if operation != "pull":
+            await self._suffer(operation)
         if operation in FAULT_MESSAGES and self._faulty:
             raise ContainerStartError(FAULT_MESSAGES[operation], node_fault=True)
         if operation == "pull" and request and tag_of(request.image) == TAG_MISSING:
             raise ContainerStartError("the registry said 404", node_fault=False)
+
+    async def _suffer(self, call: str) -> None:
+        if self.sickness.delay_s:
+            await asyncio.sleep(self.sickness.delay_s)
+        if call in self.sickness.failing_calls:
+            raise ContainerStartError(self.sickness.error, node_fault=True)
+
+    async def pull_image(
+        self, request: PullRequest, send_report: Callable[[PullReport], None]
+    ) -> None:
+        """Fail as the real runtime does, which asks the other nodes if the registry is away."""
+        key = (request.image, request.digest)
+        failure = partial(PullReport, image=request.image, digest=request.digest, state="failed")
+        try:
+            await self._suffer("pull" if key in self.images else "download")
+        except ContainerStartError as error:
+            send_report(failure(error=error.what, node_fault=True))
+            return
+        has_copy = any(key in node.containers.images for node in self._world.present)
+        if (
+            self.sickness.lacks_registry
+            and not has_copy
+            and not strip_cluster_registry_prefix(request.image)
+        ):
+            send_report(failure(error=FAULT_MESSAGES["pull"]))
+        else:
+            await super().pull_image(request, send_report)
+
+    async def wait_for_exit(self, alloc: str) -> ContainerExit:
+        status = await super().wait_for_exit(alloc)
+        while "stop" in self.sickness.failing_calls:  # Only containerd can tell of an exit.
+            await asyncio.sleep(1.0)
+        return status
 
     def create_container(
         self, request: StartRequest, previous: SimulatedContainer | None

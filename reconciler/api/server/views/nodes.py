@@ -76,6 +76,7 @@ def _build_row(
         version=node_mill_version(node),
         disk=_disk_usage(health.usage),
         labels=node.labels or UNSET,
+        suspect=health.suspicion or UNSET,
         advisories=tuple(
             MissingNodeFeatureNotice(fault.name, fault.what, fault.line)
             for fault in health.advisories

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -63,6 +63,7 @@ class AdmissionDependencies(msgspec.Struct, frozen=True):
     sealer: SecretEncryptor | None = None
     repositories: HotfixRepositories | None = None
     hotfix_memory: HotfixMemory = msgspec.field(default_factory=HotfixMemory)
+    find_suspects: Callable[[], Collection[str]] = tuple
 
 
 class SubmittedManifest(msgspec.Struct, frozen=True):

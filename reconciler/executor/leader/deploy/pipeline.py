@@ -25,7 +25,7 @@ from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replaceme
 from reconciler.fsm.apply_deploys import count_deploy_changes
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
@@ -33,6 +33,7 @@ from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
 from reconciler.plan.watches import review_built_deploy
+from reconciler.util.asyncio_helpers import completes_within
 
 KEPT_WARNINGS_FORMAT = 8
 """The first format in which a deploy's record keeps the warnings of its stages."""
@@ -100,7 +101,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         unpulled = [
             alloc
             for alloc in self.ctx.ledger.state.allocs_of_deploy(deploy.id)
-            if (alloc.image, alloc.node) not in deploy.pulled
+            if (alloc.image, alloc.node) not in deploy.pulled and alloc.status != "failed"
         ]
         if deploy.pulls_done or not unpulled:
             return DeployFailure(
@@ -392,14 +393,12 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             if change.action != "unchanged"
         }
 
-        def all_ended(state: State) -> bool:
-            return not any(
-                alloc.status == "stopping"
-                for name in names
-                for alloc in state.active_allocs_of_service(name)
-            )
+        def list_stopping(state: State) -> list[Allocation]:
+            allocs = (alloc for name in names for alloc in state.active_allocs_of_service(name))
+            return [alloc for alloc in allocs if alloc.status == "stopping"]
 
-        if not await self.ctx.ledger.wait_until_or_timeout(RETIRE_TIMEOUT_S, all_ended):
+        await completes_within(RETIRE_TIMEOUT_S, self.ctx.wait_until_stopped(list_stopping))
+        if list_stopping(self.ctx.ledger.state):
             await self.ctx.try_propose_command(
                 c.WarnDeploy(self.ctx.deploy_id, "old instances are still stopping")
             )

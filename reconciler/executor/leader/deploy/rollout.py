@@ -40,6 +40,7 @@ from reconciler.fsm.state_records import (
     DeployFailure,
     ServiceChange,
     TaskChange,
+    persistent_volumes,
 )
 from reconciler.plan.deploy_plan import add_pre_deploy_task_dependencies, build_dependency_graph
 from reconciler.plan.first_starts import (
@@ -57,6 +58,8 @@ from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
+STOP_CONFIRM_TIMEOUT_S = 5.0
+"""A container that failed to start is removed at once, and its service is down meanwhile."""
 CONFIRM_RETRY_DELAY_S = 0.5
 EARLY_EXIT_BACKOFF_S = (1.0, 2.0, 4.0, 8.0)
 """The delays before restarting a new service that exited while others of its deploy were starting.
@@ -239,45 +242,33 @@ class ContainerStartStage(msgspec.Struct):
 
     async def _reschedule(self, change: ServiceChange, fault: NodeFaultError) -> Allocation:
         alloc = self.ctx.ledger.state.allocations[fault.alloc.id]
-        if change.strategy == "recreate":
+        if change.strategy == "recreate" and not await self._stop_for_move(change, alloc, fault):
             # Its container may still be running, so a second one must not start.
             raise self._node_failure_error(alloc, fault)
-        if alloc.status not in ENDED_STATUSES:
-            await self.ctx.try_propose_command(
-                c.SetAllocStatus(
-                    alloc=alloc.id, status="failed", was=alloc.status, reason=str(fault)
-                )
-            )
-        node = (
-            self.ctx.find_node_for_failed_replica(change, alloc.node)
-            if alloc.attempt == 0
-            else None
-        )
-        if node is None:
+        await self.ctx.mark_failed(alloc.id, str(fault))
+        node = self.ctx.find_node_for_failed_replica(change, alloc.node)
+        if node is None or alloc.attempt:
             raise self._node_failure_error(alloc, fault)
-        new = self.ctx.new_id(alloc.service)
-        if not await self.ctx.try_propose_command(
-            c.ScheduleAlloc(
-                alloc=new,
-                service=alloc.service,
-                node=node,
-                slot=alloc.slot,
-                deploy=self.ctx.deploy_id,
-                attempt=alloc.attempt + 1,
-                replaces=alloc.id,
-            )
-        ):
-            raise DeployFailedError(
-                DeployFailure(
-                    reason=f"{alloc.service} could not be placed on {node}",
-                    service=alloc.service,
-                    node=node,
-                    has_external_cause=True,
-                )
-            )
-        placed = self.ctx.ledger.state.allocations[new]
+        placed = await self.ctx.replace_alloc(alloc, node)
         await ImagePullStage(self.ctx).pull_for_alloc(placed)
         return placed
+
+    async def _stop_for_move(
+        self, change: ServiceChange, alloc: Allocation, fault: NodeFaultError
+    ) -> bool:
+        """Stop a replica that another node could run. Return True if its node confirms that."""
+        if (
+            alloc.status in ENDED_STATUSES
+            or persistent_volumes(self.ctx.get_service_spec(change))
+            or not self.ctx.find_node_for_failed_replica(change, alloc.node)
+        ):
+            return alloc.status == "stopped"
+        await self.ctx.try_propose_command(
+            c.SetAllocStatus(alloc=alloc.id, status="stopping", was=alloc.status, reason=str(fault))
+        )
+        return await self.ctx.ledger.wait_until_or_timeout(
+            STOP_CONFIRM_TIMEOUT_S, lambda state: state.allocations[alloc.id].status == "stopped"
+        )
 
     def _node_failure_error(self, alloc: Allocation, fault: NodeFaultError) -> DeployFailedError:
         return DeployFailedError(
@@ -698,9 +689,14 @@ class ServiceRollout(msgspec.Struct, frozen=True):
             and not self.is_old_allocs_stop_requested(slots)
         ):
             return False
-        await self.ctx.ledger.wait_until(
-            lambda state: not any(old.slot in slots for old in self.old_allocs(state))
-        )
+
+        def list_remaining(state: State) -> list[Allocation]:
+            return [old for old in self.old_allocs(state) if old.slot in slots]
+
+        if self.change.strategy == "rolling":
+            await self.ctx.wait_until_stopped(list_remaining)
+        else:  # Two versions must never run at once.
+            await self.ctx.ledger.wait_until(lambda state: not list_remaining(state))
         return True
 
     async def stop_all_old_allocs(self) -> None:

@@ -42,6 +42,8 @@ would make the Raft log reject writes, those of other users included.
 """
 MAX_PULL_ATTEMPTS = 4
 PULL_BACKOFF_S = (0.5, 2.0, 5.0)
+PULL_PATIENCE_S = 15.0
+"""A pull that fails after this long is repeated on another node, if there is one."""
 
 
 class DeployFailedError(Exception):
@@ -122,11 +124,52 @@ class DeployContext(msgspec.Struct, frozen=True):
     def get_service_spec(self, change: ServiceChange) -> ServiceSpec:
         return self.ledger.state.specs[change.spec_hash]
 
-    def find_node_for_failed_replica(self, change: ServiceChange, failed_node: str) -> str | None:
-        """Return another node for a replica that failed on `failed_node`, or None."""
+    def find_node_for_failed_replica(self, change: ServiceChange, *failed_nodes: str) -> str | None:
+        """Return another node for a replica that failed on `failed_nodes`, or None."""
+        spec = self.get_service_spec(change)
+        suspects = self.agents.list_last_choices(spec, change.digest)
         return find_other_node_for_replica(
-            self.ledger.state, self.get_service_spec(change), change.digest, failed_node
+            self.ledger.state, spec, change.digest, *failed_nodes, suspects=suspects
         )
+
+    async def mark_failed(self, alloc_id: str, reason: str) -> None:
+        """Give up an allocation, unless it has ended."""
+        status = self.get_allocation(alloc_id).status
+        if status not in ENDED_STATUSES:
+            await self.try_propose_command(
+                c.SetAllocStatus(alloc=alloc_id, status="failed", was=status, reason=reason)
+            )
+
+    async def replace_alloc(self, alloc: Allocation, node: str) -> Allocation:
+        """Schedule and return an ended allocation's successor. Raises DeployFailedError."""
+        command = c.ScheduleAlloc(
+            alloc=self.new_id(alloc.service),
+            service=alloc.service,
+            node=node,
+            slot=alloc.slot,
+            deploy=self.deploy_id,
+            attempt=alloc.attempt + 1,
+            replaces=alloc.id,
+        )
+        if not await self.try_propose_command(command):
+            raise DeployFailedError(
+                DeployFailure(
+                    reason=f"{alloc.service} could not be placed on {node}",
+                    service=alloc.service,
+                    node=node,
+                    has_external_cause=True,
+                )
+            )
+        return self.get_allocation(command.alloc)
+
+    async def wait_until_stopped(self, list_allocs: Callable[[State], list[Allocation]]) -> None:
+        """Wait until only allocations remain whose containerd has failed, and cannot stop them."""
+
+        def is_done(state: State) -> bool:
+            return all(self.agents.has_failed_runtime(alloc.node) for alloc in list_allocs(state))
+
+        while not is_done(self.ledger.state):
+            await self.ledger.wait_until_or_timeout(POLL_INTERVAL_S, is_done)
 
     def replica_slots_to_start(self) -> list[tuple[ServiceChange, int]]:
         """Return the replica slots that need a new container, as pairs of service change and

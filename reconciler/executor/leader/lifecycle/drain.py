@@ -200,7 +200,9 @@ class DrainController(msgspec.Struct):
                 return False  # stop it last: the node's other allocations may depend on it
             await self._stop(alloc)
             return True
-        target = find_replacement_node(state, alloc)
+        target = find_replacement_node(
+            state, alloc, self.agents.list_last_choices(spec, alloc.digest)
+        )
         service = state.services.get(alloc.service)
         if not isinstance(target, str) or service is None:
             self._capacity_retry_at[alloc.service] = now + CAPACITY_RETRY_DELAY_S

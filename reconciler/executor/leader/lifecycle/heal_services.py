@@ -1,7 +1,8 @@
 """Keep live services running: restart failed allocations and replace lost ones.
 
 The loop is level-triggered. An allocation that exits or fails its probe leaves the routes at once
-and is restarted with backoff. A slot whose allocation is lost is filled on another node.
+and is restarted with backoff. A slot whose allocation is lost is filled on another node, and so
+is one whose allocation is down on a suspect node.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from reconciler.executor.leader.lifecycle.container_fault_events import (
 )
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
+from reconciler.executor.leader.lifecycle.replica_eviction import ReplicaEvictor
 from reconciler.executor.leader.nodes.status_commands import (
     build_down_command,
     build_ready_command,
@@ -125,6 +127,7 @@ class AllocHealingController(msgspec.Struct):
     _limit_recorder: ResourceLimitEventRecorder = msgspec.field(
         default_factory=ResourceLimitEventRecorder
     )
+    _evictor: ReplicaEvictor = msgspec.field(default_factory=ReplicaEvictor)
     _fault_since: dict[str, float] = msgspec.field(default_factory=dict)
     _nodes_checked_at: float = float("inf")
     _last_pass: tuple[State, int] | None = None
@@ -200,6 +203,7 @@ class AllocHealingController(msgspec.Struct):
         self._restart_baseline = {
             k: v for k, v in self._restart_baseline.items() if k in allocs and allocs[k].live
         }
+        self._evictor.prune(self.ledger.state)
         self._limit_recorder.prune(lambda alloc: alloc in allocs and allocs[alloc].live)
 
     # -- nodes -----------------------------------------------------------------------------
@@ -272,6 +276,10 @@ class AllocHealingController(msgspec.Struct):
             if self.ledger.state.allocations.get(alloc.id) is not alloc:
                 self.agents.wake_report_waiters()
                 return  # the next pass sees the new record
+        if eviction := self._evictor.find_eviction(self.ledger, self.agents, alloc, report):
+            await self.ledger.propose_command(eviction)
+            self._worklist.services.add(alloc.service)
+            return
         current = alloc_condition_from_report(alloc, report)
         if current == "unheard":
             self._send_start(alloc, agent)
@@ -427,7 +435,10 @@ class AllocHealingController(msgspec.Struct):
                 continue
             requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed
             node = find_node_for_replica_or_none(
-                state, *requirements, also_reserved=restores.reserved_against(spec)
+                state,
+                *requirements,
+                also_reserved=restores.reserved_against(spec),
+                suspects=self.agents.list_last_choices(spec, revision.digest),
             )
             if node is None:
                 node_without_standbys = (

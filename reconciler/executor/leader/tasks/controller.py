@@ -26,6 +26,7 @@ from reconciler.executor.leader.container_start_request import (
 from reconciler.executor.leader.deploy.stage_context import (
     MAX_PULL_ATTEMPTS,
     PULL_BACKOFF_S,
+    PULL_PATIENCE_S,
     DeployContext,
     DeployFailedError,
 )
@@ -77,6 +78,7 @@ class _RunStart(msgspec.Struct):
     """
 
     is_unsent: bool
+    seen_at: float
     failure: c.SetRunStatus | None = None
     pull: RequestedPull | None = None
     failed_pulls: int = 0
@@ -98,7 +100,8 @@ class TaskRunController(msgspec.Struct):
         while True:
             next_report, state = self.agents.event_for_next_report, self.ledger.state
             self._starts = {
-                run.id: self._starts.get(run.id) or _RunStart(run.id not in seen_runs)
+                run.id: self._starts.get(run.id)
+                or _RunStart(run.id not in seen_runs, self.ledger.clock.monotonic())
                 for run in state.runs.values()
                 if not run.has_ended or run.is_unknown
             }
@@ -333,19 +336,41 @@ class TaskRunController(msgspec.Struct):
                 start.pull = agent.request_pull(request)
             return False
         report = start.pull.result
+        is_slow = now - start.seen_at > PULL_PATIENCE_S
         if report is None:
+            # The request for an on-demand run has returned by now, and cannot place it again.
+            if is_slow and agent.fault and (run.due_ms or run.deploy) and self._can_move(run):
+                reason = f"was not started: {run.node} is suspect: {agent.fault}"
+                start.failure = _make_start_failure(run, reason, node_fault=True)
             return False
         if report.state == "done":
             return True
-        if not report.is_retryable or start.failed_pulls == MAX_PULL_ATTEMPTS - 1:
-            reason = f"cannot pull {run.image}: {report.error}"
-            node_fault = report.node_fault and start.is_unsent
+        is_last = start.failed_pulls == MAX_PULL_ATTEMPTS - 1
+        should_move = is_last or report.node_fault or (is_slow and bool(run.due_ms or run.deploy))
+        moves = report.is_retryable and should_move and self._can_move(run)
+        if moves or is_last or not report.is_retryable:
+            reason = f"cannot pull {run.image} on {run.node}: {report.error}"
+            node_fault = moves or (report.node_fault and start.is_unsent)
             start.failure = _make_start_failure(run, reason, node_fault=node_fault)
         else:
             start.retry_pull_at = now + PULL_BACKOFF_S[start.failed_pulls]
             start.failed_pulls += 1
             start.pull = None
         return False
+
+    def _can_move(self, run: TaskRun) -> bool:
+        """Return True if a run was never started, has not moved yet, and fits on a healthy node."""
+        state = self.ledger.state
+        spec = state.task_specs.get(run.spec_hash)
+        if run.deploy:
+            runs = runs_of_workload(state, run.name)
+            has_moved = sum(other.deploy == run.deploy for other in runs) >= MAX_PLACEMENTS
+        else:
+            has_moved = run.cause == "schedule" and not run.due_ms
+        if spec is None or has_moved or not self._starts[run.id].is_unsent:
+            return False
+        node = find_answering_node(state, self.agents, spec, run.digest, run.node)
+        return node is not None and not self.agents.describe_suspicion(node)
 
 
 def _make_start_failure(run: TaskRun, reason: str, *, node_fault: bool) -> c.SetRunStatus:
@@ -662,7 +687,8 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
         spec = state.task_specs[change.spec_hash]
         planned = state.nodes.get(change.node)
         if not failed_node and planned is not None and planned.is_schedulable:
-            if planned.name not in agents.list_silent_nodes():
+            avoided = agents.list_silent_nodes() | agents.list_last_choices(spec, change.digest)
+            if planned.name not in avoided:
                 return planned.name
             return find_answering_node(state, agents, spec, change.digest) or planned.name
         target = choose_node_for_run(state, agents, spec, change.digest, failed_node or change.node)

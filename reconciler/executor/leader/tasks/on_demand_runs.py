@@ -37,6 +37,7 @@ from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.cpu_origin import with_supported_cpu_origin
 from reconciler.plan.deploy_plan import InsufficientCapacityError, find_dangling_references
 from reconciler.plan.diff import latest_secret_versions, with_default_seccomp_profile
+from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 PIPED_RUN_FORMAT = 5
@@ -89,7 +90,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
             return run
 
     async def _wait_for_node(self, run: TaskRun) -> TaskRun:
-        """Return a new run's record once its node has sent a report, or the run has ended.
+        """Return a new run's record once it has started or ended, or has a reason to wait.
 
         The caller follows the run that it is given, so only this request can replace it.
         """
@@ -104,7 +105,14 @@ class TaskOperations(msgspec.Struct, frozen=True):
             state = self.ledger.state
             run = state.runs.get(run.id, run)
             is_late = self.ledger.clock.monotonic() > deadline
-            if run.status != "pending" or agent.seen_at > placed_at or is_late:
+            report = agent.allocs.get(run.id)
+            pull = agent.pulls.get((run.image, run.digest))
+            is_waiting = (
+                (report and report.detail)
+                or (pull and pull.received_bytes)
+                or describe_run_wait_for_dump(state, run)
+            )
+            if run.status != "pending" or (agent.seen_at > placed_at and is_waiting) or is_late:
                 return run
             await agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
 

@@ -14,7 +14,9 @@ def find_answering_node(
 ) -> str | None:
     """Return a node for a run whose agent answers, or None."""
     excluded = agents.list_silent_nodes() | {excluded_node}
-    node = find_node_for_task_run(state, spec, digest, excluded)
+    node = find_node_for_task_run(
+        state, spec, digest, excluded, agents.list_last_choices(spec, digest)
+    )
     return node if isinstance(node, str) else None
 
 

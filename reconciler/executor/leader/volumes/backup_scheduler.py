@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
 from typing import assert_never
 
@@ -138,6 +138,7 @@ class BackupLoop(msgspec.Struct):
     local_node: str
     new_id: Callable[[], str]
     job_progress: dict[str, str] = msgspec.field(default_factory=dict)
+    find_suspects: Callable[[], Collection[str]] = tuple
     _job_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
     _cluster_schedule: ClusterBackupSchedule = msgspec.field(default_factory=ClusterBackupSchedule)
 
@@ -262,7 +263,9 @@ class BackupLoop(msgspec.Struct):
             ):
                 self._cluster_schedule.record_attempt(state)
         with contain("backup", "images"):
-            image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
+            image_job = next_image_backup_or_restore(
+                state, now_ms, self.local_node, self.new_id(), self.find_suspects()
+            )
             if image_job is not None:
                 await self._propose_job(image_job)
 

@@ -6,6 +6,8 @@ one at a time and running images first.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from reconciler.errors import Unprocessable
 from reconciler.executor.rpc.messages import (
     ImageBackupRequest,
@@ -38,7 +40,7 @@ RESTORE_RETRY_DELAY_MS = 60 * 1000
 
 
 def next_image_backup_or_restore(
-    state: State, now_ms: int, local_node: str, new_id: str
+    state: State, now_ms: int, local_node: str, new_id: str, suspects: Collection[str] = ()
 ) -> c.BeginBackupJob | None:
     """Return the command that starts the next image backup or restore, or None if none is due."""
     backups = state.backups.get(IMAGES_BACKUP_KEY, VolumeBackups())
@@ -51,6 +53,7 @@ def next_image_backup_or_restore(
     digest = _next_image_to_restore(state, backups, now_ms)
     if digest:
         nodes = rank_nodes_for_image_replica(state, state.images[digest].names[0].repository, ())
+        nodes.sort(key=suspects.__contains__)
         return (
             c.BeginBackupJob(
                 job=new_id, kind="restore", volume=IMAGES_BACKUP_KEY, node=nodes[0], snapshot=digest
