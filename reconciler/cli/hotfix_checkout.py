@@ -77,6 +77,7 @@ def compare_checkout(
             source=source,
             head=head,
             base=base,
+            live=next(iter(commits), ""),
             added=tuple(added[:MAX_NAMED_COMMITS]),
             added_count=len(added),
             lacking=tuple(lacking[:MAX_NAMED_COMMITS]),

@@ -95,6 +95,8 @@ class CheckoutComparison(msgspec.Struct, frozen=True, kw_only=True):
     added_count: int
     lacking: tuple[NamedCommit, ...]
     lacking_count: int
+    live: str = ""
+    """The source's live commit when the command started. It outlasts a change of the leader."""
 
 
 class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):

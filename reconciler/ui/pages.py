@@ -32,7 +32,11 @@ from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
 from reconciler.ui.formatting import join_names
 from reconciler.ui.page import Page, PageRequest
 from reconciler.ui.pipelines import fetch_pipelines
-from reconciler.ui.source_releases import SourceReleases, fetch_source_releases
+from reconciler.ui.source_releases import (
+    SourceReleases,
+    build_cancel_buttons,
+    fetch_source_releases,
+)
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 
 T = TypeVar("T")
@@ -290,7 +294,7 @@ async def _load_sources(
         )
         offers = details_by_source[source.name].offers
         offer = offers.get(source.rollback_to.id) if source.rollback_to else None
-        rollbacks = offer.buttons if offer else []
+        rollbacks = build_cancel_buttons(source) + (offer.buttons if offer else [])
         if source.hold:  # A second rollback must not be the first thing on offer.
             return replace(view, buttons=[*view.buttons, *rollbacks])
         return replace(view, buttons=[*rollbacks, *view.buttons])

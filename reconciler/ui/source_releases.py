@@ -64,6 +64,28 @@ async def fetch_source_releases(
     )
 
 
+def build_cancel_buttons(source: SourceRow) -> list[ActionButton]:
+    """Return the alternative to a rollback while a release is half deployed."""
+    deploy = source.unswitched_deploy
+    if not deploy or not deploy.can_cancel:
+        return []
+    label = f"Cancel {deploy.id}"
+    steps = [capitalize_and_add_period(deploy.summary), "Its containers and tasks stop."]
+    if source.release:
+        label += f" and keep {format_release_name(source.release)}"
+        steps.append(f"Then {_format_release(source.release)} serves, on the present data.")
+    return [
+        ActionButton(
+            name=label,
+            path=f"/deploys/{deploy.id}/cancel",
+            expected=None,
+            command=f"mill cancel {deploy.id}",
+            submit_label=label,
+            steps=tuple(steps),
+        )
+    ]
+
+
 async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) -> RollbackOffer:
     try:
         async with asyncio.timeout(PLAN_TIMEOUT_S):
@@ -103,6 +125,12 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
     # Show the warning about an earlier rollback first, since it may make this one unnecessary.
     if plan.earlier_rollback:
         steps[:0], warnings = warnings[:1], warnings[1:]
+    if (deploy := source.unswitched_deploy) and live:
+        ending = "If it is cancelled" if deploy.can_cancel else "Afterwards"
+        steps[:0] = [
+            f"{capitalize_and_add_period(deploy.summary)} {ending}, {format_release_name(live)} "
+            "will serve without this rollback, which waits for that deploy and goes further back."
+        ]
     return ActionButton(
         name=f"Roll back to {format_release_name(target)}",
         path=f"/sources/{name}/rollback/{target.id}/{plan.release}",

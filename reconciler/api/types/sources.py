@@ -171,6 +171,14 @@ class PendingWorkloadMoveRow(msgspec.Struct, frozen=True, kw_only=True):
     to: str
 
 
+class UnswitchedDeployRow(msgspec.Struct, frozen=True):
+    """A commit or hotfix between its pulls and its switch. `summary` says what it is doing."""
+
+    id: str
+    summary: str
+    can_cancel: bool
+
+
 class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """A source and its sync status. Commit IDs are not abbreviated.
 
@@ -230,6 +238,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The services and tasks that run that release, whatever their number of replicas."""
     rollback_to: ReleaseRow | UnsetType = UNSET
     """The release that a rollback of the source goes to by default."""
+    unswitched_deploy: UnswitchedDeployRow | UnsetType = UNSET
+    """The deploy during which a rollback must name its target."""
     next_step: NextStepRow | UnsetType = UNSET
     """What to do about the source's hold."""
     watch_until: str | UnsetType = UNSET

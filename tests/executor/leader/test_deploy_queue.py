@@ -83,6 +83,11 @@ async def single_node_deploys(
     )
 
 
+def queued_behind(deploy: str, reason: str, activity: str = "pulling images") -> DeployQueued:
+    advice = f"to stop it, run: mill cancel {deploy}"
+    return DeployQueued(deploy, f"{reason}; {deploy} is {activity}; {advice}")
+
+
 async def fail_deploy(ledger: Ledger, deploy: str) -> None:
     await ledger.propose_command(c.RollBackDeploy(deploy, DeployFailure(reason="ill")))
     await ledger.propose_command(c.EndRollback(deploy, "rolled_back"))
@@ -93,9 +98,9 @@ async def test_deploy_waits_only_for_services_that_it_needs(reader: ParserPool) 
     async with asyncio.timeout(60):
         first = await QueuedDeploy(deploys, "web").deploy
         both = QueuedDeploy(deploys, "web", "db")
-        assert await both.updates.get() == DeployQueued(first, "it has locked service web")
+        assert await both.updates.get() == queued_behind(first, "it has locked service web")
         db_only = QueuedDeploy(deploys, "db")
-        assert await db_only.updates.get() == DeployQueued(
+        assert await db_only.updates.get() == queued_behind(
             first, "an earlier queued deploy needs service db"
         )
         other = await QueuedDeploy(deploys, "api").deploy
@@ -174,7 +179,7 @@ async def test_hotfix_overtakes_build_of_same_service(reader: ParserPool) -> Non
         await build_started.wait()
         hotfix = await QueuedDeploy(deploys, "web").deploy
         build_finished.set()
-        assert await slow.updates.get() == DeployQueued(hotfix, "it has locked service web")
+        assert await slow.updates.get() == queued_behind(hotfix, "it has locked service web")
         await fail_deploy(deploys.ledger, hotfix)
         last = await slow.deploy
     assert [item.digest for item in ledger.state.deploys[last].changes] == ["sha256:" + "b" * 64]
@@ -233,9 +238,8 @@ async def test_waiting_for_detached_build_names_the_command_that_stops_it(
     async with asyncio.timeout(60):
         building = await deploys.start(DeployRequest(files={"a.mill": text, "./": b"f1"}))
         hotfix = QueuedDeploy(deploys, "web")
-        assert await hotfix.updates.get() == DeployQueued(
-            building,
-            f"it has locked service web; it is still building, and mill cancel {building} stops it",
+        assert await hotfix.updates.get() == queued_behind(
+            building, "it has locked service web", "still building"
         )
         await deploys.cancel(building)
         await deploys.ledger.propose_command(c.EndRollback(building, "cancelled"))

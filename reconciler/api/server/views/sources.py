@@ -29,6 +29,7 @@ from reconciler.api.types.sources import (
     SourceConditionRow,
     SourceDeployHoldRow,
     SourceRow,
+    UnswitchedDeployRow,
 )
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
@@ -55,6 +56,11 @@ from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
     list_differences_from_git,
     list_workloads_running_release,
+)
+from reconciler.plan.releases.running_deploys import (
+    can_cancel,
+    describe_unswitched_deploy,
+    find_unswitched_deploy,
 )
 from reconciler.plan.releases.status import (
     SourceCondition,
@@ -117,11 +123,20 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         release=build_release_row(history.live) if history.live else UNSET,
         running=tuple(list_workloads_running_release(state, source)) or UNSET,
         rollback_to=build_release_row(previous) if previous else UNSET,
+        unswitched_deploy=_build_unswitched_deploy_row(state, source) or UNSET,
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
         watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source, watch))
         or UNSET,
         watch=build_watch_result_row(watch.deploy, watch.services) if watch else UNSET,
     )
+
+
+def _build_unswitched_deploy_row(state: State, source: Source) -> UnswitchedDeployRow | None:
+    deploy = find_unswitched_deploy(state, source.name)
+    if deploy is None:
+        return None
+    summary = describe_unswitched_deploy(state, deploy)
+    return UnswitchedDeployRow(deploy.id, summary, can_cancel(deploy))
 
 
 def _build_condition_row(condition: SourceCondition) -> SourceConditionRow:

@@ -12,12 +12,14 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
+from reconciler.executor.leader.admission.ambiguous_rollbacks import check_rollback_is_unambiguous
 from reconciler.executor.leader.admission.change_requests import AnyDeployRequest
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_commands import (
     AdmittedDeploy,
     supports_concurrent_deploys,
 )
+from reconciler.executor.leader.admission.hotfix_review import pin_live_commits
 from reconciler.executor.leader.admission.predeploy_builds import (
     BuildImageFunction,
     PreDeployBuild,
@@ -41,7 +43,6 @@ from reconciler.executor.requests import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError
-from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.events import DeployWarningEvent, ImagePullProgressEvent
 from reconciler.fsm.state import State
@@ -52,6 +53,7 @@ from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import state_without_previews
+from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
     running_deploy_resource_claims,
@@ -65,6 +67,8 @@ QUEUE_TIMEOUT_S = 600.0
 """The longest time that a request waits in the deploy queue (design: Start)."""
 PREEMPTION_TIMEOUT_S = 60.0
 """How long a preempted deploy may take to finish before the waiting client is told about it."""
+WAIT_REPORT_INTERVAL_S = 5.0
+"""How soon a waiting client learns of the other deploy's next phase. Short ones are skipped."""
 MAX_ADMISSION_ATTEMPTS = 3
 """Admission is retried, because the state may change between planning and proposing."""
 
@@ -74,7 +78,7 @@ class ConflictingDeployRunningError(Conflict):
 
     problem_type = "deploy-running"
 
-    def __init__(self, deploy: str, shared: str = "", *, building: bool = False) -> None:
+    def __init__(self, deploy: str, shared: str = "") -> None:
         super().__init__(
             f"deploy {deploy} is running" + (f" and has locked {shared}" if shared else ""),
             hint=f"follow it with: mill deploy-show {deploy} -f, or cancel it with: mill cancel "
@@ -85,8 +89,6 @@ class ConflictingDeployRunningError(Conflict):
             if shared
             else ("only one deploy runs at a time until all nodes are upgraded")
         )
-        if building:
-            reason += f"; it is still building, and mill cancel {deploy} stops it"
         self.waiting = DeployQueued(deploy, reason)
 
 
@@ -131,9 +133,7 @@ def check_no_conflicting_deploy(state: State, claims: DeployResourceClaims) -> N
     for running in state.running_deploys():
         shared = claims.first_conflict(running_deploy_resource_claims(running, state))
         if shared or not supports_concurrent_deploys(state):
-            raise ConflictingDeployRunningError(
-                running.id, shared, building=bool(images_still_to_build(state, running))
-            )
+            raise ConflictingDeployRunningError(running.id, shared)
 
 
 class _DeployQueueEntry(msgspec.Struct, frozen=True):
@@ -183,6 +183,23 @@ class DeployQueue:
     async def wait_for_removal(self) -> None:
         """Wait until a request leaves the queue."""
         await self._entry_removed.wait()
+
+
+class _WaitReporter(msgspec.Struct):
+    """Tells a queued request's client what the other deploy is doing, without repeating itself."""
+
+    ledger: Ledger
+    last: DeployQueued | None = None
+
+    async def run(self, waiting: DeployQueued, report: ProgressCallback) -> None:
+        while True:
+            reason = describe_wait(self.ledger.state, waiting.deploy, waiting.reason)
+            update = DeployQueued(waiting.deploy, reason)
+            if update != self.last:
+                log.info("deploy_waits", deploy=update.deploy, reason=reason)
+                report(update)
+                self.last = update
+            await asyncio.sleep(WAIT_REPORT_INTERVAL_S)
 
 
 class DeployOperations(msgspec.Struct, frozen=True):
@@ -334,19 +351,23 @@ class DeployOperations(msgspec.Struct, frozen=True):
         Cancellation is safe: the request leaves the queue and nothing is partly written.
         """
         arrival = self.ledger.state
+        if isinstance(request, DeployRequest):
+            request = pin_live_commits(request, arrival)
 
         async def admit(state: State) -> AdmittedDeploy:
             check_request_not_overtaken(request, arrival, state)
             admitted = await self.admission.admit(state, request, build.digests if build else {})
             # Admission may have planned with a newer state.
             check_request_not_overtaken(request, arrival, self.ledger.state)
+            check_rollback_is_unambiguous(request, self.ledger.state)
             return admitted
 
         is_preemptible = isinstance(request, DeployRequest) and is_preview(
             self.ledger.state, request.owner
         )
         deadline = asyncio.get_running_loop().time() + QUEUE_TIMEOUT_S
-        ticket, last_reported = object(), None
+        ticket = object()
+        reporter = _WaitReporter(self.ledger)
         blocker: (
             ConflictingDeployRunningError | EarlierDeployQueuedError | InsufficientCapacityError
         )
@@ -387,10 +408,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
                     continue
                 if on_progress is None:
                     raise blocker
-                if waiting != last_reported:
-                    log.info("deploy_waits", deploy=waiting.deploy, reason=waiting.reason)
-                    on_progress(waiting)
-                    last_reported = waiting
+                reporting = asyncio.create_task(reporter.run(waiting, on_progress))
                 try:
                     async with asyncio.timeout_at(deadline):
                         await (
@@ -400,6 +418,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
                         )
                 except TimeoutError:
                     raise blocker from None
+                finally:
+                    reporting.cancel()
         finally:
             self.queue.remove(ticket)
 

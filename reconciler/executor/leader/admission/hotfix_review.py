@@ -6,24 +6,42 @@ The report grants no right, and a hotfix never waits for the source's repository
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from reconciler.errors import Unprocessable, printable
-from reconciler.executor.leader.admission.stage_types import ResolvedDeploy, SubmittedManifest
-from reconciler.executor.requests import MAX_NAMED_COMMITS, CheckoutComparison, NamedCommit
+from reconciler.errors import Conflict, Unprocessable, printable
+from reconciler.executor.leader.admission.stage_types import (
+    PlannedDeploy,
+    ResolvedDeploy,
+    SubmittedManifest,
+)
+from reconciler.executor.requests import (
+    MAX_NAMED_COMMITS,
+    CheckoutComparison,
+    DeployRequest,
+    NamedCommit,
+)
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
+from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source
+from reconciler.fsm.state_records import HotfixRecord, Source
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
-from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.hotfixes import find_running_hotfix, is_hotfix_held
+from reconciler.plan.releases.history import Release, ReleaseHistory, find_release_history
+from reconciler.plan.releases.hotfixes import (
+    MAX_CHANGES_IN_ADVICE,
+    find_running_hotfix,
+    is_hotfix_held,
+    join_with_limit,
+    list_change_names,
+    list_hotfixed_workloads,
+)
 from reconciler.plan.releases.running import list_differences_from_git
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.versions import list_changes
 from reconciler.plan.tasks import TaskDiff
 from reconciler.versioned_structs import DataFormatRequirement
 
@@ -31,6 +49,7 @@ HOTFIX_HOLD_FORMAT = 14
 """The first data format with `HotfixRecord.hold`."""
 MAX_DEPLOYED_COMMITS = 50
 """How far back a checkout that has not fetched the live commit is compared."""
+MAX_NAMED_CHANGES = 20
 _MANUAL_CHANGES = {
     "hotfix": "hotfix",
     "scale": "scaling",
@@ -88,29 +107,93 @@ def list_deployed_commits(state: State, source: Source) -> list[NamedCommit]:
     return [NamedCommit(*item) for item in reversed(subjects.items())][:MAX_DEPLOYED_COMMITS]
 
 
-def add_hotfix_warnings(plan: DeployPlan, manifest: SubmittedManifest, state: State) -> DeployPlan:
-    """Add the commits that a hotfix adds or lacks, and the manual changes that it replaces."""
+def pin_live_commits(request: DeployRequest, arrival: State) -> DeployRequest:
+    """Record the live commits at a request's arrival, if an older client has not named them."""
+    checkouts = tuple(
+        replace(item, live=item.live or find_live_commit(arrival, arrival.sources[item.source]))
+        for item in request.checkouts
+        if item.source in arrival.sources
+    )
+    return replace(request, checkouts=checkouts)
+
+
+def check_hotfix_not_overtaken(plan: DeployPlan, request: DeployRequest, state: State) -> None:
+    """Raise Conflict if a hotfix would undo a commit that went live after it was requested."""
+    for checkout in request.checkouts:
+        source = state.sources.get(checkout.source)
+        # A shortened list of the checkout's own commits does not prove that it lacks any.
+        if source is None or checkout.added_count > len(checkout.added):
+            continue
+        ids = [commit.id for commit in list_deployed_commits(state, source)]
+        if checkout.base not in ids or checkout.live not in ids:
+            continue
+        newer = ids[: min(ids.index(checkout.base), ids.index(checkout.live))]
+        lacking = set(newer) - {commit.id for commit in checkout.added}
+        history = find_release_history(state, source.name)
+        undone = {
+            name: release
+            for name in sorted(_list_changed_workloads(plan) if lacking else ())
+            if (release := _find_last_change(history, name)) and release.commit in lacking
+        }
+        if undone:
+            commits = dict.fromkeys(describe_commit(r.deploy.origin) for r in undone.values())
+            raise Conflict(
+                f"cannot deploy this hotfix: it would undo {', '.join(commits)} in "
+                f"{join_with_limit(list(undone), MAX_CHANGES_IN_ADVICE)}, which source "
+                f"{source.name} has released since the hotfix was requested; nothing was changed",
+                hint=f"add the release to the checkout, and deploy again: {_format_rebase(ids[0])}",
+            )
+
+
+def _find_last_change(history: ReleaseHistory, name: str) -> Release | None:
+    """Return the commit that has given a workload its version, or has removed it."""
+    if version := history.live and history.live.workloads.get(name):
+        version = version.committed
+        return (
+            history.releases.get(version.release) if version and not version.was_running else None
+        )
+    for release in reversed(history.commit_releases):
+        if release.state != "rolled_back" and name in list_changes(release.deploy):
+            return release
+    return None
+
+
+def _format_rebase(commit: str) -> str:
+    return f"git fetch && git rebase --autostash {commit[:7]}"
+
+
+def add_hotfix_warnings(planned: PlannedDeploy, records: Sequence[HotfixRecord]) -> PlannedDeploy:
+    """Add the commits that a hotfix adds or lacks, and the manual changes that it loses."""
+    plan = planned.plan
+    state = planned.state
+    manifest = planned.intent.manifest
+    changed = _list_changed_workloads(plan)
+    if manifest is None or not changed:
+        return planned
     request = manifest.request
-    changed = {diff.service for diff in plan.diffs if _changes_version(diff)}
-    changed |= {diff.task for diff in plan.task_diffs if _changes_version(diff)}
-    if request.origin.kind == "git" or not changed:
-        return plan
     owners = {find_workload_owner(state, name) for name in manifest.stack.workloads}
     checkouts = {checkout.source: checkout for checkout in request.checkouts}
+    lost = {name: _list_lost_changes(state, name, records, request) for name in changed}
     warnings: list[str] = []
     for name in sorted(owners & state.sources.keys()):
-        warnings += _describe_checkout(state, state.sources[name], checkouts.get(name))
-        warnings += _describe_replaced_changes(state, state.sources[name], changed)
+        has_hotfix = bool(list_hotfixed_workloads(state, name))
+        warnings += _describe_checkout(state, state.sources[name], checkouts.get(name), has_hotfix)
+        warnings += _describe_replaced_changes(state, state.sources[name], lost)
     if not warnings:
-        return plan
+        return planned
     warnings += [
         f"this hotfix runs the task {diff.task}, which no rollback undoes"
         for diff in plan.task_diffs
         if diff.will_run
     ]
     merged = merge_warnings(warnings, changed)
-    view = replace(plan.view, hotfix_warnings=merged)
-    return replace(plan, warnings=(*merged, *plan.warnings), view=view)
+    view = replace(plan.view, hotfix_warnings=merged, warnings=(*merged, *plan.warnings))
+    return replace(planned, plan=replace(plan, warnings=view.warnings, view=view))
+
+
+def _list_changed_workloads(plan: DeployPlan) -> set[str]:
+    services = {diff.service for diff in plan.diffs if _changes_version(diff)}
+    return services | {diff.task for diff in plan.task_diffs if _changes_version(diff)}
 
 
 def _changes_version(diff: ServiceDiff | TaskDiff) -> bool:
@@ -119,7 +202,7 @@ def _changes_version(diff: ServiceDiff | TaskDiff) -> bool:
 
 
 def _describe_checkout(
-    state: State, source: Source, checkout: CheckoutComparison | None
+    state: State, source: Source, checkout: CheckoutComparison | None, has_hotfix: bool
 ) -> Iterator[str]:
     deployed = list_deployed_commits(state, source)
     if not deployed:
@@ -129,6 +212,8 @@ def _describe_checkout(
         f"cannot tell whether these files are based on {live}, which source {source.name} runs"
     )
     advice = f"to start from the live commit, run: git fetch && git checkout {live}"
+    if has_hotfix:  # the live commit lacks that fix
+        advice = f"the checkout should have only {live} and the fixes; see: mill hotfix list"
     if checkout is None:
         if source.head not in ("", ids[0]):
             yield f"{unknown}, or contain {source.head[:7]}, which it does not run"
@@ -148,6 +233,8 @@ def _describe_checkout(
         )
     missing = [commit for commit in newer if all(commit.id != own.id for own in checkout.added)]
     if count := len(missing) + checkout.lacking_count:
+        if has_hotfix:
+            advice = f"to add the live commit, run: {_format_rebase(live)}"
         lacking = _format_commits([*missing, *checkout.lacking], count)
         yield (
             f"this checkout lacks {'at least ' if newer else ''}{_count_commits(count)} that "
@@ -168,10 +255,36 @@ def _format_commits(commits: Sequence[NamedCommit], count: int) -> str:
     return printable(", ".join(names) + more)
 
 
+def _list_lost_changes(
+    state: State, name: str, records: Sequence[HotfixRecord], request: DeployRequest
+) -> list[str] | None:
+    """Name the changes of a workload's hotfix that its next version lacks; None if unknown."""
+    hotfix = find_running_hotfix(state, name)
+    old = hotfix.record if hotfix else None
+    if old is None or old.unknown_reason or not (old.attributes or old.files):
+        return None
+    new = next((record for record in records if name in record.workloads), None)
+    if new is None:  # it returns to the version in git
+        may_see_files = not (request.is_untrusted or request.allowed_services)
+        return list_change_names(old) if may_see_files else None
+    if new.unknown_reason:
+        return None
+    kept = {(file.path, file.mode, file.blob) for file in new.files}
+    files = tuple(file for file in old.files if (file.path, file.mode, file.blob) not in kept)
+    attributes = tuple(change for change in old.attributes if change not in new.attributes)
+    return list_change_names(replace(old, attributes=attributes, files=files))
+
+
 def _describe_replaced_changes(
-    state: State, source: Source, changed: Collection[str]
+    state: State, source: Source, lost: Mapping[str, list[str] | None]
 ) -> Iterator[str]:
     for difference in list_differences_from_git(state, source):
-        if difference.name in changed and (change := _MANUAL_CHANGES.get(difference.kind)):
-            origin = f" by {difference.by} ({difference.deploy.id})" if difference.deploy else ""
-            yield f"this deploy replaces the {change} of {difference.name}{origin}"
+        if difference.name not in lost or difference.kind not in _MANUAL_CHANGES:
+            continue
+        origin = f" by {difference.by} ({difference.deploy.id})" if difference.deploy else ""
+        change = _MANUAL_CHANGES[difference.kind]
+        text = f"this deploy replaces the {change} of {difference.name}{origin}"
+        if names := lost[difference.name]:
+            yield f"{text}, and lacks its version of: {join_with_limit(names, MAX_NAMED_CHANGES)}"
+        elif names is None or difference.kind != "hotfix":
+            yield text

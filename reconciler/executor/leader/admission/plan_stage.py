@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.hotfix_review import (
     add_hotfix_warnings,
+    check_hotfix_not_overtaken,
     renew_hotfixes_to_hold,
 )
 from reconciler.executor.leader.admission.moved_images import (
@@ -34,7 +35,7 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
         planned = _plan_manifest(deploy, intent.manifest)
         if (followed := follow_moved_tags(deploy, planned)) != deploy:
             planned = _plan_manifest(followed, intent.manifest)
-        planned = add_hotfix_warnings(planned, intent.manifest, state)
+        check_hotfix_not_overtaken(planned, intent.manifest.request, state)
     else:
         planned = _plan_change(deploy, strategy)
     planned = add_secrets_to_plan(planned, intent.secrets, state)
@@ -53,7 +54,8 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
         intent = replace(
             intent, hold=replace(hold, services=tuple(dict.fromkeys((*names, *hold.services))))
         )
-    return PlannedDeploy(intent, state, planned)
+    result = PlannedDeploy(intent, state, planned)
+    return result if intent.origin.kind == "git" else add_hotfix_warnings(result, ())
 
 
 def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> DeployPlan:

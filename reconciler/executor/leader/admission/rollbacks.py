@@ -7,6 +7,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.executor.leader.admission.ambiguous_rollbacks import (
+    advise_on_unswitched_deploy,
+    check_rollback_is_unambiguous,
+)
 from reconciler.executor.leader.admission.change_requests import (
     AnyDeployRequest,
     RollbackRequest,
@@ -56,6 +60,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
     Raises NotFound for an unknown service, and Conflict if a revision is no longer available or is
     not the expected one.
     """
+    check_rollback_is_unambiguous(request, state)
     name, to, expected_to, hold = request.name, request.to, request.expected_to, request.hold
     if expected_to is not None:
         target, _ = find_service_rollback_target(state, require_live_service(state, name)[0], to)
@@ -139,6 +144,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     if source is None:
         raise NotFound(f"source {name} not found", hint="list them with: mill git list")
     check_live_release(state, name, request.expected_release, f"cannot roll back {name}")
+    check_rollback_is_unambiguous(request, state)
     find_target = partial(
         find_source_rollback_target, state, name, request.commit, keeps_secrets=request.keep_secrets
     )
@@ -197,7 +203,9 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         ),
         error_if_unchanged=Conflict(
             f"nothing to roll back: the services of {name} already match {target}",
-            hint="; ".join(rollback_plan.warnings) or "choose another commit with --to",
+            hint=advise_on_unswitched_deploy(state, name)
+            or "; ".join(rollback_plan.warnings)
+            or "choose another commit with --to",
         ),
         warnings=(
             f"rolling {name} back to {target}",
