@@ -84,6 +84,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _module("tests.releases.exhaust --mutants --depth 6"),
         ],
         "releases": [_module(f"tests.releases.run --seeds 0..{size['releases']}")],
+        "overlaps": [_module("tests.releases.overlaps")],
         "workload-moves": [
             _module(f"tests.sim.whole.workload_moves --seeds {size['workload-moves']}")
         ],
