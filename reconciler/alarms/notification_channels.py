@@ -28,6 +28,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import msgspec
 
 from reconciler.alarms.notifications import (
+    MAX_FIELD_CHARS,
     AlarmNotification,
     build_webhook_payload,
     format_notification_body,
@@ -251,9 +252,12 @@ def _decode_key(key: str) -> bytes:
 
 
 def _truncate_body(message: AlarmNotification, limit: int, size: Callable[[str], int]) -> str:
-    """Return the message's text, shortened until `size` of it is at most `limit`."""
+    """Return the text below the title, shortened until `size` of it is at most `limit`."""
     chars = limit
-    while size(body := format_notification_body(message, chars)) > limit and chars > 100:
+    while (
+        size(body := format_notification_body(message, chars, follows_title=True)) > limit
+        and chars > 100
+    ):
         chars = chars * 9 // 10
     return body
 
@@ -262,7 +266,7 @@ def _render_notification(
     message: AlarmNotification, limit: int, escape: Callable[[str], str] = str
 ) -> str:
     """Return the escaped title and text, in at most `limit` characters."""
-    head = escape(f"{format_notification_title(message)}\n\n")
+    head = escape(f"{format_notification_title(message, MAX_FIELD_CHARS)}\n\n")
     return head + escape(_truncate_body(message, limit - len(head), lambda body: len(escape(body))))
 
 
@@ -320,7 +324,7 @@ async def _send_ntfy(address: _ReceiverAddress, message: AlarmNotification) -> N
         url._replace(path=path or "/", fragment=""),
         {
             "topic": topic,
-            "title": format_notification_title(message),
+            "title": format_notification_title(message, MAX_FIELD_CHARS),
             "message": _truncate_body(
                 message, MAX_NTFY_BYTES, lambda body: len(msgspec.json.encode(body))
             ),

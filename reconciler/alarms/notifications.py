@@ -30,8 +30,20 @@ class RootCauseAlarmGroup(msgspec.Struct, frozen=True):
     last_change: str = ""
 
 
+class ReleaseAnnouncement(msgspec.Struct, frozen=True, kw_only=True):
+    """A commit, or a hotfix of one, that went live. A webhook receives these fields."""
+
+    source: str
+    deploy: str
+    commit: str
+    hotfix: bool
+    subject: str
+    author: str
+    rolled_back: bool
+
+
 class AlarmNotification(msgspec.Struct, frozen=True, kw_only=True):
-    """One message to a receiver about new and resolved alarms.
+    """One message to a receiver about new and resolved alarms, or else about a `release`.
 
     `began`: the new alarms. `over`: the resolved alarms. `more`: the number of omitted new alarms.
     `affected`: the services, tasks and hosts that fail, or that run or depend on what fails.
@@ -40,6 +52,7 @@ class AlarmNotification(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     began: tuple[RootCauseAlarmGroup, ...] = ()
     over: tuple[SentNotification, ...] = ()
+    release: ReleaseAnnouncement | None = None
     more: int = 0
     affected: tuple[str, ...] = ()
     told: tuple[SentNotification, ...] = ()
@@ -73,26 +86,41 @@ def _describe_past(record: SentNotification) -> str:
     return record.what
 
 
-def format_notification_title(message: AlarmNotification) -> str:
-    """Return a one-line title that names the notification's most severe alarm."""
+def format_notification_title(message: AlarmNotification, max_chars: int = 150) -> str:
+    """Return a one-line title that names the notification's release or most severe alarm."""
+    if release := message.release:
+        name = f"hotfix {release.deploy}" if release.hotfix else release.commit[:7]
+        by = f" by {release.author}" if release.author else ""
+        summary = f'{release.source}: {name} "{release.subject}"{by} went live'
+        return f"{message.cluster}: {sanitize_to_single_line(summary)}"
     if message.began:
-        summary = sanitize_to_single_line(message.began[0].root.what, 150)
+        summary = sanitize_to_single_line(message.began[0].root.what, max_chars)
     else:
-        summary = f"resolved: {sanitize_to_single_line(_describe_past(message.over[0]), 150)}"
+        summary = f"resolved: {sanitize_to_single_line(_describe_past(message.over[0]), max_chars)}"
     count = len(message.began or message.over) + message.more - 1
     return f"{message.cluster}: {summary}" + (f" (and {count} more)" if count else "")
 
 
-def format_notification_body(message: AlarmNotification, max_chars: int) -> str:
+def format_notification_body(
+    message: AlarmNotification, max_chars: int, *, follows_title: bool = False
+) -> str:
     """Format the notification as plain text of at most `max_chars` characters.
 
-    Alarm groups that do not fit are omitted and counted in a last line.
+    Alarm groups that do not fit are omitted and counted in a last line. If the text
+    `follows_title`, it does not repeat that.
     """
+    if release := message.release:
+        undone = "it has been rolled back since\n" if release.rolled_back else ""
+        return f"{undone}details: mill deploy-show {release.deploy}"
     sections = ["\n".join(_format_alarm_group(cause)) for cause in message.began]
     if len(message.affected) > 1:
         names = format_name_list(list(message.affected), len(message.affected))
         sections.insert(1, f"may affect: {sanitize_to_single_line(names, max_chars // 3)}")
     sections += [f"resolved: {_describe_past(item)}" for item in message.over]
+    if follows_title:
+        since_ms = message.began[0].root.since_ms if message.began else message.over[0].since_ms
+        start = [f"began: {_format_minute(since_ms)}"] if since_ms else []
+        sections[0] = "\n".join(start + sections[0].split("\n")[1:]) or "details: mill alarms"
     included: list[str] = []
     for index, section in enumerate(sections):
         omitted = len(sections) - index + message.more
@@ -110,11 +138,15 @@ def format_notification_body(message: AlarmNotification, max_chars: int) -> str:
     return "\n\n".join(included)
 
 
+def _format_minute(time_ms: int) -> str:
+    return f"{format_rfc3339(time_ms)[:16].replace('T', ' ')} UTC"
+
+
 def _format_alarm_group(group: RootCauseAlarmGroup) -> list[str]:
     root = group.root
     lines = [sanitize_to_single_line(root.what)]
     if root.since_ms:
-        lines[0] += f" (since {format_rfc3339(root.since_ms)[:16].replace('T', ' ')} UTC)"
+        lines[0] += f" (since {_format_minute(root.since_ms)})"
     if root.who:
         lines.append(f"impact: {sanitize_to_single_line(root.who)}")
     for symptom in group.symptoms[:MAX_SYMPTOMS]:
@@ -156,7 +188,7 @@ def build_webhook_payload(message: AlarmNotification) -> dict[str, object]:
         "title": format_notification_title(message),
         "status": "firing" if message.began else "resolved",
         "level": next(
-            level for severity, level in WEBHOOK_LEVELS.items() if severity in severities
+            (level for severity, level in WEBHOOK_LEVELS.items() if severity in severities), "info"
         ),
         "began": [
             {
@@ -178,4 +210,5 @@ def build_webhook_payload(message: AlarmNotification) -> dict[str, object]:
         ],
         "more": message.more,
         "affected": list(message.affected),
+        **({"release": msgspec.to_builtins(message.release)} if message.release else {}),
     }

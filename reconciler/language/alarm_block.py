@@ -7,7 +7,7 @@ import re
 import msgspec
 
 from reconciler.language import value_formatting
-from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.alarm_kinds import RELEASE_KIND, AlarmKind
 from reconciler.language.schema import AttributeSchema, BlockSchema, read_block
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import AlarmSpec
@@ -60,7 +60,7 @@ def _read_recipients(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[st
 
 
 def _read_alarm_filter(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
-    valid_filters = (*SEVERITIES, *(kind.value for kind in AlarmKind))
+    valid_filters = (*SEVERITIES, RELEASE_KIND, *(kind.value for kind in AlarmKind))
     for name, item in read_string_list(cursor, value):
         if name not in valid_filters:
             raise InvalidValueError(

@@ -13,6 +13,9 @@ AlarmPriority = Literal["outage", "failure", "preproduction", "warning", "notice
 """Worst first: production's users are affected; something failed; it failed in an environment such
 as staging; it can wait; a user intended it."""
 ALARM_PRIORITIES: tuple[AlarmPriority, ...] = get_args(AlarmPriority)
+RELEASE_KIND = "release"
+"""In a receiver's `only`, this asks for a message about each release. No alarm has this kind."""
+RELEASE_KIND_FORMAT = 15
 
 
 class AlarmTraits(NamedTuple):

@@ -16,8 +16,13 @@ from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.due_notifications import MAX_RESOLVED
 from reconciler.alarms.notification_channels import NotificationDeliveryError, send_notification
-from reconciler.alarms.notifications import AlarmNotification, RootCauseAlarmGroup
+from reconciler.alarms.notifications import (
+    AlarmNotification,
+    ReleaseAnnouncement,
+    RootCauseAlarmGroup,
+)
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import SentNotification
 from reconciler.language.spec import AlarmSpec
 from tests.alarms.notifier_harness import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
 from tests.alarms.receivers import FakeSmtpServer, FakeWebhookServer, TrackedReceiver, smtp_server
@@ -255,3 +260,33 @@ async def test_delivery_alarm_ends_with_its_cause(
         harness.active_alarms = [sample_alarm("api")]
         while alarm_ids(await webhook.next_payload()) != ["service:api"]:
             pass
+
+
+@pytest.mark.parametrize("channel", ["slack", "discord", "ntfy", "webhook"])
+async def test_message_has_its_whole_headline_once(
+    webhook: FakeWebhookServer, channel: str
+) -> None:
+    what = "a long text " * 15 + "with an end"
+    record = SentNotification(to="team", alarm="service:web", severity="now", what=what)
+    release = ReleaseAnnouncement(
+        source="prod",
+        deploy="d-1",
+        commit="a" * 40,
+        hotfix=False,
+        subject=what,
+        author="Ada",
+        rolled_back=False,
+    )
+    spec = AlarmSpec(name="team", key="key", **{channel: "address"})
+    for message in (
+        make_notification(msgspec.structs.replace(sample_alarm("web"), what=what)),
+        AlarmNotification(cluster="mill", over=(record,)),
+        AlarmNotification(cluster="mill", release=release),
+    ):
+        await send_notification(channel, spec, message, lambda _: f"{webhook.url}/topic")
+        body = await webhook.next_payload()
+        if channel != "webhook":
+            text = str(body.get("blocks", body))
+            assert (text.count("a long text"), text.count("with an end")) == (15, 1)
+        elif message.release:
+            assert (body["level"], body["release"]["author"]) == ("info", "Ada")

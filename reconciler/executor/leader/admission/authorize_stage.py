@@ -48,6 +48,7 @@ from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FOR
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import RELEASE_KIND, RELEASE_KIND_FORMAT
 from reconciler.language.read import required_data_format
 from reconciler.language.spec import TaskSpec
 from reconciler.plan.capacity import check_preview_limits
@@ -147,6 +148,8 @@ def _check_nodes_support(intent: DeployIntent, state: State) -> None:
     if intent.manifest is not None:
         for alarm in intent.manifest.reading.manifest.alarms:
             require(ALARMS_FORMAT, f"the alarm {alarm.name}")
+            if RELEASE_KIND in alarm.only:
+                require(RELEASE_KIND_FORMAT, f'"{RELEASE_KIND}" in the alarm {alarm.name}')
         for export in intent.manifest.reading.manifest.log_exports:
             require(LOG_EXPORTS_FORMAT, f"the log export {export.name}")
         check_nodes_support_build_options(intent.specs, state, intent.origin)

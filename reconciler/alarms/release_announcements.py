@@ -1,0 +1,119 @@
+"""Decide which commit or hotfix a receiver is told of next, if it asks for releases. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from reconciler.alarms.notifications import (
+    AlarmNotification,
+    ReleaseAnnouncement,
+    sanitize_to_single_line,
+)
+from reconciler.alarms.rollback_announcements import ANNOUNCEMENT_LIFETIME_MS
+from reconciler.fsm.deploy_ids import deploy_order, is_from_before_restore
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import SentNotification
+from reconciler.language.alarm_kinds import RELEASE_KIND
+from reconciler.plan.releases.history import Release, find_release_history, has_taken_effect
+from reconciler.plan.releases.hotfixes import describe_changes
+from reconciler.util.containment import contain
+
+MAX_SUBJECT_CHARS = 150
+"""Leaves room for the author in the headline."""
+
+
+def build_release_notification(
+    state: State, receiver: str, sent: Iterable[SentNotification], now_ms: int
+) -> AlarmNotification | None:
+    """Return the oldest release that is new to a receiver such as `team slack`, or None."""
+    times_ms = {
+        record.alarm: record.since_ms
+        for record in sent
+        if record.to == receiver and record.alarm.startswith(f"{RELEASE_KIND}:")
+    }
+    # Releases are sent in order, so the newest record also stands for those that were dropped.
+    first_ms = max(
+        now_ms - ANNOUNCEMENT_LIFETIME_MS,
+        _find_subscription_ms(state, *receiver.split()),
+        *times_ms.values(),
+    )
+    for source, release in sorted(
+        _iter_releases(state, first_ms), key=lambda item: item[1].deploy.ended_ms
+    ):
+        record = SentNotification(
+            to=receiver,
+            alarm=f"{RELEASE_KIND}:{source}:{release.id}",
+            severity="soon",
+            what="",
+            since_ms=release.deploy.ended_ms,
+            at_ms=now_ms,
+            resolved_ms=now_ms,
+            affected=(),
+        )
+        if record.alarm not in times_ms:
+            return AlarmNotification(
+                cluster=state.cluster,
+                release=_describe_release(source, release),
+                told=(record,),
+                occurrence=(record.since_ms,),
+            )
+    return None
+
+
+def _find_subscription_ms(state: State, name: str, channel: str) -> int:
+    """Return since when a channel has asked for releases, or 0 if that is no longer recorded."""
+    since_ms = 0
+    for deploy in sorted(filter(has_taken_effect, state.deploys.values()), key=deploy_order):
+        for spec in (change.spec for change in deploy.alarms if change.alarm == name):
+            if spec and RELEASE_KIND in spec.only and channel in spec.secret_names_by_attribute:
+                since_ms = since_ms or deploy.started_ms
+            else:
+                since_ms = 0
+    return since_ms
+
+
+def _iter_releases(state: State, first_ms: int) -> Iterator[tuple[str, Release]]:
+    for source in sorted(state.sources.keys() - state.preview_sources.keys()):
+        silent_until_ms = max(state.silences.get(name, 0) for name in (RELEASE_KIND, source))
+        previous = None
+        with contain("releases of source", source):
+            for release in find_release_history(state, source).releases.values():
+                deploy = release.deploy
+                if (
+                    deploy.ended_ms >= max(first_ms, silent_until_ms)
+                    and not is_from_before_restore(deploy)
+                    and not (previous and _is_repetition(release, previous))
+                ):
+                    yield source, release
+                previous = release
+
+
+def _is_repetition(release: Release, previous: Release) -> bool:
+    """Return True if a release deploys the live commit or hotfix again, as for a new setting."""
+    if previous.state == "rolled_back" or release.commit != previous.commit:
+        return False
+    if not release.base:
+        return release.hotfixed == previous.hotfixed
+    earlier = previous.workloads
+    return all(
+        name in earlier and version.is_same_as(earlier[name])
+        for name, version in release.workloads.items()
+    )
+
+
+def _describe_release(source: str, release: Release) -> ReleaseAnnouncement:
+    origin = release.deploy.origin
+    subject = origin.subject
+    if release.base:
+        records = [record for record in release.deploy.hotfixes if record.source == source]
+        names = [name for name in release.hotfixed if release.workloads[name].release == release.id]
+        subject = ", ".join(names) + describe_changes(records)
+    return ReleaseAnnouncement(
+        source=source,
+        deploy=release.id,
+        commit=release.commit,
+        hotfix=release.base is not None,
+        subject=sanitize_to_single_line(subject, MAX_SUBJECT_CHARS),
+        author=sanitize_to_single_line(origin.author.partition(" <")[0] or origin.token),
+        rolled_back=release.state == "rolled_back",
+    )
