@@ -109,6 +109,26 @@ class Shop:
         return len((await self.read_json("hotfix", "list"))["hotfixes"])
 
 
+async def test_hotfix_has_its_own_cache_mounts_and_says_so(
+    cluster: EndToEndCluster, tmp_path: Path
+) -> None:
+    shop = Shop(cluster, tmp_path)
+    script = "cat /www/index.html >>/cache/all && cp /cache/all /www/index.html"
+    step = f'RUN --mount=type=cache,target=/cache ["/bin/busybox", "sh", "-c", "{script}"]\n'
+    shop.origin.commit({"Dockerfile": DOCKERFILE + step, "www/index.html": "1"})
+    git(shop.laptop, "pull", "-q")
+    await shop.run("git", "add", "shop", shop.origin.url, "--poll", "1h")
+    await shop.expect("synced", "1")
+    assert "cache mounts" not in await shop.run("deploy")
+    (shop.laptop / "www/index.html").write_text("fix")
+    assert "may install its dependencies again" in await shop.run("deploy")
+    await shop.expect("synced", "fix")
+    shop.origin.commit({"www/index.html": "2"})
+    await shop.expect("synced", "12")
+    async with cluster.client() as client:
+        await client.remove_source("shop", prune=True)
+
+
 async def test_commits_follow_each_row_of_the_table(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:
