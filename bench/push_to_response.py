@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import os
 import random
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -29,6 +28,7 @@ from bench.figures import Baseline, Figure, rounds, run_benchmark
 from bench.processes import Cost, read_process_tree, read_total_cpu_s
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.buildkitd.compiler import ensure_compiled
+from reconciler.executor.builds.buildkit import LAYER_COMPRESSION_LEVEL
 from reconciler.executor.containerd.daemon import daemon_paths
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.executor.image_cluster import containerd_daemons
@@ -50,7 +50,11 @@ STOPPED_TIME = Figure(
     _BY_HAND,
     is_headline=True,
 )
-STOPPED_CPU = Figure("processor time of a push of that app, with BuildKit stopped", "s", _BY_HAND)
+STOPPED_CPU = Figure(
+    "processor time of a push of that app, with BuildKit stopped",
+    "s",
+    (Baseline("the same steps by hand", max_ratio=1.30),),
+)
 RUNNING_TIME = Figure("a push of that app, with BuildKit running", "s", _BY_HAND)
 RUNNING_CPU = Figure("processor time of a push of that app, with BuildKit running", "s", _BY_HAND)
 TINY_TIME = Figure(
@@ -184,7 +188,8 @@ class ManualPipeline:
             self.socket,
             *("build", "--frontend=dockerfile.v0"),
             *(f"--local=context={checkout}", f"--local=dockerfile={checkout}"),
-            f"--output=type=image,name=by.hand/web:{version},unpack=true",
+            f"--output=type=image,name=by.hand/web:{version},unpack=true,"
+            f"compression-level={LAYER_COMPRESSION_LEVEL}",
         )
 
     async def time_until_ready(self, version: str) -> float:
@@ -226,10 +231,10 @@ class ManuallyDeployedApp(NamedTuple):
         await _run_command("git", "init", "-q", "--bare", "-b", "main", str(bare))
         return cls(pipeline, app, await app.create_clone(pipeline.directory / name), bare)
 
-    async def push(self, version: str, *, keeps_checkout: bool) -> Cost:
+    async def push(self, version: str) -> Cost:
         """Push a new version. The time lasts until the container responds, plus the settle time.
 
-        With `keeps_checkout`, unchanged files keep their times, so buildctl does not send them.
+        The checkout is kept, so git fetches and buildctl sends only the changed files.
         """
         await self.app.commit_version(self.clone, version)
         checkout = self.bare.with_suffix(".checkout")
@@ -241,8 +246,6 @@ class ManuallyDeployedApp(NamedTuple):
         else:
             await _run_command("git", "clone", "-q", str(self.bare), str(checkout))
         await self.pipeline.build(checkout, version)
-        if not keeps_checkout:
-            shutil.rmtree(checkout)
         build_s = time.monotonic() - started_at
         start_s = await self.pipeline.time_until_ready(version)
         return Cost(build_s + start_s + SETTLE_S, read_total_cpu_s() - before_cpu_s)
@@ -290,9 +293,10 @@ class PushDeployedApp(NamedTuple):
         url = f"http://127.0.0.1:{self.cluster.http_port()}/"
         async with httpx.AsyncClient(trust_env=False) as client, asyncio.timeout(300):
             while True:
-                response = await client.get(url, headers={"host": f"{self.name}.example.com"})
-                if f"version={version}" in response.text:
-                    return time.monotonic()
+                with contextlib.suppress(httpx.ConnectError):  # a new node's ingress is starting
+                    response = await client.get(url, headers={"host": f"{self.name}.example.com"})
+                    if f"version={version}" in response.text:
+                        return time.monotonic()
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -322,16 +326,16 @@ async def _run_command(*argv: str) -> str:
 
 
 async def measure_real_app(manual: ManuallyDeployedApp, deployed: PushDeployedApp) -> None:
-    await manual.push("real", keeps_checkout=True)
+    await manual.push("real")
     await deployed.push("real")
-    for number in rounds():
+    for number in rounds(at_least=15):
         await make_node_idle(deployed.cluster)
         await manual.pipeline.stop_buildkit()
         for state, elapsed, cpu in (
             ("stopped", STOPPED_TIME, STOPPED_CPU),
             ("running", RUNNING_TIME, RUNNING_CPU),
         ):
-            manual_cost = await manual.push(f"{state}{number}", keeps_checkout=True)
+            manual_cost = await manual.push(f"{state}{number}")
             cost = await deployed.push(f"{state}{number}")
             elapsed.record(cost.elapsed_s, manual_cost.elapsed_s)
             cpu.record(cost.cpu_s, manual_cost.cpu_s)
@@ -348,7 +352,7 @@ async def main() -> None:
         ):
             manual = await ManuallyDeployedApp.create(pipeline, tiny, "web")
             deployed = await PushDeployedApp.create(cluster, tiny, directory / "web")
-            manual_cost = await manual.push("first", keeps_checkout=False)
+            manual_cost = await manual.push("first")
             cost = await deployed.push("first")
             # A first deploy has no `bake`.
             first_push_s = cost.elapsed_s, manual_cost.elapsed_s - SETTLE_S
@@ -357,8 +361,8 @@ async def main() -> None:
                 await PushDeployedApp.create(cluster, real, directory / "shop"),
             )
             FIRST_PUSH.record(*first_push_s)  # the table has the order of the records
-            for number in rounds(budget_s=40, at_least=9):
-                manual_cost = await manual.push(f"v{number}", keeps_checkout=False)
+            for number in rounds(at_least=12):
+                manual_cost = await manual.push(f"v{number}")
                 cost = await deployed.push(f"v{number}")
                 TINY_TIME.record(cost.elapsed_s, manual_cost.elapsed_s)
             apps = [

@@ -23,6 +23,7 @@ RUN_TIMEOUT_S = 900
 """A benchmark that hangs must not hold up the others. The longest needs about ten minutes."""
 BENCHMARKS = (
     "push_to_response",
+    "used_cluster",
     "deploy",
     "error_reverts",
     "server_gaps",

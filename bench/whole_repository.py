@@ -43,7 +43,7 @@ async def main() -> None:
         subject = f"building all {count_files(repository):,} files"
         by_hand = (Baseline("by hand", max_ratio=1.5),)
         elapsed = Figure(f"push to response, {subject}", "s", by_hand)
-        cpu = Figure(f"processor time, {subject}", "s", (Baseline("by hand", max_ratio=1.25),))
+        cpu = Figure(f"processor time, {subject}", "s", (Baseline("by hand", max_ratio=1.0),))
         disk = Figure(f"growth of the build disk, {subject}", "MB", by_hand)
         app, url = App(repository, "whole", ""), benchmark.forge.url(repository)
         checkout = GitWorkTree(directory / "checkout").directory
