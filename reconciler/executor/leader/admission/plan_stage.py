@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 from msgspec.structs import replace
 
@@ -20,24 +22,30 @@ from reconciler.executor.leader.admission.stage_types import (
     ResolvedDeploy,
     SubmittedManifest,
 )
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import Strategy
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
 from reconciler.plan.merged_warnings import merge_warnings
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
 
 
-def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
+def plan(
+    deploy: ResolvedDeploy, strategy: Strategy | None, suspects: Collection[str] = ()
+) -> PlannedDeploy:
     """Plan a deploy. Raises Conflict (409) if a name, a route or the capacity is taken."""
     intent, state = deploy.intent, deploy.state
+    suspects = {*suspects, *_list_nodes_of_failed_attempt(state, intent.origin)}
     if intent.manifest:
         deploy = renew_hotfixes_to_hold(deploy, intent.manifest)
-        planned = _plan_manifest(deploy, intent.manifest)
+        planned = _plan_manifest(deploy, intent.manifest, suspects)
         if (followed := follow_moved_tags(deploy, planned)) != deploy:
-            planned = _plan_manifest(followed, intent.manifest)
+            planned = _plan_manifest(followed, intent.manifest, suspects)
         check_hotfix_not_overtaken(planned, intent.manifest.request, state)
     else:
-        planned = _plan_change(deploy, strategy)
+        planned = _plan_change(deploy, strategy, suspects)
     planned = add_secrets_to_plan(planned, intent.secrets, state)
     changed = [diff for diff in planned.diffs if diff.action != "unchanged"]
     if intent.error_if_unchanged is not None and not has_rollback_effect(state, planned):
@@ -58,7 +66,26 @@ def plan(deploy: ResolvedDeploy, strategy: Strategy | None) -> PlannedDeploy:
     return result if intent.origin.kind == "git" else add_hotfix_warnings(result, ())
 
 
-def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> DeployPlan:
+def _list_nodes_of_failed_attempt(state: State, origin: DeployTrigger) -> list[str]:
+    """Return the nodes that a commit's retry should leave, because its last deploy failed there.
+
+    They are not known to be at fault, so enough nodes remain to spread every service.
+    """
+    last = (
+        find_last_git_deploy(state, origin.source, origin.commit) if origin.kind == "git" else None
+    )
+    if last is None or last.failure is None or not last.failure.has_external_cause:
+        return []
+    failed = [alloc.node for alloc in state.allocs_of_deploy(last.id) if alloc.status == "failed"]
+    nodes = list(dict.fromkeys(filter(None, (*failed, last.failure.node))))
+    needed = max([1, *(len(change.slots) for change in last.changes)])
+    spare = sum(node.is_schedulable for node in state.nodes.values()) - needed
+    return nodes[: max(0, spare)]
+
+
+def _plan_manifest(
+    deploy: ResolvedDeploy, manifest: SubmittedManifest, suspects: Collection[str]
+) -> DeployPlan:
     request, reading = manifest.request, manifest.reading
     planned = make_deploy_plan(
         deploy.services,
@@ -73,6 +100,7 @@ def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> Deplo
         tasks=deploy.tasks,
         alarms=reading.manifest.alarms,
         log_exports=reading.manifest.log_exports,
+        suspects=suspects,
     )
     return replace(
         planned,
@@ -81,7 +109,9 @@ def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> Deplo
     )
 
 
-def _plan_change(deploy: ResolvedDeploy, strategy: Strategy | None) -> DeployPlan:
+def _plan_change(
+    deploy: ResolvedDeploy, strategy: Strategy | None, suspects: Collection[str]
+) -> DeployPlan:
     state, remove, warnings = deploy.state, deploy.intent.remove, deploy.warnings
     replaced = {desired.spec.name for desired in deploy.services}
     for name, needed in dependents_of_removed_services(set(remove), state) if remove else ():
@@ -94,4 +124,5 @@ def _plan_change(deploy: ResolvedDeploy, strategy: Strategy | None) -> DeployPla
         remove=remove,
         warnings=warnings,
         strategy=strategy,
+        suspects=suspects,
     )
