@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
 from tests.side_effects.world import World
@@ -45,6 +46,37 @@ def do_ordinary_work(world: World) -> State:
     return world.cluster.processes[world.cluster.log.leader].node.ledger.state
 
 
+def work_beside_a_suspect(world: World) -> State:
+    """Release and heal while a node can pull and start nothing, which one notification reports."""
+    cluster = world.cluster
+    node, wiki = next(
+        (node, container)
+        for node, runtime in cluster.runtimes.items()
+        for container in runtime.by_alloc.values()
+        if container.request.service.startswith("wiki")
+    )
+
+    async def fail(operation: str, *_: object) -> None:
+        if operation in ("pull", "start"):
+            raise ContainerStartError("input/output error", node_fault=True)
+
+    cluster.runtimes[node].simulate_operation = fail
+    world.edit("shop/app.mill", "replicas = var.replicas", "replicas = 3")
+    world.edit("shop/app.mill", 'WEB = "1"', 'WEB = "2"')
+    world.release()
+    wiki.mark_exited(ContainerExit(1, oom=False))
+    cluster.wait(90.0)
+    assert len(cluster.list_versions("web")) == 3
+    assert cluster.list_versions(wiki.request.service)
+    (row,) = (
+        line for line in world.run("mill nodes").splitlines() if line.strip().startswith(node)
+    )
+    assert "it could not pull registry.test/app:1: input/output error" in row
+    (message,) = (text for text in cluster.forge.notifications if node in text)
+    assert f"{node} is suspect" in message
+    return cluster.processes[cluster.log.leader].node.ledger.state
+
+
 def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
     if isinstance(first, dict) and isinstance(second, dict):
         for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
@@ -61,12 +93,19 @@ def test_ordinary_work_needs_no_new_format(world: World) -> None:
     assert any(deploy.watch_passed_ms for deploy in state.deploys.values())
 
 
+def test_suspect_node_is_reported_and_needs_no_new_format(world: World) -> None:
+    work_beside_a_suspect(world)
+    commands = [decode_log_entry(entry).command for entry in world.cluster.log.entries]
+    assert [command for command in commands if command.needs > WAY_BACK_FORMAT] == []
+
+
 @pytest.mark.soak
+@pytest.mark.parametrize("work", [do_ordinary_work, work_beside_a_suspect])
 @pytest.mark.parametrize("version", WAY_BACK_COMMITS)
 def test_earlier_release_computes_the_same_state(
-    world: World, tmp_path: Path, version: str
+    world: World, tmp_path: Path, version: str, work: Callable[[World], State]
 ) -> None:
-    snapshot = encode_state_snapshot(do_ordinary_work(world))
+    snapshot = encode_state_snapshot(work(world))
     output = subprocess.check_output(
         [sys.executable, ROOT / "tests/upgrade/go_back.py"],
         input=msgspec.msgpack.encode((world.cluster.log.entries, snapshot)),

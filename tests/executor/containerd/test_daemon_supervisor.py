@@ -57,6 +57,25 @@ async def test_daemon_start_failure_is_reported_until_it_recovers(tmp_path: Path
         daemon.purge_daemon(daemon_dir)
 
 
+async def test_damaged_database_is_reported_until_it_is_repaired(tmp_path: Path) -> None:
+    daemon_dir = tmp_path / "daemon"
+    database = daemon_dir / "root/io.containerd.metadata.v1.bolt/meta.db"
+    database.parent.mkdir(parents=True)
+    database.write_bytes(b"x" * 65536)
+    supervisor = ContainerdSupervisor(daemon_dir)
+    supervisor_task = asyncio.create_task(supervisor.run())
+    try:
+        await wait_until(lambda: supervisor.database_error, "the damage is found")
+        assert supervisor.error == "", "the node is not excluded"
+        database.unlink()
+        await asyncio.to_thread(daemon.stop_daemon, daemon_dir)
+        await wait_until(lambda: not supervisor.database_error, "it has a new database")
+    finally:
+        supervisor_task.cancel()
+        await asyncio.gather(supervisor_task, return_exceptions=True)
+        daemon.purge_daemon(daemon_dir)
+
+
 async def test_upgraded_daemon_is_replaced_while_starts_are_paused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

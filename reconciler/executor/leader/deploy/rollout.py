@@ -58,6 +58,8 @@ from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
+RUNTIME_RECOVERY_TIMEOUT_S = 15.0
+"""Enough for a restart of containerd, and for its next check."""
 STOP_CONFIRM_TIMEOUT_S = 5.0
 """A container that failed to start is removed at once, and its service is down meanwhile."""
 CONFIRM_RETRY_DELAY_S = 0.5
@@ -97,6 +99,7 @@ class ContainerStartStage(msgspec.Struct):
         starting = [
             c_ for c_ in self.ctx.current_deploy_record.changes if c_.action in ("create", "update")
         ]
+        await self._check_old_replicas_can_stop(starting)
         tasks = DeployTaskRunner(self.ctx)
         before = tasks.task_changes_for_phase("before")
         specs = self.ctx.ledger.state.task_specs
@@ -128,6 +131,33 @@ class ContainerStartStage(msgspec.Struct):
             await self._wait_until_stable(starting)
             for watcher in watchers:
                 watcher.cancel()
+
+    async def _check_old_replicas_can_stop(self, starting: list[ServiceChange]) -> None:
+        """Fail before a recreate takes a replica out of service that its node cannot stop."""
+        agents = self.ctx.agents
+        working = {node for _, node in self.ctx.current_deploy_record.pulled}
+        old = [
+            alloc
+            for change in starting
+            if change.strategy == "recreate" and change.batch
+            for alloc in self.ctx.ledger.state.active_allocs_of_service(change.service)
+            if alloc.live and alloc.node not in working
+        ]
+
+        def find_stuck() -> Allocation | None:
+            return next((alloc for alloc in old if agents.has_failed_runtime(alloc.node)), None)
+
+        await agents.wait_until_or_timeout(RUNTIME_RECOVERY_TIMEOUT_S, lambda: not find_stuck())
+        if alloc := find_stuck():
+            reason = f"{alloc.node} cannot stop {alloc.id}, which must end first"
+            raise DeployFailedError(
+                DeployFailure(
+                    reason=f"{reason}: {agents.describe_suspicion(alloc.node)}",
+                    service=alloc.service,
+                    node=alloc.node,
+                    has_external_cause=True,
+                )
+            )
 
     async def _wait_until_stable(self, starting: list[ServiceChange]) -> None:
         """Wait until all new replicas have stayed healthy for the bake time (observation period).
@@ -526,6 +556,9 @@ class ContainerStartStage(msgspec.Struct):
             if not self.ctx.agents.get_if_connected(alloc.node):
                 raise NodeFaultError(alloc, "the node is not responding") from None
             if report is None or report.phase == "starting":
+                work = (self.ctx.ledger.state.spec_of_alloc(alloc), alloc.digest)
+                reason = f"it did not start {alloc.id} within {START_TIMEOUT_S:g} s"
+                self.ctx.agents.failed_work.record_failure(work, alloc.node, reason)
                 raise NodeFaultError(
                     alloc,
                     f"its container did not start within {START_TIMEOUT_S:g} s, and no "
