@@ -293,10 +293,9 @@ class PushDeployedApp(NamedTuple):
         url = f"http://127.0.0.1:{self.cluster.http_port()}/"
         async with httpx.AsyncClient(trust_env=False) as client, asyncio.timeout(300):
             while True:
-                with contextlib.suppress(httpx.ConnectError):  # a new node's ingress is starting
-                    response = await client.get(url, headers={"host": f"{self.name}.example.com"})
-                    if f"version={version}" in response.text:
-                        return time.monotonic()
+                response = await client.get(url, headers={"host": f"{self.name}.example.com"})
+                if f"version={version}" in response.text:
+                    return time.monotonic()
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 
