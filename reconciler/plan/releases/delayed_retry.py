@@ -93,6 +93,7 @@ def _has_only_failed_to_pull(state: State, deploy: Deploy, failure: DeployFailur
         and all(run.reason.startswith("cannot pull ") for run in runs)
         and not deploy.vacated
         and all(
-            alloc.status in ("pending", "pulling") for alloc in state.allocs_of_deploy(deploy.id)
+            alloc.status in ("pending", "pulling") or alloc.reason.startswith("cannot pull ")
+            for alloc in state.allocs_of_deploy(deploy.id)
         )
     )
