@@ -717,7 +717,9 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         if (
             not self.is_old_allocs_stop_requested(slots)
             and not await self.ctx.try_propose_command(
-                c.StopOldReplicas(self.ctx.deploy_id, self.change.service, tuple(slots))
+                c.StopOldReplicas(
+                    self.ctx.deploy_id, self.change.service, tuple(slots), records_time=True
+                )
             )
             and not self.is_old_allocs_stop_requested(slots)
         ):
