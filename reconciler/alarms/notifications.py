@@ -9,7 +9,7 @@ import msgspec
 
 from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.fsm.state_records import SentNotification
-from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.util.clock import format_rfc3339
 
 WEBHOOK_LEVELS: dict[str, str] = {"now": "critical", "failed": "error", "soon": "warning"}
@@ -86,6 +86,18 @@ def _describe_past(record: SentNotification) -> str:
     return record.what
 
 
+def _summarize_group(group: RootCauseAlarmGroup, max_chars: int) -> str:
+    """Name the root cause. A running machine's fault may be unrelated to the failure of a workload
+    on it, so that failure comes first.
+    """
+    root = group.root
+    summary = sanitize_to_single_line(root.what, max_chars)
+    failures = [item for item in group.symptoms if get_alarm_traits(item.kind).has_workload_subject]
+    if failures and root.scope and root.kind != AlarmKind.NODE:
+        return f"{sanitize_to_single_line(failures[0].what, 100)}; also {summary}"
+    return summary
+
+
 def format_notification_title(message: AlarmNotification, max_chars: int = 150) -> str:
     """Return a one-line title that names the notification's release or most severe alarm."""
     if release := message.release:
@@ -94,7 +106,7 @@ def format_notification_title(message: AlarmNotification, max_chars: int = 150) 
         summary = f'{release.source}: {name} "{release.subject}"{by} went live'
         return f"{message.cluster}: {sanitize_to_single_line(summary)}"
     if message.began:
-        summary = sanitize_to_single_line(message.began[0].root.what, max_chars)
+        summary = _summarize_group(message.began[0], max_chars)
     else:
         summary = f"resolved: {sanitize_to_single_line(_describe_past(message.over[0]), max_chars)}"
     count = len(message.began or message.over) + message.more - 1

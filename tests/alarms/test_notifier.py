@@ -305,3 +305,15 @@ async def test_heartbeat_is_not_sent_without_quorum(
         sent = webhook.requests.qsize()
         await harness.wait_until(lambda: rejected_reads > 3)
         assert webhook.requests.qsize() == sent
+
+
+async def test_title_gives_a_services_own_reason_beside_the_fault_of_its_node(
+    harness: NotifierHarness, webhook: FakeWebhookServer
+) -> None:
+    harness.active_alarms = [
+        sample_alarm("node-2", kind="machine", what="node-2: DNS fails", scope="node"),
+        sample_alarm("web", "now", what="web is down: killed", cause="machine:node-2"),
+    ]
+    async with harness.run_notifier():
+        payload = await webhook.next_payload()
+    assert payload["title"].endswith(": web is down: killed; also node-2: DNS fails")
