@@ -12,6 +12,7 @@ from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
+_SHOWN_LINES_KEY = "mill.shown_lines"
 
 
 def confirmation_options(command: _Command) -> _Command:
@@ -25,11 +26,19 @@ def can_ask(settings: CliSettings) -> bool:
     return not settings.json and sys.stdin.isatty() and (sys.stdout.isatty() or sys.stderr.isatty())
 
 
+def get_shown_lines() -> set[str]:
+    """Return the lines that this command has shown before a question, and need not repeat."""
+    context = click.get_current_context(silent=True)
+    return context.meta.setdefault(_SHOWN_LINES_KEY, set()) if context else set()
+
+
 def confirm_plan(lines: Iterable[str], question: str) -> None:
     """Print a plan and ask a question. Raises Conflict unless the answer is yes."""
     to_stderr = not sys.stdout.isatty()
     for line in lines:
         click.echo(line, err=to_stderr)
+        if not to_stderr:
+            get_shown_lines().add(line)
     if not click.confirm(f"  {question}", err=to_stderr):
         raise Conflict(
             "the action was not confirmed: nothing was changed", hint="to go ahead, answer y"

@@ -26,7 +26,7 @@ from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options, get_shown_lines
 from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base, list_build_contexts
 from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.cli.options import (
@@ -48,6 +48,7 @@ from reconciler.cli.output import (
 from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
+from reconciler.cli.terminal_summary import WARNING_PREFIX, format_warning
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -161,7 +162,7 @@ def deploy_manifests(
         if can_ask(settings) and not yes:
             plan = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value
             if plan.hotfix_warnings:
-                lines = [f"  {sanitize_line(warning)}" for warning in plan.hotfix_warnings]
+                lines = [format_warning(sanitize_line(warning)) for warning in plan.hotfix_warnings]
                 confirm_plan(lines, "Continue?")
             if settings.is_interactive:
                 _confirm_takeovers(plan)
@@ -542,7 +543,11 @@ def _deploy_detached(
     if options.listings is not None or options.hold:
         with contextlib.suppress(MillError):  # the deploy has started all the same
             for warning in send_call(settings, ShowDeploy(response.id)).value.warnings or ():
-                warn(sanitize_line(warning), settings)
+                line = format_warning(sanitize_line(warning))
+                if line.startswith(WARNING_PREFIX) or not settings.shows_progress:
+                    warn(warning, settings)
+                else:
+                    click.echo(line)
     started_message = f"  {response.id} started; follow it with: mill deploy-show {response.id} -f"
     print_result(settings, response, lambda: [response.id if settings.quiet else started_message])
     return 0
@@ -600,6 +605,9 @@ async def _print_deploy_events(
         ) as events:
             async for event, event_lines in events:
                 lines = event_lines
+                if event.step.phase == "warning":
+                    line = format_warning(sanitize_line(event.step.message))
+                    lines = [] if line in get_shown_lines() else [line]
                 if settings.is_interactive and event.step.phase == "started":
                     lines += await _describe_rollback(client, event.step.deploy)
                 if settings.is_interactive and event.event == "done":

@@ -1,0 +1,47 @@
+"""Leave out or tone down what tells a person at a terminal nothing. Scripts get everything."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from reconciler.fsm.state_records import FieldChange
+
+WARNING_PREFIX = "  warning: "
+_ROUTINE_RE = re.compile(
+    r"this manual deploy bypasses the release gates "
+    r"|this hotfix of .* differs from \w+ in: "
+    r"|this hotfix ends (only )?with "
+    r"|rolling \S+ back to "
+    r"|after this rollback, source \S+ is held"
+)
+"""The facts of every hotfix and rollback. The API calls them warnings, and any other stays one."""
+_BUILT_IMAGE_RE = re.compile(r"images\.mill/mill\.built[:@/]\S+")
+
+
+def format_warning(text: str) -> str:
+    """Return the line for a plan's or a deploy's warning. A terminal gets routine facts plainly."""
+    is_plain = sys.stdout.isatty() and _ROUTINE_RE.match(text)
+    return f"  {text}" if is_plain else f"{WARNING_PREFIX}{text}"
+
+
+def summarize_image(image: str) -> str:
+    """Return an image's name, unless that is only the hash of a build."""
+    return "(built)" if _BUILT_IMAGE_RE.fullmatch(image) else image
+
+
+def summarize_changes(changes: Iterable[FieldChange], shows_commit: bool) -> Iterator[str]:
+    """Describe a workload's changes without the hashes of builds."""
+    for change in changes:
+        old = change.old or "(none)"
+        new = change.new or "(none)"
+        if change.field == "image":
+            old = summarize_image(old)
+            new = summarize_image(new)
+        if change.field == "image" and old == new:
+            yield "image: another build"
+        elif change.field != "commit" or (shows_commit and change.new):
+            yield f"{change.field}: {old} → {new}"
