@@ -704,6 +704,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     - `unknown_reason`: why `attributes` and `files` are incomplete, or "".
     - `hold`: only a commit that has these changes may replace the hotfix.
     - `untracked_directories`: the directories that messages name in place of their `files`.
+    - `subject`: that of the newest commit that the checkout adds, or "".
     """
 
     source: str
@@ -716,6 +717,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     unknown_reason: str = ""
     hold: bool = added_in_format(14, False)
     untracked_directories: tuple[str, ...] = added_in_format(1, ())
+    subject: str = added_in_format(1, "")
 
 
 class HotfixResolution(ImmutableRecord, frozen=True, since=15):

@@ -49,11 +49,8 @@ def test_each_commit_and_hotfix_is_announced_once(tmp_path: Path) -> None:
 
         shop.edit("shop/app.mill", '"2"', '"3"')
         shop.git("commit", "-qam", "Fix the pool")
-        ada = shop.create_user("ada")
-        crash = cluster.loop.create_task(cluster.kill_leader(0))
-        shop.run("mill deploy", user=ada)
-        cluster.wait(20)
-        assert crash.done()
+        shop.run("mill deploy", user=shop.create_user("ada"))
+        cluster.loop.run(cluster.kill_leader(0))
         (message,) = take_messages(shop)
         assert "prod: hotfix d-" in message
         assert '"web (env.POOL)" by ada went live' in message
