@@ -9,7 +9,7 @@ from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, HotfixRecord, Source
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan.releases.hotfix_changes import list_undone_hotfixes
+from reconciler.plan.releases.hotfix_changes import list_missing_hotfixes
 from reconciler.plan.releases.hotfixes import (
     describe_changes,
     describe_hotfix,
@@ -27,7 +27,7 @@ def evaluate_hotfix_alarms(state: State, source: Source) -> Iterator[Alarm]:
         hold = source.hold
         if hold and name in hold.services and hotfixes[0].deploy.started_ms < hold.at_ms:
             continue  # a rollback has restored it, and the alarm of the hold has the advice
-        step = find_next_step_for_hotfix(state, source, hotfixes)
+        step = find_next_step_for_hotfix(source, hotfixes)
         yield make_alarm(
             AlarmKind.HOTFIX, name, "soon", step.situation, hint=step.advice, line=step.command
         )
@@ -38,7 +38,8 @@ def describe_undone_hotfixes(state: State, source: Source, deploy: Deploy) -> Al
     if deploy.outcome != "deployed" or deploy.reverted_by or deploy.origin.source != source.name:
         return None
     names_by_id: dict[str, list[str]] = {}
-    for missing in list_undone_hotfixes(deploy):
+    replaced = list_missing_hotfixes(deploy, "replace")
+    for missing in replaced:
         names_by_id.setdefault(missing.hotfix, []).append(missing.workload)
     if not names_by_id:
         return None
@@ -50,6 +51,9 @@ def describe_undone_hotfixes(state: State, source: Source, deploy: Deploy) -> Al
         records += [find_hotfix_record(hotfix, name) if hotfix else None for name in names]
     what = f"{describe_commit(deploy.origin)} has replaced {' and '.join(descriptions)}"
     who = f"the commit lacks the hotfix's changes{describe_changes(records)}"
+    differences = [missing.comparison.differences for missing in replaced if missing.comparison]
+    if any(differences):
+        who = f"the commit differs from the hotfix in: {', '.join(dict.fromkeys(differences))}"
     if any(record is None or record.unknown_reason for record in records):
         who = "the commit may lack the hotfix's changes, whose list is unknown"
     return Alarm(

@@ -20,13 +20,8 @@ from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import add_retry_notice_to_hint
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.hotfixes import group_by_hotfix, list_hotfixed_workloads
-from reconciler.plan.releases.next_step import (
-    NextStep,
-    find_next_step_for_hotfix,
-    find_next_step_for_source,
-    find_undone_hold,
-)
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
+from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
@@ -100,8 +95,6 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     ):
         return None
     step = step if source.hold is None else None
-    if source.status == "held":
-        step = _find_step_of_holding_hotfix(state, source)
     if (revert := _find_revert_of_head(state, source)) and (
         alarm := describe_rollback(state, source, revert, now_ms)
     ):
@@ -130,14 +123,6 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         line=step.command if step else _suggest_command(state, source),
         hint=add_retry_notice_to_hint(state, source, hint),
     )
-
-
-def _find_step_of_holding_hotfix(state: State, source: Source) -> NextStep | None:
-    """Return the advice for the hotfix that a held source's reason names, if it names one."""
-    for hotfixes in group_by_hotfix(list_hotfixed_workloads(state, source.name)):
-        if f"hotfix {hotfixes[0].deploy.id} " in source.reason:
-            return find_next_step_for_hotfix(state, source, hotfixes)
-    return None
 
 
 def _suggest_command(state: State, source: Source) -> str:

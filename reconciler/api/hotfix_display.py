@@ -44,7 +44,9 @@ def _summarize(rows: list[HotfixRow]) -> HotfixSummary:
         files += record.files
         if record.unknown_reason:
             notes.append(f"its files are unknown: {record.unknown_reason}")
-        if record.hold:
+        if record.resolved_commit:
+            notes.append(f"it is resolved: {record.resolved_commit[:7]} or a later commit ends it")
+        elif record.hold:
             notes.append("it stays until a commit has its changes (--hold)")
     files.sort(key=lambda file: file.untracked)
     return HotfixSummary(

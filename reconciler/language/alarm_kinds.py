@@ -208,8 +208,7 @@ class AlarmKind(StrEnum):
         notifies=False,
         is_intentional=True,
         names_change=True,
-        command_intro="To sync with git again:",
-        command_description="Discard the hotfix",
+        command_intro="Suggested command:",
     )
     SECRET = "secret", AlarmTraits(
         "a service is running with an outdated version of a secret",

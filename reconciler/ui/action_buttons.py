@@ -8,6 +8,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
@@ -308,6 +309,26 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
             ),
         ),
     ]
+
+
+def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
+    """Return the action that resolves a hotfix, if the server advises that."""
+    record = hotfix.record
+    if not record or not record.resolvable_commit:
+        return None
+    commit = record.resolvable_commit
+    return ActionButton(
+        name=f"Resolve hotfix of {hotfix.service}",
+        path=f"/sources/{hotfix.source}/resolve/{hotfix.service}/{record.id}/{commit}",
+        expected=None,
+        command=f"mill hotfix resolve {hotfix.service}",
+        submit_label=f"Resolve with {commit[:7]}",
+        steps=(
+            f"Declares that {commit[:7]} has the fix, although it differs from the hotfix in: "
+            f"{record.differences}.",
+            "The hotfix runs until that commit, or a later one, has passed the gates.",
+        ),
+    )
 
 
 def build_source_action_buttons(source: SourceRow, stage: StageRow | None) -> list[ActionButton]:

@@ -13,6 +13,7 @@ _MESSAGE_BY_ACTION = {
     "drain": "Drain started",
     "forget": "Volume marked as lost",
     "pause": "Schedule paused",
+    "resolve": "Hotfix resolved",
     "restore": "Restore started",
     "resume": "Source resumed",
     "retry": "Retry requested",

@@ -158,7 +158,7 @@ SOURCE_STATUS_DISPLAY = {
     "waiting": ("busy", "Waiting for another deploy or for capacity."),
     "failing": ("bad", "Sync failed."),
     "unreachable": ("bad", "The repository is unreachable."),
-    "held": ("warn", "The latest commit needs confirmation."),
+    "held": ("warn", "The latest commit is held."),
     "gated": ("busy", "A commit is waiting at the gates."),
     "suspended": ("intentional", "Suspended: new commits are not deployed."),
 }
@@ -215,6 +215,13 @@ def build_source_view(
     )
     icon, summary = _describe_sync_status(source, stage)
     rolled_back = {row.name for row in source.out_of_sync or () if row.kind == "rollback"}
+    hotfixes = summarize_hotfixes(
+        fix
+        for fix in state.hotfixes
+        if fix.source == source.name
+        if fix.record or not (source.hold and fix.service in rolled_back)
+    )
+    resolves = filter(None, (action_buttons.build_resolve_button(fix.first) for fix in hotfixes))
     return SourceView(
         row=source,
         icon=icon,
@@ -227,13 +234,8 @@ def build_source_view(
         commits=commits,
         gate_phrases=release_gates.summarize_gates(source),
         waiting=release_gates.build_waiting_commit(source, plan),
-        hotfixes=summarize_hotfixes(
-            fix
-            for fix in state.hotfixes
-            if fix.source == source.name
-            if fix.record or not (source.hold and fix.service in rolled_back)
-        ),
-        buttons=action_buttons.build_source_action_buttons(source, stage),
+        hotfixes=hotfixes,
+        buttons=[*resolves, *action_buttons.build_source_action_buttons(source, stage)],
     )
 
 

@@ -1,17 +1,16 @@
-"""Tests for listing hotfixes with their differences from the source, and for discarding them."""
+"""Tests for listing hotfixes with their differences from the source."""
 
 from __future__ import annotations
 
 import msgspec
 
 from reconciler.fsm.state_records import Revision
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.spec import spec_hash
 from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.plan.cluster import make_service
 
 
-async def test_hotfix_is_listed_with_its_changes_and_can_be_discarded(
+async def test_hotfix_is_listed_with_its_changes(
     cluster: ApiTestCluster,
 ) -> None:
     await complete_deploy(cluster)
@@ -39,5 +38,3 @@ async def test_hotfix_is_listed_with_its_changes_and_can_be_discarded(
     (row,) = (await api.get("/v1/hotfixes")).json()["hotfixes"]
     assert (row["service"], row["source"]) == ("web", "shop")
     assert row["changes"] == [{"field": "user", "old": "", "new": "8"}]
-    assert (await api.post("/v1/hotfixes/web/discard")).status_code == 202
-    assert cluster.nodes[0].sources.synced == [("shop", SyncOptions(discards=("web",)))]

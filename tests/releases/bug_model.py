@@ -316,12 +316,16 @@ class Tree(NamedTuple):
 
 
 class Hotfix(NamedTuple):
-    """A hotfix of the commit `base`, which began when the branch was at `head`."""
+    """A hotfix of the commit `base`, which began when the branch was at `head`.
+
+    `resolved` is the commit that a user has declared to have the fix, or 0.
+    """
 
     deploy: str
     base: int
     head: int
     hold: bool
+    resolved: int = 0
 
 
 class HotfixTableWorld(World):
@@ -366,8 +370,9 @@ class HotfixTableWorld(World):
         prod, head = self.facts["prod"], self.trees[-1]
         if len(self.commits) < max_commits and head.has_task:
             yield from ("push feature", "push readme", "push rewrite", "push removal")
-            if head.cart == "bug":
-                yield "push fix"
+            yield "push fix" if head.cart == "bug" else "push revert"
+        if self.is_hotfixed and head.cart == "rewrite" and not self.last_hotfix.resolved:
+            yield "resolve prod"
         yield "resume prod" if prod.is_suspended else "suspend prod"
         if self.last_hotfix is None and self._has_bug():
             yield from ("hotfix plain", "hotfix hold")
@@ -384,6 +389,7 @@ class HotfixTableWorld(World):
     async def push(self, kind: str) -> None:
         number, tree = len(self.commits), self.trees[-1]
         changes = {"feature": {"feature": number}, "removal": {"has_task": False}, "readme": {}}
+        changes["revert"] = {"cart": "bug"}
         self.trees += (tree._replace(**changes.get(kind, {"cart": kind})),)
         self.commits += (Commit(number, self.commits[-1].version if kind == "readme" else number),)
 
@@ -415,6 +421,11 @@ class HotfixTableWorld(World):
         await sync.poll()
         self.is_hotfixed = False
 
+    async def resolve(self, source: str) -> None:
+        head = self.commits[-1]
+        self.submit(c.ResolveHotfix(source, (self.last_hotfix.deploy,), head.sha))
+        self.last_hotfix = self.last_hotfix._replace(resolved=head.number)
+
     async def restore_hotfix(self, source: str) -> None:
         """Roll back to the hotfix, and resume the source at once."""
         await self.start(SourceRollbackRequest(source, self.last_hotfix.deploy, ADA))
@@ -428,15 +439,18 @@ class HotfixTableWorld(World):
     def _find_row(self, hotfix: Hotfix) -> int:
         """Return the number of the row for the head, or 0 if the head would replace nothing."""
         head = self.commits[-1]
+        has_bug = self.trees[-1].cart == "bug"
+        if hotfix.resolved and not has_bug:
+            return 2
         if self.trees[hotfix.base].has_task and not self.trees[-1].has_task:
             return 1
         if head.version == self.commits[hotfix.base].version and not self.is_restored:
             return 0
-        if any(tree.cart == "fix" for tree in self.trees[hotfix.base + 1 :]):
+        if not has_bug and any(tree.cart == "fix" for tree in self.trees[hotfix.base + 1 :]):
             return 2
         if head.number <= hotfix.head:
             return 3
-        return 4 if hotfix.hold else 5
+        return 4 if hotfix.hold or hotfix.resolved else 5
 
     def check_state(self) -> None:
         source, head = self.state.sources["prod"], self.commits[-1]

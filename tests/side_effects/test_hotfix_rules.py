@@ -156,7 +156,7 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
     (alarm,) = [a for a in shop.reader.get_json("/v1/alarms")["alarms"] if a["kind"] == "hotfix"]
     assert "commit its changes (env.POOL, shop/cart.py" in alarm["hint"]
     assert "draft.sql" not in alarm["hint"], "nobody must be told to commit a draft"
-    assert alarm["line"] == "mill hotfix discard web"
+    assert alarm["line"] == "mill hotfix list"
 
     shop.git("checkout", "-q", ".")
     (shop.checkout / "shop/draft.sql").unlink()
@@ -179,7 +179,7 @@ def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
     reason = shop.assert_held()
     assert "commit its changes (shop/cart.py)" in reason
     alarms = shop.reader.get_json("/v1/alarms")["alarms"]
-    assert {alarm["line"] for alarm in alarms} == {"mill hotfix discard web"}
+    assert {alarm["line"] for alarm in alarms} == {"mill hotfix list"}
     assert len(alarms) == 2
 
     last = shop.reader.get_json("/v1/deploys")["deploys"][0]
@@ -301,7 +301,8 @@ def test_approval_is_no_discard(shop: Shop) -> None:
     assert "this commit is held" in shop.run("mill plan --source prod")
     output = shop.run(f"mill git approve prod --commit {commit}")
     assert "an approval does not discard a hotfix" in output
-    shop.run(shop.assert_held().rpartition(": ")[2])
+    assert "mill hotfix" not in shop.assert_held()
+    assert commit[:7] in shop.run("mill hotfix discard web")
     shop.assert_synced()
     assert not shop.list_announcements()
 
@@ -453,6 +454,7 @@ def test_hold_is_refused_without_a_source_or_with_an_older_node(shop: Shop) -> N
 def test_plan_of_the_commit_with_the_fix_has_no_hotfix_warnings(shop):
     shop.hotfix()
     shop.commit(cart="fixed", tax="second")
+    assert "ends the hotfix of web, worker and migrate\n" in shop.run("mill plan --source prod")
     assert "hotfix_warnings" not in shop.run("mill plan --source prod --json")
 
 
@@ -474,3 +476,205 @@ def test_hotfix_in_a_drill_does_not_read_the_repository(shop):
     output = shop.run("mill plan cache.mill")
     assert "hotfix" in output
     assert "the repository cannot be read" not in output
+
+
+ALL = ["web", "worker", "migrate"]
+FAILING_TASK = 'task "check" { image = "registry.test/check:fails"; run = "before" }\n'
+
+
+def list_advised_commands(shop: Shop) -> set[str]:
+    alarms = shop.reader.get_json("/v1/alarms")["alarms"]
+    return {alarm["line"] for alarm in alarms if alarm["kind"] in ("hotfix", "source")}
+
+
+def decline(shop: Shop, command: str) -> str:
+    """Run a command on a terminal, answer no, and assert that nothing changes."""
+    with shop.expect(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(io, "TextIOWrapper", Terminal)
+        patch.setattr("sys.stdin", Terminal(io.BytesIO(b"n\n")))
+        output = shop.run(command, may_fail=True)
+    assert "not confirmed" in output
+    return output
+
+
+def test_resolved_hotfix_runs_until_its_commit_has_passed_the_gates(shop: Shop) -> None:
+    shop.run("mill git gate prod --approval --protected")
+    shop.hotfix(tax="fixed")
+    assert "push the fix first" in shop.run("mill hotfix resolve web", may_fail=True)
+    earlier = shop.commit(tax="fixed")
+    shop.sync()
+    assert list_advised_commands(shop) == {"mill hotfix list"}
+    shop.commit(cart="squashed")
+    shop.sync()
+    assert list_advised_commands(shop) == {"mill hotfix resolve web"}
+    assert "in: shop/cart.py\n" in decline(shop, "mill hotfix resolve web")
+    assert shop.live[:7] in decline(shop, "mill hotfix discard web")
+    bob = shop.create_user("bob")
+    assert "protected" in shop.run("mill hotfix resolve web", user=bob, may_fail=True)
+
+    head = shop.commit(cart="reviewed")  # no poll has seen it
+    with shop.expect("", "prod:*"):
+        assert head[:7] in shop.run("mill hotfix resolve worker")
+    assert list_advised_commands(shop) == {"mill git show prod"}
+    shop.cluster.loop.run(shop.cluster.kill_leader(0))
+    shop.git("push", "-qf", "origin", f"{earlier}:main")
+    shop.assert_held("mill git sync prod", "mill git approve prod")
+    shop.commit(cart="tidied")
+    shop.sync()
+    assert "but differs from it in: shop/cart.py" in shop.run("mill git approve prod")
+    shop.assert_synced()
+    assert not shop.list_announcements()
+
+
+def test_page_of_a_held_source_leads_with_the_button_that_resolves(shop: Shop) -> None:
+    shop.hotfix("--hold")
+    shop.commit(cart="squashed")
+    assert shop.assert_held().endswith("mill hotfix resolve web")
+    assert list_advised_commands(shop) == {"mill hotfix resolve web"}
+
+    def find_first_form() -> Any:
+        page = shop.admin.open_page("/sources/prod")
+        assert "confirm or revert" not in page.text
+        return next(f for f in page.find_all("form") if "/prod/" in f.attributes.get("action", ""))
+
+    stale = find_first_form()
+    shop.commit(cart="reviewed")
+    shop.admin.submit(stale)
+    shop.assert_held()
+    shop.admin.submit(find_first_form())
+    shop.settle()
+    assert not shop.list_hotfixed()
+
+
+@pytest.mark.parametrize("is_live", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_fix_in_another_service_ends_a_resolved_hotfix(shop: Shop, is_live: bool) -> None:
+    shop.run("mill deploy --var mode=safe --hold")
+    shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
+    shop.commit()
+    if is_live:
+        shop.sync()
+    assert "before the hotfix: env.MODE" in shop.run("mill hotfix resolve web")
+    shop.assert_synced()
+    shop.run("mill rollback web", "mill git sync prod")
+    assert "safe" in str(shop.observe()["web:container.env"])
+
+
+@pytest.mark.parametrize(
+    "kind", ["same", *(pytest.param(k, marks=pytest.mark.soak) for k in ("resolved", "unknown"))]
+)
+def test_reverted_fix_does_not_end_a_hold(shop: Shop, kind: str) -> None:
+    shop.cluster.forge.fault = "down" if kind == "unknown" else ""
+    shop.hotfix("--hold", tax="fixed")
+    shop.cluster.forge.fault = ""
+    shop.run("mill git suspend prod")
+    shop.commit(cart="squashed" if kind == "resolved" else "fixed", tax="fixed")
+    if kind == "resolved":
+        assert "mill git resume prod" in shop.run("mill hotfix resolve web")
+    shop.commit(cart="bug")
+    reason = shop.assert_held("mill git resume prod")
+    assert kind == "unknown" or reason.endswith("commit its changes (shop/cart.py)")
+    shop.commit(cart="fixed and tidied")
+    shop.assert_synced()
+
+
+def test_new_image_from_the_same_files_holds_only_an_older_commit(shop: Shop) -> None:
+    shop.commit(tax="second")
+    shop.git("checkout", "-q", shop.live)
+    shop.registry.move_tags()
+    shop.run("mill deploy --no-cache --hold")
+    assert shop.list_hotfixed() == ALL
+    assert "a new image" in shop.assert_held()
+    shop.git("checkout", "-q", "main")
+    shop.commit()  # a later commit, with the image that was built for the held one
+    shop.assert_synced()
+    assert not shop.list_announcements()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("is_tag_moved_again", [False, True])
+def test_moved_tag_is_a_change_that_an_older_commit_has_only_with_its_digest(
+    shop: Shop, is_tag_moved_again: bool
+) -> None:
+    shop.edit("shop/cache.mill", "env {", 'pull = "always"; env {')
+    shop.live = shop.commit()
+    shop.sync()
+    shop.edit("shop/cache.mill", 'SIZE = "1"', 'SIZE = "2"')
+    shop.commit()
+    shop.git("checkout", "-q", shop.live)
+    shop.registry.move_tags()
+    shop.run("mill deploy cache.mill --hold")
+    shop.git("checkout", "-q", "main")
+    if is_tag_moved_again:
+        shop.registry.move_tags()
+        shop.assert_held()
+        shop.commit()
+    shop.assert_synced()
+
+
+@pytest.mark.parametrize(
+    ("head", "command"),
+    [
+        ("failed", "mill hotfix discard web"),
+        pytest.param("failed", "mill git sync prod --discard-hotfix", marks=pytest.mark.soak),
+        *(
+            pytest.param(head, "mill hotfix discard web", marks=pytest.mark.soak)
+            for head in ("repeated", "invalid", "empty", "deleted")
+        ),
+    ],
+)
+def test_discard_deploys_the_live_commit_if_the_head_cannot_run(
+    shop: Shop, head: str, command: str
+) -> None:
+    digest = shop.observe()["web:services.digest"]
+    shop.write({"shop/check.mill": "service {" if head == "invalid" else FAILING_TASK})
+    if head == "empty":
+        shop.write({f"shop/{name}.mill": "" for name in ("app", "cache", "check")})
+    shop.commit()
+    if head == "repeated":
+        shop.sync()
+        shop.commit()
+    if head == "deleted":
+        shop.git("-C", "../app.git", "branch", "-m", "main", "other")
+    status = shop.sync()
+    shop.hotfix("--hold")
+    with shop.expect():
+        assert shop.live[:7] in shop.run("mill hotfix discard web --dry-run")
+    assert shop.live[:7] in shop.run(command)
+    assert (shop.list_hotfixed(), shop.observe()["web:services.digest"]) == ([], digest)
+    assert shop.source["status"] == status
+
+
+@pytest.mark.parametrize("option", ["", pytest.param("--json", marks=pytest.mark.soak)])
+def test_discard_fails_with_its_deploy(shop: Shop, option: str) -> None:
+    shop.hotfix()
+    shop.write({"shop/check.mill": FAILING_TASK})
+    shop.commit()
+    result = shop.admin.run(f"mill hotfix discard web {option}")
+    assert (result.code, shop.list_hotfixed()) == (1, ALL)
+    assert "check" in result.text
+    shop.run(f"mill hotfix discard web {option}")
+    assert not shop.list_hotfixed()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ("mill rollback web", "rolled back"),
+        ("mill git rollback prod", "held after a rollback"),
+        ("mill git suspend prod", "suspended"),
+        ("mill git sync prod", "the forge is down"),
+    ],
+)
+def test_discard_that_cannot_deploy_says_why(shop: Shop, command: str, reason: str) -> None:
+    shop.commit(cart="worse")
+    shop.run("mill git sync prod", command)
+    shop.hotfix()
+    if "forge" in reason:
+        shop.cluster.forge.fault = "down"
+        shop.sync()
+    with shop.expect():
+        result = shop.admin.run("mill hotfix discard web")
+        shop.settle()
+    assert result.code == 6
+    assert reason in result.text

@@ -10,6 +10,7 @@ import msgspec
 import structlog
 
 from reconciler.api.server.drill_guard import check_is_no_drill
+from reconciler.api.server.hotfix_discards import ChosenDiscard, HotfixDiscard
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.requests import DeployRequest
@@ -64,6 +65,17 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         controller = self.get_controller()
         if controller is not None:
             controller.requests.sync_now(name, request)
+
+    async def discard_hotfix(
+        self, name: str, options: SyncOptions, commit: str = "", *, is_dry_run: bool = False
+    ) -> ChosenDiscard:
+        """Start the deploy that ends a source's manual changes, if it is that of `commit`."""
+        check_is_no_drill(self.ledger.state, "read the repository")
+        requests = self._require_controller().requests
+        discard = HotfixDiscard(
+            self.ledger, self.deploys.admission, requests, self.reader, name, options
+        )
+        return await discard.run(commit, is_dry_run=is_dry_run)
 
     async def read_commit(self, name: str, branch: str, commit: str) -> CommitManifests:
         """Read the manifests at one commit of a git source, for example to plan its deploy."""

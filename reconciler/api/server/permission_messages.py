@@ -36,6 +36,7 @@ _ACTION_PHRASES = {
     "DELETE /v1/sources/{name}/previews": "turn off previews",
     "POST /v1/sources/{name}/allow": "allow a preview",
     "POST /v1/hotfixes/{service}/discard": "discard a hotfix",
+    "POST /v1/hotfixes/{service}/resolve": "resolve a hotfix",
     "PUT /v1/certificates": "configure automatic certificates",
     "DELETE /v1/certificates": "turn off automatic certificates",
     "POST /v1/certificates/{host}/renew": "renew a certificate",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import ApiResponse
+from reconciler.api.types.answers import ApiResponse, DeletedResourceResponse
 from reconciler.fsm.state_records import FieldChange
 
 
@@ -32,6 +32,12 @@ class HotfixDetails(msgspec.Struct, frozen=True, kw_only=True):
     hold: bool
     files: tuple[HotfixFileRow, ...]
     unknown_reason: str
+    resolved_commit: str | UnsetType = UNSET
+    """The commit that has the fix, according to a user."""
+    resolvable_commit: str | UnsetType = UNSET
+    """The head of the branch, if it may have the fix in another form."""
+    differences: str | UnsetType = UNSET
+    """The attributes and files in which the head differs from the hotfix."""
 
 
 class HotfixRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,3 +63,27 @@ class HotfixList(ApiResponse, frozen=True, kw_only=True):
     """
 
     hotfixes: tuple[HotfixRow, ...]
+
+
+class HotfixDiscardResponse(DeletedResourceResponse, frozen=True, kw_only=True):
+    """The `commit` that replaces the deploy `hotfix`. A plan has no `deploy`."""
+
+    hotfix: str = ""
+    commit: str = ""
+    subject: str = ""
+    is_head: bool = True
+    deploy: str = ""
+
+
+class HotfixResolutionResponse(ApiResponse, frozen=True, kw_only=True):
+    """The `commit` that is declared to have the fix of the deploy `hotfix`.
+
+    `differences` names the hotfix's attributes and files that have other values in that commit.
+    """
+
+    hotfix: str
+    workloads: tuple[str, ...]
+    commit: str
+    subject: str
+    differences: tuple[str, ...]
+    warnings: tuple[str, ...]

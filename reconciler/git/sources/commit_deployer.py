@@ -95,7 +95,7 @@ def sync_result_from_deploy(deploy: Deploy | None, name: str) -> SyncResult:
     if deploy.outcome == "deployed":
         return CommitDeployed(name)
     if deploy.failure and deploy.failure.is_held_by_hotfix:
-        return HeldByHotfix(reason)
+        return HeldByHotfix.from_deploy(deploy, reason)
     if deploy.failure and deploy.failure.has_external_cause:
         return RetryableFailure(reason)
     return CommitRolledBack(name, reason or deploy.outcome.replace("_", " "))

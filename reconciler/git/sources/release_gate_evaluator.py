@@ -277,7 +277,9 @@ class ReleaseGateEvaluator:
             return BranchOrPathMissing(f"the repository has no commit {commit}")
         return result
 
-    async def evaluate(self, source: Source, commit: CommitManifests) -> GateVerdict | None:
+    async def evaluate(
+        self, source: Source, commit: CommitManifests, *, is_dry_run: bool = False
+    ) -> GateVerdict | None:
         """Evaluate and record the gates for a commit. Return None if they do not apply to it.
 
         Raises MillError if the verdict cannot be recorded, as when the gates have just changed.
@@ -297,7 +299,7 @@ class ReleaseGateEvaluator:
         if current is not None and current.gates == gates:
             source = current
         verdict = evaluate_gates(state, source, commit, clock.wall_ms(), promotion, checks)
-        if not is_verdict_recorded(source, verdict):
+        if not is_dry_run and not is_verdict_recorded(source, verdict):
             await self._ledger.propose_command(RecordGateVerdict(source.name, gates, verdict))
         return verdict
 

@@ -29,7 +29,12 @@ from reconciler.git.sources.source_repositories import (
     SourceRepositories,
 )
 from reconciler.git.sources.source_requests import SourceRequests
-from reconciler.git.sources.source_sync import DeployCommit, SourceSync, SyncDependencies
+from reconciler.git.sources.source_sync import (
+    CompareHotfixes,
+    DeployCommit,
+    SourceSync,
+    SyncDependencies,
+)
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_commit import list_source_corrections
@@ -61,6 +66,7 @@ class SourceController:
         gate_readers: ReleaseGateDependencies | None = None,
         tag_poller: TagPoller | None = None,
         parse_manifests: ParseManifests | None = None,
+        compare_hotfixes: CompareHotfixes | None = None,
     ) -> None:
         self._ledger = ledger
         repositories = SourceRepositories(poll_branch, read_secret, tag_poller)
@@ -71,7 +77,14 @@ class SourceController:
         )
         self.schedule = PollSchedule(chance)
         self._dependencies = SyncDependencies(
-            ledger, repositories, deploy_commit, self.schedule, gate_readers, moves, chance
+            ledger,
+            repositories,
+            deploy_commit,
+            self.schedule,
+            gate_readers,
+            moves,
+            chance,
+            compare_hotfixes,
         )
         self._syncs: dict[str, SourceSync] = {}
         history = gate_readers.history if gate_readers else None

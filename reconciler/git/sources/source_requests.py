@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, Unavailable
 from reconciler.fsm.commands import (
     EndSourceSuspension,
     RecordSourcePoll,
@@ -60,6 +60,12 @@ class SourceRequests:
     # frozen, so shared safely
     def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
         """Poll a source now, or right after the current poll. Raises Conflict if it is paused."""
+        self.check_may_sync(name, options)
+        if sync := self._syncs.get(name):
+            sync.request_sync(options)
+
+    def check_may_sync(self, name: str, options: SyncOptions) -> None:
+        """Raise Conflict if a source's suspension or hold forbids a sync with these options."""
         source = get_source(self._ledger.state, name)
         if source.is_suspended:
             raise Conflict(
@@ -70,8 +76,11 @@ class SourceRequests:
                 f"source {name} is held after a rollback",
                 hint=hint_for_held_source(self._ledger.state, source),
             )
-        if sync := self._syncs.get(name):
-            sync.request_sync(options)
+
+    def get_sync(self, name: str) -> SourceSync:
+        if name not in self._syncs:
+            raise Unavailable(f"source {name} is not being polled yet", hint="try again")
+        return self._syncs[name]
 
     async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
         """Stop polling a source until `resume`. A running deploy continues."""

@@ -18,11 +18,11 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, NotFound
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, PendingSync, Source
+from reconciler.fsm.state_records import Deploy, HotfixComparison, PendingSync, Source
 from reconciler.git.reader.reader_messages import CommitManifests, PollResult
 from reconciler.git.sources.cancel_outdated_builds import (
     delay_before_superseding_build_s,
@@ -68,17 +68,24 @@ from reconciler.git.sources.sync_memory import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import (
     RETRY_DELAY_MS,
     RETRY_NOTICE,
     find_deploy_to_retry,
 )
+from reconciler.plan.releases.hotfix_changes import needs_redeploy_to_end_hotfix
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
+from reconciler.plan.releases.next_step import find_branch_head
 
 log = structlog.get_logger()
 
 PENDING_SYNC_FORMAT = 8
+PAUSE_TIMEOUT_S = 15.0
+"""How long a user's request waits for a poll, which includes its deploy, before it is refused."""
+
+CompareHotfixes = Callable[[State, Source, str], Awaitable[tuple[HotfixComparison, ...]]]
 
 DeployCommit = Callable[[Source, CommitManifests, SyncOptions], Awaitable[SyncResult]]
 """A callback that applies a commit as one deploy and prunes the source's other services, such as
@@ -100,6 +107,7 @@ class SyncDependencies(NamedTuple):
     gate_readers: ReleaseGateDependencies | None = None
     moves: WorkloadMoveCoordinator | None = None
     chance: Callable[[], float] = random.random
+    compare_hotfixes: CompareHotfixes | None = None
 
 
 def can_store_suspensions(state: State) -> bool:
@@ -121,13 +129,21 @@ class SourceSync:
         self._schedule = dependencies.schedule
         self._moves = dependencies.moves
         self._random = dependencies.chance
-        self._gatekeeper = ReleaseGateEvaluator(
-            self._ledger, dependencies.gate_readers, repositories.locate, repositories.read_secret
+        self._create_gatekeeper = partial(
+            ReleaseGateEvaluator,
+            self._ledger,
+            dependencies.gate_readers,
+            repositories.locate,
+            repositories.read_secret,
         )
+        self._gatekeeper = self._create_gatekeeper()
+        self._compare_hotfixes = dependencies.compare_hotfixes
+        self._compared: object = None  # the head and the hotfixes of the last comparison
+        self._polling = asyncio.Lock()
         self._memory = SyncMemory()
         self._requested = SyncOptions()
         self._replaced_builds = 0  # builds in a row that a newer commit has replaced
-        self._held_by: list[tuple[str, str]] = []  # the hotfixes when a commit was last held
+        self._held_by: list[object] = []  # the hotfixes when a commit was last held
         self._retried_deploy = ""  # the failed deploy whose commit was last read for its retry
         self.timer = PollTimer()
         self.is_suspending = False
@@ -165,8 +181,7 @@ class SourceSync:
             has_deploy_ended or has_new_secrets or state.nodes is not previous.nodes
         )
         if has_deploy_ended and self._held_by and self._held_by != self._identify_hotfixes():
-            self._held_by = []
-            self.request_fresh_poll(SyncOptions())
+            self.timer.wake.set()
         if may_open_gate or may_succeed:
             self._remember(retry_at=0.0)
             self.timer.wake.set()
@@ -190,7 +205,8 @@ class SourceSync:
             self._requested = SyncOptions()
             return
         try:
-            await self.poll()
+            async with self._polling:
+                await self.poll()
         except MillError as error:
             log.warning("source_not_recorded", source=self._name, reason=str(error))
             self._remember(settled_head="")
@@ -205,11 +221,77 @@ class SourceSync:
         for command in list_source_corrections(self._ledger.state, self._get_source()):
             await self._ledger.propose_command(command)
             self._remember(settled_head="")
+        if self._held_by and self._held_by != self._identify_hotfixes():
+            self._held_by = []
+            self._remember(settled_head="")
         if not (source := self._get_source()).is_suspended:
             await self._sync(source, options)
+            await self._record_hotfix_comparisons()
+
+    @asynccontextmanager
+    async def pause_polls(self) -> AsyncGenerator[None, None]:
+        """Keep the source from polling and deploying. Raises Conflict if it stays busy."""
+        try:
+            await asyncio.wait_for(self._polling.acquire(), PAUSE_TIMEOUT_S)
+        except TimeoutError:
+            if deploy := find_running_deploy(self._ledger.state, self._name):
+                raise Conflict(
+                    f"source {self._name} is deploying {deploy.origin.commit[:7]} in {deploy.id}",
+                    hint=f"try again after that deploy, or stop it with: mill cancel {deploy.id}",
+                ) from None
+            reason = f"source {self._name} is still reading its repository"
+            raise Conflict(reason, hint="try again") from None
+        try:
+            yield
+        finally:
+            self._polling.release()
+            self.request_fresh_poll(SyncOptions())
+
+    async def read_deployable_commit(
+        self, options: SyncOptions, *, is_dry_run: bool
+    ) -> CommitManifests:
+        """Return the commit that a sync would deploy now. Raises Conflict if there is none."""
+        source = self._get_source()
+        gatekeeper = self._create_gatekeeper()  # a poll may be using the other
+        result = await self._select_commit(gatekeeper, source, "", options)
+        unrecorded = replace(source, status="waiting", reason="")  # so that a reason is given
+        decision = decide_sync_action(self._ledger.state, unrecorded, result, options)
+        if isinstance(decision, NoDeployDecision):
+            raise Conflict(decision.command.reason if decision.command else source.reason)
+        verdict = await gatekeeper.evaluate(source, decision.commit, is_dry_run=is_dry_run)
+        if verdict is not None and not verdict.is_open:
+            raise Conflict(f"{verdict.commit[:7]} has not passed the gates")
+        return decision.commit
+
+    async def start_deploy(self, commit: CommitManifests, options: SyncOptions) -> str:
+        """Start a commit's deploy within `pause_polls`, and return its id. The next poll follows it
+        as it would after a change of leader. Raises MillError if it does not start.
+        """
+        earlier = self._ledger.state.deploys
+
+        def is_recorded(state: State) -> bool:
+            source = state.sources.get(self._name)
+            return source is None or (source.status == "deploying" and source.reason not in earlier)
+
+        applying = asyncio.create_task(self._apply(self._get_source(), commit, options))
+        recorded = asyncio.create_task(self._ledger.wait_until(is_recorded))
+        try:
+            await asyncio.wait((applying, recorded), return_when=asyncio.FIRST_COMPLETED)
+            if applying.done():
+                applying.result()
+        finally:
+            applying.cancel()
+            recorded.cancel()
+            await asyncio.gather(applying, recorded, return_exceptions=True)
+        deploy = find_last_git_deploy(self._ledger.state, self._name)
+        if deploy is None or deploy.id in earlier:
+            raise Conflict(self._get_source().reason)
+        return deploy.id
 
     async def _sync(self, source: Source, options: SyncOptions) -> None:
         source = await self._finish_inherited_deploy(source)
+        if source.hold is None and needs_redeploy_to_end_hotfix(self._ledger.state, source):
+            options |= SyncOptions(ends_hotfix=True)
         if self._moves and await self._moves.review_pending_moves(source):
             source = self._get_source()
             self._remember(settled_head="")
@@ -279,20 +361,23 @@ class SourceSync:
 
     async def _read_next_commit(self, source: Source, options: SyncOptions) -> PollResult:
         last = choose_commit_to_skip(self._ledger.state, source, self._memory, options)
+        result = await self._select_commit(self._gatekeeper, source, last, options)
+        return substitute_due_retry(self._memory, result, asyncio.get_running_loop().time())
+
+    async def _select_commit(
+        self, gatekeeper: ReleaseGateEvaluator, source: Source, last: str, options: SyncOptions
+    ) -> PollResult:
         poll_head = partial(self._repositories.poll, source)
         if source.gates is not None and (source.gates.after or source.gates.checks):
-            result = await self._gatekeeper.select_commit(
-                source, last, poll_head, retry=options.forced
-            )
-        else:
-            result = await poll_head(last)
-        return substitute_due_retry(self._memory, result, asyncio.get_running_loop().time())
+            return await gatekeeper.select_commit(source, last, poll_head, retry=options.forced)
+        return await poll_head(last)
 
     async def _deploy_through_gates(
         self, source: Source, commit: CommitManifests, options: SyncOptions
     ) -> None:
         await self._record_pending_sync(source.name, commit.sha, options)
         verdict = await self._gatekeeper.evaluate(source, commit)
+        await self._record_hotfix_comparisons(commit.sha)
         source = self._ledger.state.sources.get(source.name, source)
         if self._is_suspended(source):
             return
@@ -302,9 +387,6 @@ class SourceSync:
         rollbacks = list_rollbacks_replaced_by_next_commit(source)
         implied = SyncOptions(forced=is_retried_by_resume(source, commit.sha), rollbacks=rollbacks)
         result = await self._apply(source, commit, options | implied)
-        if isinstance(result, HeldByHotfix | WouldDiscardHotfix) and options.discards:
-            # Another hotfix holds this commit, which must not prevent the discard.
-            await self._deploy_running_commit(source, options)
         if isinstance(result, CommitCannotDeployYet):  # keep the options for the next attempt
             self._gatekeeper.store_user_confirmations(commit.sha, options)
         else:
@@ -446,10 +528,10 @@ class SourceSync:
             # the main loop has yet to act on the wake-ups and commits seen here
             self.timer.wake.set()
 
-    def _identify_hotfixes(self) -> list[tuple[str, str]]:
-        """Return a value that changes if a rollback, a watch or a new hotfix replaces a hotfix."""
+    def _identify_hotfixes(self) -> list[object]:
+        """Return a value that changes if a hotfix is resolved, ended or replaced."""
         hotfixes = list_hotfixed_workloads(self._ledger.state, self._name)
-        return [(hotfix.workload, hotfix.deploy.id) for hotfix in hotfixes]
+        return [(hotfix.workload, hotfix.deploy.id, hotfix.resolution) for hotfix in hotfixes]
 
     def _remember(self, **changes: object) -> None:
         self._memory = replace(self._memory, **changes)
@@ -477,6 +559,29 @@ class SourceSync:
             and state.all_nodes_support_format(PENDING_SYNC_FORMAT)
         ):
             await self._ledger.propose_command(RecordPendingSync(name, pending))
+
+    async def _record_hotfix_comparisons(self, polled: str = "") -> None:
+        """Record how the head differs from each hotfix, for the advice of alarms."""
+        source = self._get_source()
+        head = find_branch_head(replace(source, head=polled or source.head))
+        key = head, self._identify_hotfixes()
+        if self._compare_hotfixes is None or key == self._compared:
+            return
+        if not polled and source.status == "unreachable":
+            return
+        try:
+            comparisons = await self._compare_hotfixes(self._ledger.state, source, head)
+        except Unavailable:
+            return
+        except MillError:  # the source's status has the problem of an invalid commit
+            comparisons = ()
+        source = self._get_source()
+        can_store = self._ledger.state.all_nodes_support_format(PENDING_SYNC_FORMAT)
+        if comparisons != source.hotfix_comparisons and can_store:
+            await self._ledger.propose_command(
+                RecordPendingSync(source.name, source.pending_sync, comparisons)
+            )
+        self._compared = key
 
     async def _record_crash(self, name: str, error: Exception) -> None:
         """Record an unexpected error in a source's status, which would otherwise stay `synced`."""

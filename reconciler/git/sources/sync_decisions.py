@@ -29,6 +29,7 @@ from reconciler.git.reader.reader_messages import (
 from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, find_deploy_to_retry
+from reconciler.plan.releases.hotfix_changes import list_missing_hotfixes
 
 MAX_REASON_CHARS = 2_000
 MAX_BACKOFF_S = 300.0
@@ -95,6 +96,11 @@ class HeldByHotfix(msgspec.Struct, frozen=True):
     """The commit lacks the changes of a hotfix that it may not replace. `reason` has the advice."""
 
     reason: str
+    workloads: tuple[str, ...]
+
+    @classmethod
+    def from_deploy(cls, deploy: Deploy, reason: str) -> HeldByHotfix:
+        return cls(reason, tuple(item.workload for item in list_missing_hotfixes(deploy, "hold")))
 
 
 SyncResult = (
@@ -116,7 +122,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
     `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
     `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
     `no_cache` builds every image again, without cached steps. `rollbacks` are the services whose
-    rollback a resume has ended.
+    rollback a resume has ended. `ends_hotfix` deploys the live commit again after a resolve.
     """
 
     forced: bool = False
@@ -125,6 +131,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
     discards: tuple[str, ...] = ()
     no_cache: bool = False
     rollbacks: tuple[str, ...] = ()
+    ends_hotfix: bool = False
 
     def __or__(self, other: SyncOptions) -> SyncOptions:
         """Combine two sets of options."""
@@ -135,12 +142,15 @@ class SyncOptions(msgspec.Struct, frozen=True):
             tuple(sorted({*self.discards, *other.discards})),
             self.no_cache or other.no_cache,
             tuple(sorted({*self.rollbacks, *other.rollbacks})),
+            self.ends_hotfix or other.ends_hotfix,
         )
 
     @property
     def requires_redeploy(self) -> bool:
         """True if the branch must be deployed again even though it has not moved."""
-        return self.discard_hotfix or bool(self.discards or self.rollbacks) or self.no_cache
+        return any(
+            (self.discard_hotfix, self.discards, self.rollbacks, self.no_cache, self.ends_hotfix)
+        )
 
 
 class NoDeployDecision(msgspec.Struct, frozen=True):
@@ -324,9 +334,9 @@ def make_sync_result_command(
                 f"run: mill git sync {source.name} --discard-hotfix",
                 head=sha,
             )
-        case HeldByHotfix(reason):
+        case HeldByHotfix(reason, workloads):
             reason = f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}"
-            return make_source_status_command(source, "held", reason, head=sha)
+            return make_source_status_command(source, "held", reason, head=sha, held_by=workloads)
         case _:
             assert_never(result)
 
@@ -364,7 +374,7 @@ def find_unrecorded_deploy_of_previous_leader(
         return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
     reason = deploy.failure.reason if deploy.failure else deploy.outcome
     if deploy.failure and deploy.failure.is_held_by_hotfix:
-        return make_sync_result_command(source, sha, HeldByHotfix(reason))
+        return make_sync_result_command(source, sha, HeldByHotfix.from_deploy(deploy, reason))
     if deploy.failure and deploy.failure.has_external_cause:
         return make_sync_result_command(source, sha, RetryableFailure(reason))
     return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))
@@ -400,6 +410,7 @@ def make_source_status_command(
     head: str = "",
     applied: str = "",
     quarantine: str = "",
+    held_by: tuple[str, ...] = (),
 ) -> RecordSourcePoll | None:
     """Return the command that records this source status, or None if the state already has it."""
     status, reason = source_status_including_deploy_hold(source, status, reason)
@@ -415,6 +426,7 @@ def make_source_status_command(
     if (
         no_new_quarantine
         and not redeployed
+        and held_by == source.held_by
         and observed
         == (
             source.status,
@@ -432,6 +444,7 @@ def make_source_status_command(
         applied="" if omits_applied else applied,
         quarantine="" if no_new_quarantine else quarantine,
         redeployed=redeployed,
+        held_by=held_by,
     )
 
 

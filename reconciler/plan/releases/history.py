@@ -422,9 +422,13 @@ class _Replay:
             new = get_version(self._state, change)
             is_back = old.overrides is not None and old.overrides.spec_hash == new.spec_hash
             is_requested = deploy.inputs is not None and name in deploy.inputs.discarded
-            if (is_requested or (is_back and not follows_rollback)) and not old.is_same_as(new):
+            is_implied = is_back and not follows_rollback and not self._is_resolved(old.release)
+            if (is_requested or is_implied) and not old.is_same_as(new):
                 names.append(name)
         return names
+
+    def _is_resolved(self, hotfix: str) -> bool:
+        return hotfix in self._state.deploys and bool(self._state.deploys[hotfix].resolutions)
 
     def _discard_hotfixes(self, deploy: Deploy, names: Iterable[str]) -> None:
         """Mark the hotfixes of these workloads, and take them out of all later releases."""

@@ -15,16 +15,24 @@ from reconciler.fsm.state_records import (
     HotfixFile,
     HotfixRecord,
     MissingHotfix,
+    Source,
 )
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import ServiceSpec, TaskSpec, Workload
 from reconciler.plan.diff import truncate_and_append_hash
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.hotfix_outcome import (
+    HotfixFacts,
+    HotfixOutcome,
+    decide_hotfix_outcome,
+)
 from reconciler.plan.releases.hotfixes import (
     RunningHotfix,
-    describe_commit_that_ends,
+    advise_on_hotfix,
     describe_hotfix,
     find_running_hotfix,
     group_by_hotfix,
+    list_hotfixed_workloads,
 )
 from reconciler.plan.releases.versions import list_changes
 from reconciler.plan.same_version import normalize_spec
@@ -41,8 +49,8 @@ FileListing = Mapping[str, tuple[int, str]]
 
 def list_changed_attributes(committed: Workload, hotfixed: Workload) -> tuple[FieldChange, ...]:
     """Return the attributes in which a hotfix differs from git. Files stand for a built image."""
-    old = _render_attributes(committed)
-    new = _render_attributes(hotfixed)
+    old = render_attributes(committed)
+    new = render_attributes(hotfixed)
     return tuple(
         FieldChange(name, old.get(name, ""), new.get(name, ""))
         for name in old | new
@@ -50,7 +58,7 @@ def list_changed_attributes(committed: Workload, hotfixed: Workload) -> tuple[Fi
     )
 
 
-def _render_attributes(spec: Workload) -> dict[str, str]:
+def render_attributes(spec: Workload) -> dict[str, str]:
     assert isinstance(spec, ServiceSpec | TaskSpec)
     if spec.seccomp == "default":  # mill adds it, and no commit needs to state it
         spec = replace(spec, seccomp="")
@@ -94,7 +102,7 @@ def limit_record_size(records: Sequence[HotfixRecord]) -> tuple[HotfixRecord, ..
     return tuple(limited)
 
 
-def has_attributes_of_hotfix(hotfix: RunningHotfix, spec: Workload, digest: str) -> bool:
+def has_attributes_of_hotfix(hotfix: RunningHotfix, spec: Workload) -> bool:
     """Return True if a commit's workload has the attributes that a hotfix changed.
 
     If the hotfix's list is unknown, it must have all the settings of the running version.
@@ -107,8 +115,13 @@ def has_attributes_of_hotfix(hotfix: RunningHotfix, spec: Workload, digest: str)
         normalize_spec(running), normalize_spec(spec)
     ):
         return False
-    values = _render_attributes(spec) | {DIGEST_ATTRIBUTE: digest}
-    return all(values.get(change.field, "") == change.new for change in record.attributes)
+    values = render_attributes(spec)
+    return all(values.get(change.field, "") == change.new for change in list_attributes(record))
+
+
+def list_attributes(record: HotfixRecord) -> list[FieldChange]:
+    """Return the changed attributes that a manifest can state, which a digest is not."""
+    return [change for change in record.attributes if change.field != DIGEST_ATTRIBUTE]
 
 
 def list_required_files(hotfix: RunningHotfix) -> list[HotfixFile]:
@@ -124,54 +137,94 @@ def list_required_files(hotfix: RunningHotfix) -> list[HotfixFile]:
     return [file for file in hotfix.record.files if not (file.is_untracked and has_other_changes)]
 
 
-def has_files(listing: FileListing, files: Sequence[HotfixFile]) -> bool:
-    """Return True if a listing has a hotfix's changed files, and lacks the removed ones."""
-    return all(listing.get(file.path, (0, "")) == (file.mode, file.blob) for file in files)
+def has_new_image(hotfix: RunningHotfix) -> bool:
+    """Return True if a hotfix runs a new image from the same files, or under the same tag."""
+    record = hotfix.record
+    running = hotfix.version
+    committed = hotfix.committed
+    assert record is not None
+    if committed and committed.is_same_as(running):
+        return False
+    if not (list_attributes(record) or record.files or record.unknown_reason):
+        return True
+    if committed is None or committed.spec is None or running.spec is None:
+        return False
+    return committed.spec.image == running.spec.image and committed.digest != running.digest
 
 
-def list_undone_hotfixes(deploy: Deploy) -> list[MissingHotfix]:
-    """Return the hotfixes that a commit's deploy undoes, now that its images are built."""
+def is_image_older(state: State, digest: str, hotfix: Deploy) -> bool:
+    """Return True if the cluster had built or resolved an image before a hotfix."""
+    image = state.images.get(digest)
+    times = [image.at_ms] if image else []
+    for service in state.services.values():
+        times += [revision.at_ms for revision in service.revisions if revision.digest == digest]
+    for deploy in state.deploys.values():
+        if any(change.digest == digest for change in list_changes(deploy).values()):
+            times.append(deploy.started_ms)
+    return bool(digest) and any(time_ms < hotfix.started_ms for time_ms in times)
+
+
+def is_resolution_pending(state: State, hotfix: RunningHotfix) -> bool:
+    """Return True if a hotfix was resolved, and no user has rolled back to it since."""
+    resolution = hotfix.resolution
+    return resolution is not None and not any(
+        deploy.origin.kind == "rollback"
+        and deploy.started_ms > resolution.at_ms
+        and hotfix.workload in list_changes(deploy)
+        for deploy in state.deploys.values()
+    )
+
+
+def needs_redeploy_to_end_hotfix(state: State, source: Source) -> bool:
+    """Return True if the live commit had kept a hotfix, and a user has since resolved that."""
+    for hotfix in list_hotfixed_workloads(state, source.name):
+        resolution = hotfix.resolution
+        if resolution and resolution.commit == source.applied == source.head:
+            last = find_last_git_deploy(state, source.name)
+            is_untried = last is None or last.started_ms < resolution.at_ms
+            if is_untried and is_resolution_pending(state, hotfix):
+                return True
+    return False
+
+
+def list_missing_hotfixes(deploy: Deploy, outcome: HotfixOutcome) -> list[MissingHotfix]:
+    """Return the hotfixes with this outcome, now that the images of a commit's deploy are built."""
     changes = list_changes(deploy) if deploy.missing_hotfixes else {}
-    return [
-        missing
-        for missing in deploy.missing_hotfixes
-        if not changes[missing.workload].diverged
-        and changes[missing.workload].digest != missing.unless_digest
-    ]
+    matches = []
+    for missing in deploy.missing_hotfixes:
+        change = changes[missing.workload]
+        facts = HotfixFacts(
+            is_protected=missing.is_held,
+            unchanged_digest=change.digest if change.diverged else "",
+            fixed_digest=missing.unless_digest,
+        )
+        if decide_hotfix_outcome(facts, change.digest) == outcome:
+            matches.append(missing)
+    return matches
 
 
 def find_hotfix_hold(state: State, deploy: Deploy) -> DeployFailure | None:
     """Return why a built commit must be cancelled for the sake of a hotfix, or None."""
-    hotfixes = [
-        hotfix
-        for missing in list_undone_hotfixes(deploy)
-        if missing.is_held and (hotfix := find_running_hotfix(state, missing.workload))
-    ]
-    if not hotfixes:
+    reason = describe_hotfix_hold(state, list_missing_hotfixes(deploy, "hold"))
+    if not reason:
         return None
     # An external cause keeps the commit out of quarantine, also under an older leader.
     return DeployFailure(
-        reason=describe_hotfix_hold(deploy.origin.source, hotfixes),
+        reason=reason,
         cancelled=True,
         has_external_cause=True,
         is_held_by_hotfix=True,
     )
 
 
-def describe_hotfix_hold(source: str, hotfixes: Sequence[RunningHotfix]) -> str:
-    """Return a message that names the hotfixes that hold a commit, and how to release it."""
-    groups = group_by_hotfix(hotfixes)
-    first = groups[0]
-    names = " and ".join(
-        describe_hotfix(group[0].deploy, [hotfix.workload for hotfix in group]) for group in groups
-    )
-    if len(groups) > 1:
-        return (
-            f"it would undo {names}; commit the changes that mill hotfix list shows, or discard "
-            f"all with: mill git sync {source} --discard-hotfix"
-        )
-    changes = describe_commit_that_ends([hotfix.record for hotfix in first])
-    return (
-        f"it would undo {names}; commit {changes}, or discard the hotfix with: "
-        f"mill hotfix discard {first[0].workload}"
-    )
+def describe_hotfix_hold(state: State, held: Sequence[MissingHotfix]) -> str:
+    """Return a message that names the hotfixes that hold a commit, and how to release it, or ""."""
+    comparisons = {missing.workload: missing.comparison for missing in held}
+    texts = []
+    for group in group_by_hotfix(
+        filter(None, (find_running_hotfix(state, n) for n in comparisons))
+    ):
+        name = describe_hotfix(group[0].deploy, [hotfix.workload for hotfix in group])
+        advice, command = advise_on_hotfix(group, comparisons[group[0].workload])
+        texts.append(f"it would undo {name}; {advice}" + (f": {command}" if command else ""))
+    return "; ".join(texts)

@@ -13,30 +13,44 @@ import msgspec
 from reconciler.errors import printable
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, HotfixFile, HotfixRecord
+from reconciler.fsm.state_records import (
+    Deploy,
+    HotfixComparison,
+    HotfixFile,
+    HotfixRecord,
+    HotfixResolution,
+)
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 
 MAX_CHANGES_IN_ADVICE = 5
-UNTRACKED_MARK = " (untracked)"
 """A field of a notification has 300 characters. `mill hotfix list` shows the whole list."""
+UNTRACKED_MARK = " (untracked)"
+NEW_IMAGE = "a new image"
 
 
 class RunningHotfix(msgspec.Struct, frozen=True):
     """The hotfix `deploy`, as the service or task `workload` runs it in `version`.
 
-    `earlier` are the ids of the hotfixes of this workload that it has replaced.
+    `earlier` are the ids of the hotfixes of this workload that it has replaced. `committed` is
+    the version that git had before them, if it is still known.
     """
 
     workload: str
+    source: str
     version: WorkloadVersion
     deploy: Deploy
     earlier: tuple[str, ...] = ()
+    committed: WorkloadVersion | None = None
 
     @property
     def record(self) -> HotfixRecord | None:
         """What the hotfix changes in this workload, or None if an older leader deployed it."""
         return find_hotfix_record(self.deploy, self.workload)
+
+    @property
+    def resolution(self) -> HotfixResolution | None:
+        return next((item for item in self.deploy.resolutions if item.source == self.source), None)
 
 
 def find_hotfix_record(deploy: Deploy, workload: str) -> HotfixRecord | None:
@@ -58,7 +72,10 @@ def find_running_hotfix(state: State, name: str) -> RunningHotfix | None:
             continue
         if not version.hotfixes:
             return None
-        return RunningHotfix(name, running, state.deploys[version.release], version.hotfixes[:-1])
+        deploy = state.deploys[version.release]
+        return RunningHotfix(
+            name, workload.owner, running, deploy, version.hotfixes[:-1], version.overrides
+        )
     # The workload has moved here from another source, together with its hotfix.
     deploys = [
         deploy
@@ -67,7 +84,9 @@ def find_running_hotfix(state: State, name: str) -> RunningHotfix | None:
         and find_hotfix_record(deploy, name)
         and get_version(state, list_changes(deploy)[name]).is_same_at_any_scale(running)
     ]
-    return RunningHotfix(name, running, max(deploys, key=deploy_order)) if deploys else None
+    if not deploys:
+        return None
+    return RunningHotfix(name, workload.owner, running, max(deploys, key=deploy_order))
 
 
 def is_hotfix_held(state: State, name: str) -> bool:
@@ -146,14 +165,30 @@ def describe_changes(records: Iterable[HotfixRecord | None]) -> str:
         names += list_change_names(record)
     tracked = [name for name in names if not name.endswith(UNTRACKED_MARK)]
     names = list(dict.fromkeys(tracked or names))
-    return f" ({join_with_limit(names, MAX_CHANGES_IN_ADVICE)})" if names else ""
+    return f" ({join_with_limit(names, MAX_CHANGES_IN_ADVICE) or NEW_IMAGE})"
 
 
-def describe_commit_that_ends(records: Sequence[HotfixRecord | None]) -> str:
-    """Describe the commit that would end a hotfix, as in `its changes (app.py)`."""
+def advise_on_hotfix(
+    hotfixes: Sequence[RunningHotfix], comparison: HotfixComparison | None
+) -> tuple[str, str]:
+    """Return the advice for the workloads of one hotfix, and the command that resolves it or "".
+
+    A discard is never advised, because it may deploy a commit that has the bug.
+    """
+    if comparison and comparison.has_fix:
+        commit = comparison.commit[:7]
+        return f"release {commit} or a later commit, which ends the hotfix", ""
+    records = [hotfix.record for hotfix in hotfixes]
     if any(record and record.unknown_reason for record in records):
-        return "exactly the version that it runs"
-    return f"its changes{describe_changes(records)}"
+        advice = "commit exactly the version that it runs (for other ways: mill hotfix --help)"
+    elif comparison and comparison.differences:
+        advice = f"commit its changes ({comparison.differences})"
+    else:
+        advice = f"commit its changes{describe_changes(records)}"
+    if comparison is None or not comparison.can_resolve:
+        return advice, ""
+    advice += f", or resolve the hotfix if {comparison.commit[:7]} has the fix in another form"
+    return advice, f"mill hotfix resolve {hotfixes[0].workload}"
 
 
 def join_with_limit(names: Sequence[str], limit: int) -> str:

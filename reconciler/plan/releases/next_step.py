@@ -13,13 +13,15 @@ from msgspec.structs import replace
 
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Service, Source
+from reconciler.fsm.state_records import Deploy, HotfixComparison, Service, Source
 from reconciler.plan.releases.history import ManualRollback, find_release_history
 from reconciler.plan.releases.hotfixes import (
     RunningHotfix,
-    describe_commit_that_ends,
+    advise_on_hotfix,
     describe_hotfix,
     find_running_hotfix,
+    group_by_hotfix,
+    list_hotfixed_workloads,
 )
 from reconciler.plan.releases.running import find_service_difference
 from reconciler.plan.releases.versions import list_versions
@@ -191,6 +193,8 @@ def _describe_hold_and_outcome(state: State, source: Source) -> str:
 def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     """Return what to do about a source's hold or about settings that failed, or None."""
     name, history = source.name, find_release_history(state, source.name)
+    if source.hold is None and source.status == "held" and not source.is_suspended:
+        return _find_step_of_holding_hotfix(state, source)
     if source.hold is None:
         live = history.live
         if source.status != "failing" or live is None or live.commit != source.head:
@@ -290,22 +294,36 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     return NextStep(situation, "commit the change or discard it", f"mill hotfix discard {name}")
 
 
-def find_next_step_for_hotfix(
-    state: State, source: Source, hotfixes: Sequence[RunningHotfix]
-) -> NextStep:
+def find_comparison_with_head(source: Source, hotfix: RunningHotfix) -> HotfixComparison | None:
+    """Return how the head of the branch differs from a hotfix, if a poll has compared them."""
+    key = hotfix.deploy.id, find_branch_head(source)
+    return next(
+        (item for item in source.hotfix_comparisons if (item.hotfix, item.commit) == key), None
+    )
+
+
+def find_next_step_for_hotfix(source: Source, hotfixes: Sequence[RunningHotfix]) -> NextStep:
     """Return the advice for the workloads of one hotfix."""
     names = [hotfix.workload for hotfix in hotfixes]
     situation = (
         f"{names[0]} has drifted from source {source.name}: it runs "
         f"{describe_hotfix(hotfixes[0].deploy, names)}"
     )
-    advice = f"commit {describe_commit_that_ends([hotfix.record for hotfix in hotfixes])}"
-    # After a resume, a hotfix may hold the commit that the user has asked for.
-    is_waiting = source.status == "held" and source.hold is None and not source.is_suspended
-    if not is_waiting and not all(_can_discard(state, source, name) for name in names):
-        return NextStep(situation, advice, f"mill git show {source.name}")
-    advice += ", or discard the hotfix if git has a fix in another form"
-    return NextStep(situation, advice, f"mill hotfix discard {names[0]}")
+    comparison = find_comparison_with_head(source, hotfixes[0])
+    is_held = source.head == find_branch_head(source) and not {*names}.isdisjoint(source.held_by)
+    if comparison and (is_held or comparison.commit == source.applied):
+        comparison = replace(comparison, has_fix=False)  # only its deploy has compared the images
+    advice, command = advise_on_hotfix(hotfixes, comparison)
+    if comparison and comparison.has_fix:
+        command = f"mill git show {source.name}"
+    return NextStep(situation, advice, command or "mill hotfix list")
+
+
+def _find_step_of_holding_hotfix(state: State, source: Source) -> NextStep | None:
+    for hotfixes in group_by_hotfix(list_hotfixed_workloads(state, source.name)):
+        if any(hotfix.workload in source.held_by for hotfix in hotfixes):
+            return find_next_step_for_hotfix(source, hotfixes)
+    return None
 
 
 def _can_discard(state: State, source: Source, name: str) -> bool:

@@ -24,7 +24,10 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
     can_commit_end_hold,
     list_rolled_back_parts_of_request,
 )
-from reconciler.executor.leader.admission.hotfix_protection import protect_hotfixes
+from reconciler.executor.leader.admission.hotfix_protection import (
+    add_resolved_hotfixes,
+    protect_hotfixes,
+)
 from reconciler.executor.leader.admission.hotfix_recording import record_hotfix
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
 from reconciler.executor.leader.admission.plan_stage import plan
@@ -62,6 +65,8 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         # Previews are evicted only for a deploy that passes every stage without them.
         previews = await find_previews_to_evict(request, state, self)
         before, state = state, state_without_previews(state, previews)
+        if isinstance(request, DeployRequest):
+            request = await add_resolved_hotfixes(request, state, self)
         intent = await read(request, state, self)
         intent = replace(intent, warnings=(*describe_evictions(before, previews), *intent.warnings))
         authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)
@@ -78,7 +83,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         if not isinstance(request, DeployRequest) or purpose == "rehearsal":
             return planned
         if request.origin.kind == "git":
-            return await protect_hotfixes(planned, request, self)
+            return await protect_hotfixes(planned, request, self, resolved.looked_up)
         return await record_hotfix(planned, request, self)
 
     async def admit(

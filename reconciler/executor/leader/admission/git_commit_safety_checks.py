@@ -64,6 +64,10 @@ class HotfixWouldBeUndoneError(Conflict):
 
     problem_type = "hotfix-undone"
 
+    def __init__(self, reason: str, workloads: tuple[str, ...]) -> None:
+        super().__init__(reason)
+        self.workloads = workloads
+
 
 def record_spec_hash_from_git(
     change: ServiceChange, origin: DeployTrigger, state: State

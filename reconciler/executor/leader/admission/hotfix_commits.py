@@ -40,10 +40,13 @@ class ComparedCommit:
         self._commit = commit
         self._variables = variables
         self._files: dict[str, bytes] = {}
+        self._workloads: dict[str, Workload] | None = None
         self._listings: dict[str, FileListing] = {}
 
     async def read_workloads(self) -> dict[str, Workload]:
         """Return the commit's services and tasks, by their names in the cluster."""
+        if self._workloads is not None:
+            return self._workloads
         repositories = require_repositories(self._dependencies, self._state)
         manifests = await repositories.read_commit(self._source, self._commit, self._variables)
         self._files = manifests.files
@@ -56,7 +59,8 @@ class ComparedCommit:
             origin=DeployTrigger(kind="git", source=self._source.name, commit=self._commit),
         )
         renamed = await parse_and_rename(request, self._state, self._dependencies)
-        return {spec.name: spec for spec in renamed.reading.specs_in_source_order()}
+        self._workloads = {spec.name: spec for spec in renamed.reading.specs_in_source_order()}
+        return self._workloads
 
     async def list_files(self, spec: Workload | None) -> FileListing:
         """Return the files of the build context of one of the commit's workloads."""

@@ -1,13 +1,13 @@
-"""Decide what a commit does to the hotfixes that it would replace.
+"""Apply the outcome of each hotfix to a commit's deploy: hold it, or say what it does.
 
-docs/reference/hotfixes.md has the rules as a table. Everything that needs the repository is decided
-here. A build may still show that the commit keeps a hotfix, or produces its image, so a commit with
-unbuilt images is held only after its builds, by `find_hotfix_hold`.
+A build may still show that the commit keeps a hotfix, or produces its image. So the deploy carries
+the facts, with which `find_hotfix_hold` decides again after the builds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -16,31 +16,54 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
     HotfixWouldBeLostError,
     HotfixWouldBeUndoneError,
 )
-from reconciler.executor.leader.admission.hotfix_commits import ComparedCommit, require_repositories
+from reconciler.executor.leader.admission.hotfix_comparison import HotfixComparer, HotfixEvidence
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import HotfixRecord, MissingHotfix
-from reconciler.language.spec import Workload
+from reconciler.fsm.state_records import MissingHotfix, Source
 from reconciler.plan.diff import UNLESS_SAME_IMAGE, ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
-from reconciler.plan.releases.hotfix_changes import (
-    describe_hotfix_hold,
-    has_attributes_of_hotfix,
-    has_files,
-    list_required_files,
+from reconciler.plan.releases.hotfix_changes import describe_hotfix_hold, is_resolution_pending
+from reconciler.plan.releases.hotfix_outcome import HotfixOutcome, decide_hotfix_outcome
+from reconciler.plan.releases.hotfixes import (
+    MAX_CHANGES_IN_ADVICE,
+    RunningHotfix,
+    find_running_hotfix,
+    join_with_limit,
 )
-from reconciler.plan.releases.hotfixes import RunningHotfix, find_running_hotfix
+from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.tasks import TaskDiff
 
 NO_DISCARD_WARNING = "an approval does not discard a hotfix"
-MAX_REMEMBERED_COMPARISONS = 2_000
-"""While a source is held, each push would otherwise read all commits since the hotfix again."""
+
+
+async def add_resolved_hotfixes(
+    request: DeployRequest, state: State, dependencies: AdmissionDependencies
+) -> DeployRequest:
+    """Make a commit end the hotfixes that it resolves, even if it does not change their workloads.
+
+    Raises MillError if the commit cannot be read.
+    """
+    source = state.sources.get(request.origin.source)
+    if source is None or request.origin.kind != "git" or not request.origin.commit:
+        return request
+    comparer = HotfixComparer(dependencies, state, source, request.origin.commit)
+    pending = [
+        hotfix
+        for hotfix in comparer.hotfixes
+        if is_resolution_pending(state, hotfix) and not _is_discarded(request, hotfix.workload)
+    ]
+    results = await comparer.compare_manifests(pending)
+    names = tuple(item.hotfix.workload for item in results if item.facts.is_resolved)
+    return replace(request, resolved=names)
 
 
 async def protect_hotfixes(
-    planned: PlannedDeploy, request: DeployRequest, dependencies: AdmissionDependencies
+    planned: PlannedDeploy,
+    request: DeployRequest,
+    dependencies: AdmissionDependencies,
+    looked_up: Collection[str],
 ) -> PlannedDeploy:
     """Return a commit's deploy with the hotfixes whose changes it lacks.
 
@@ -51,30 +74,49 @@ async def protect_hotfixes(
     diffs = _list_diffs_of_hotfixes(planned, request)
     if not diffs or not request.origin.commit:
         return planned
-    if removed := tuple(hotfix.workload for hotfix, diff in diffs if diff.spec is None):
-        error = HotfixWouldBeLostError(removed)
-        if not request.is_untrusted:
-            raise error
-        return _add_warnings(planned, [f"this commit is held: {error.what}"], is_held=True)
-    judge = _CommitJudge(dependencies, state, request)
+    source = state.sources[request.origin.source]
+    comparer = HotfixComparer(dependencies, state, source, request.origin.commit)
+    results: dict[HotfixOutcome, list[HotfixEvidence]] = defaultdict(list)
     try:
-        missing = await judge.find_missing_hotfixes(diffs)
+        for hotfix, diff in diffs:
+            evidence = await comparer.compare(
+                hotfix, diff.spec, diff.digest, is_looked_up=hotfix.workload in looked_up
+            )
+            facts = replace(
+                evidence.facts,
+                has_changes=evidence.facts.has_changes or diff.action == "unchanged",
+                unchanged_digest=diff.keeps_hotfix_if_digest,
+            )
+            outcome = decide_hotfix_outcome(facts, diff.digest)
+            if evidence.failure and outcome in ("hold", "build") and dependencies.repositories:
+                raise evidence.failure
+            results[outcome].append(replace(evidence, facts=facts))
     except MillError as error:
         reason = f"cannot tell whether the commit undoes a hotfix: {error.what}"
         if request.is_untrusted:
             return _add_warnings(planned, [reason], is_held=True)
-        hint = f"to deploy it anyway, run: mill hotfix discard {diffs[0][0].workload}"
-        raise Unavailable(reason, hint=hint) from error
-    held = [(h, diff) for h, diff in diffs if h.workload in missing and missing[h.workload].is_held]
-    is_certain = any(not _depends_on_build(state, missing[h.workload], diff) for h, diff in held)
-    reason = describe_hotfix_hold(request.owner, [hotfix for hotfix, _ in held]) if held else ""
-    if is_certain and not request.is_untrusted:
-        raise HotfixWouldBeUndoneError(reason)
-    planned = replace(planned, missing_hotfixes=tuple(missing.values()))
+        raise Unavailable(reason, hint="check that the repository can be read") from error
+    holding = results["hold"] + results["build"]
+    is_head = bool(holding) and await _is_head(request, source, dependencies)
+    held = _list_missing(comparer, holding, is_head=is_head)
+    is_certain = results["hold"] or not state.all_nodes_support_format(SOURCE_STATE_FORMAT)
     if held and request.is_untrusted:
         condition = "" if is_certain else " if it builds another image"
+        reason = _make_hold_error(state, holding, held).what
         return _add_warnings(planned, [f"this commit is held{condition}: {reason}"], is_held=True)
-    return _add_warnings(planned, list(_describe_replacements(diffs, missing)), is_held=False)
+    if held and is_certain:
+        raise _make_hold_error(state, holding, held)
+    replaced = _list_missing(comparer, results["replace"], is_head=False)
+    planned = replace(planned, missing_hotfixes=(*held, *replaced))
+    if request.is_untrusted:
+        texts = [_describe_ending(item) for item in results["end"] if not item.differences]
+        planned = _add_warnings(planned, texts, needs_review=False)
+    texts = [_describe_ending(item) for item in results["end"] if item.differences]
+    return _add_warnings(planned, [*texts, *map(_describe_replacement, results["replace"])])
+
+
+def _is_discarded(request: DeployRequest, name: str) -> bool:
+    return request.discard_hotfix or name in request.discards
 
 
 def _list_diffs_of_hotfixes(
@@ -86,166 +128,69 @@ def _list_diffs_of_hotfixes(
     return [
         (hotfix, diff)
         for name, diff in diffs.items()
-        if diff.action in ("update", "remove") and not diff.diverged
-        if not request.discard_hotfix and name not in request.discards
+        if not diff.diverged and not _is_discarded(request, name)
         if (hotfix := find_running_hotfix(planned.state, name)) and hotfix.record
     ]
 
 
-def _depends_on_build(state: State, missing: MissingHotfix, diff: ServiceDiff | TaskDiff) -> bool:
-    return (
-        not diff.digest
-        and bool(missing.unless_digest or diff.keeps_hotfix_if_digest)
-        and state.all_nodes_support_format(SOURCE_STATE_FORMAT)
-    )
+async def _is_head(
+    request: DeployRequest, source: Source, dependencies: AdmissionDependencies
+) -> bool:
+    """Return False for the plan of another branch, or an earlier commit that a gate has chosen."""
+    commit = request.origin.commit
+    if not request.is_untrusted:
+        return find_branch_head(replace(source, head=commit)) == commit
+    if commit == find_branch_head(source):
+        return True
+    repositories = dependencies.repositories
+    return repositories is not None and await repositories.find_head(source) == commit
 
 
-class _CommitJudge:
-    """Compares one commit, and the commits that lead to it, with hotfixes."""
-
-    def __init__(
-        self, dependencies: AdmissionDependencies, state: State, request: DeployRequest
-    ) -> None:
-        self._dependencies = dependencies
-        self._state = state
-        self._source = state.sources[request.origin.source]
-        self._commit = request.origin.commit
-        self._variables = dict(self._source.variables)
-        self._is_older_by_head: dict[str, bool] = {}
-
-    async def find_missing_hotfixes(
-        self, diffs: Sequence[tuple[RunningHotfix, ServiceDiff | TaskDiff]]
-    ) -> dict[str, MissingHotfix]:
-        """Return the hotfixes that the commit lacks, by workload.
-
-        Raises MillError if a commit that could not be read might release a hold.
-        """
-        pending = {hotfix.workload: hotfix for hotfix, _ in diffs}
-        failure: MillError | None = None
-        try:
-            commit = self._open(self._commit)
-            for hotfix, diff in diffs:
-                if await self._has_changes(commit, hotfix, diff.spec, diff.digest):
-                    del pending[hotfix.workload]
-            await self._drop_hotfixes_of_earlier_commits(pending)
-        except MillError as error:
-            failure = error
-        missing = {}
-        for hotfix, diff in diffs:
-            if hotfix.workload in pending:
-                missing[hotfix.workload] = await self._judge(hotfix, diff)
-        is_held = any(item.is_held for item in missing.values())
-        if failure and is_held and self._dependencies.repositories:
-            raise failure
-        return missing
-
-    def _open(self, commit: str) -> ComparedCommit:
-        return ComparedCommit(
-            self._dependencies, self._state, self._source, commit, self._variables
-        )
-
-    async def _has_changes(
-        self, commit: ComparedCommit, hotfix: RunningHotfix, spec: Workload | None, digest: str
-    ) -> bool:
-        running = hotfix.version
-        assert hotfix.record is not None
-        assert running.spec is not None
-        if spec is None or not has_attributes_of_hotfix(hotfix, spec, digest):
-            return False
-        # The name of a built image is a hash of the inputs of its build.
-        if digest == running.digest or spec.image == running.spec.image:
-            return True
-        if hotfix.record.unknown_reason:
-            return False
-        files = list_required_files(hotfix)
-        return not files or (bool(spec.build) and has_files(await commit.list_files(spec), files))
-
-    async def _drop_hotfixes_of_earlier_commits(self, pending: dict[str, RunningHotfix]) -> None:
-        """Remove each hotfix whose changes are in a commit between its base and this commit."""
-        for live in sorted({h.record.commit for h in pending.values() if h.record}):
-            if live == self._commit:
-                continue
-            repositories = require_repositories(self._dependencies, self._state)
-            commits = await repositories.list_commits_between(self._source, live, self._commit)
-            # The fix is usually one of the first commits.
-            for sha in reversed([sha for sha in commits if sha != self._commit]):
-                hotfixes = [h for h in pending.values() if h.record and h.record.commit == live]
-                for name in await self._list_committed_workloads(sha, live, hotfixes):
-                    del pending[name]
-
-    async def _list_committed_workloads(
-        self, sha: str, live: str, hotfixes: Sequence[RunningHotfix]
-    ) -> list[str]:
-        """Return the workloads whose hotfix an earlier commit has. An invalid commit has none."""
-        if not hotfixes:
-            return []
-        memory = self._dependencies.hotfix_memory.committed_workloads
-        ids = tuple((hotfix.workload, hotfix.deploy.id) for hotfix in hotfixes)
-        key = sha, self._source.path, self._source.variables, ids
-        if key in memory:
-            return memory[key]
-        commit = self._open(sha)
-        try:
-            specs = await commit.read_workloads()
-            names = [
-                hotfix.workload
-                for hotfix in hotfixes
-                if await self._has_changes(commit, hotfix, specs.get(hotfix.workload), "")
-            ]
-        except Unavailable:
-            raise
-        except MillError:
-            names = []
-        # A branch from before the live commit has the old files that a hotfix may have restored.
-        repositories = require_repositories(self._dependencies, self._state)
-        if names and not await repositories.is_ancestor(self._source, live, sha):
-            names = []
-        if len(memory) >= MAX_REMEMBERED_COMPARISONS:
-            memory.clear()
-        memory[key] = names
-        return names
-
-    async def _judge(self, hotfix: RunningHotfix, diff: ServiceDiff | TaskDiff) -> MissingHotfix:
-        assert hotfix.record is not None
-        assert diff.spec is not None
-        lacks_only_files = has_attributes_of_hotfix(hotfix, diff.spec, diff.digest)
-        return MissingHotfix(
-            workload=hotfix.workload,
-            hotfix=hotfix.deploy.id,
-            unless_digest=hotfix.version.digest if lacks_only_files else "",
-            is_held=hotfix.record.hold or await self._is_older(hotfix.record),
-        )
-
-    async def _is_older(self, record: HotfixRecord) -> bool:
-        """Return True if the commit is the recorded head of a hotfix, or an ancestor of it."""
-        repositories = self._dependencies.repositories
-        head = record.head
-        if self._commit in (head, record.commit):
-            return True
-        if repositories is None:
-            return False
-        if head not in self._is_older_by_head:
-            # Ask this first: the search for a descendant among ancestors reads the whole history.
-            is_newer = await repositories.is_ancestor(self._source, head, self._commit)
-            self._is_older_by_head[head] = not is_newer and await repositories.is_ancestor(
-                self._source, self._commit, head
+def _list_missing(
+    comparer: HotfixComparer, results: Sequence[HotfixEvidence], *, is_head: bool
+) -> list[MissingHotfix]:
+    missing = []
+    for hotfix in dict.fromkeys(item.hotfix.deploy.id for item in results):
+        group = [item for item in results if item.hotfix.deploy.id == hotfix]
+        comparison = comparer.summarize(group, is_head=is_head)
+        missing += [
+            MissingHotfix(
+                workload=item.hotfix.workload,
+                hotfix=hotfix,
+                unless_digest=item.facts.fixed_digest,
+                is_held=item.facts.is_protected,
+                comparison=comparison,
             )
-        return self._is_older_by_head[head]
+            for item in group
+        ]
+    return missing
 
 
-def _describe_replacements(
-    diffs: Sequence[tuple[RunningHotfix, ServiceDiff | TaskDiff]],
-    missing: Mapping[str, MissingHotfix],
-) -> Iterator[str]:
-    for hotfix, diff in diffs:
-        if hotfix.workload in missing and not missing[hotfix.workload].is_held:
-            author = hotfix.deploy.origin.author
-            by = f" by {author}" if author else ""
-            condition = UNLESS_SAME_IMAGE if diff.keeps_hotfix_if_digest else ""
-            yield f"this commit replaces the hotfix of {hotfix.workload}{by}{condition}"
+def _make_hold_error(
+    state: State, results: Sequence[HotfixEvidence], held: Sequence[MissingHotfix]
+) -> MillError:
+    if removed := tuple(item.hotfix.workload for item in results if item.facts.is_removed):
+        return HotfixWouldBeLostError(removed)
+    names = tuple(missing.workload for missing in held)
+    return HotfixWouldBeUndoneError(describe_hotfix_hold(state, held), names)
 
 
-def _add_warnings(planned: PlannedDeploy, texts: list[str], *, is_held: bool) -> PlannedDeploy:
+def _describe_ending(evidence: HotfixEvidence) -> str:
+    text = f"this commit ends the hotfix of {evidence.hotfix.workload}"
+    names = join_with_limit(evidence.differences, MAX_CHANGES_IN_ADVICE)
+    return f"{text}, but differs from it in: {names}" if names else text
+
+
+def _describe_replacement(evidence: HotfixEvidence) -> str:
+    author = evidence.hotfix.deploy.origin.author
+    by = f" by {author}" if author else ""
+    condition = UNLESS_SAME_IMAGE if evidence.facts.unchanged_digest else ""
+    return f"this commit replaces the hotfix of {evidence.hotfix.workload}{by}{condition}"
+
+
+def _add_warnings(
+    planned: PlannedDeploy, texts: list[str], *, is_held: bool = False, needs_review: bool = True
+) -> PlannedDeploy:
     if not texts:
         return planned
     plan = planned.plan
@@ -253,7 +198,9 @@ def _add_warnings(planned: PlannedDeploy, texts: list[str], *, is_held: bool) ->
     if is_held and _needs_approval(planned):
         added += (NO_DISCARD_WARNING,)
     warnings = (*added, *plan.warnings)
-    view = replace(plan.view, warnings=warnings, hotfix_warnings=added)
+    view = replace(plan.view, warnings=warnings)
+    if needs_review:
+        view = replace(view, hotfix_warnings=added)
     return replace(planned, plan=replace(plan, warnings=warnings, view=view))
 
 

@@ -250,7 +250,7 @@ def _describe_records(
         commit = record.commit[:7]
         changes = join_with_limit(list_change_names(record), MAX_NAMES_IN_WARNING)
         if changes or not record.unknown_reason:
-            yield f"this hotfix of {names} differs from {commit} in: {changes or 'no file'}"
+            yield f"this hotfix of {names} differs from {commit} in: {changes or 'its image'}"
         if record.unknown_reason:
             yield f"cannot compare the files of {names} with {commit}: {record.unknown_reason}"
         elif stored_record.unknown_reason:

@@ -27,6 +27,7 @@ from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, SourceSuspension
+from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.releases.next_step import (
@@ -95,15 +96,21 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
         check_nodes_support_no_cache(ctx.local_cluster_state)
     if call.now:
         await bypass_release_gates_for_newest_commit(ctx, source, is_forced=is_forced)
-    await ctx.server_dependencies.sources.sync(
-        source.name,
-        SyncOptions(
-            forced=is_forced,
-            allow_empty=call.allow_empty,
-            discard_hotfix=call.discard_hotfix,
-            no_cache=call.no_cache,
-        ),
+    options = SyncOptions(
+        forced=is_forced,
+        allow_empty=call.allow_empty,
+        discard_hotfix=call.discard_hotfix,
+        no_cache=call.no_cache,
     )
+    is_only_discard = options == SyncOptions(discard_hotfix=True) and not call.now
+    if is_only_discard and list_workloads_with_hotfix(ctx.local_cluster_state, source.name):
+        chosen = await ctx.server_dependencies.sources.discard_hotfix(source.name, options)
+        outcome = f"{chosen.deploy} deploys {chosen.commit.sha[:7]}"
+        if chosen.obstacle:
+            outcome += f", and not the head: {chosen.obstacle}"
+        response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+        return replace(response, outcome=outcome)
+    await ctx.server_dependencies.sources.sync(source.name, options)
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 

@@ -1,0 +1,141 @@
+"""Choose the commit that replaces a discarded hotfix, and start its deploy."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.api.server.commit_plans import build_commit_plan_request
+from reconciler.errors import Conflict, MillError
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.preview_removal import PreviewsInTheWayError
+from reconciler.fsm.state_records import Source
+from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.sources.source_repositories import ReadCommitCallback
+from reconciler.git.sources.source_requests import SourceRequests
+from reconciler.git.sources.source_sync import get_source
+from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
+from reconciler.plan.releases.next_commit import is_retried_by_resume
+from reconciler.plan.releases.next_step import is_head_rolled_back
+
+
+class ChosenDiscard(NamedTuple):
+    """The commit that a discard deploys. `obstacle` says why that is not the head, or is ""."""
+
+    commit: CommitManifests
+    obstacle: str = ""
+    deploy: str = ""
+
+
+class HotfixDiscard(msgspec.Struct, frozen=True):
+    """One request to discard the manual changes that `options` name, in the source `name`."""
+
+    ledger: Ledger
+    admission: DeployAdmission
+    requests: SourceRequests
+    reader: ReadCommitCallback
+    name: str
+    options: SyncOptions
+
+    @property
+    def _source(self) -> Source:
+        return get_source(self.ledger.state, self.name)
+
+    async def run(self, expected: str, *, is_dry_run: bool) -> ChosenDiscard:
+        """Raise Conflict unless a deploy has started, or in a dry run could start."""
+        self.requests.check_may_sync(self.name, self.options)
+        sync = self.requests.get_sync(self.name)
+        hotfixes = self._identify_hotfixes()
+        try:
+            if is_dry_run:
+                return await self._choose(is_dry_run=True)
+            async with sync.pause_polls():
+                chosen = await self._choose(is_dry_run=False)
+                self.requests.check_may_sync(self.name, self.options)
+                if self._identify_hotfixes() - hotfixes:
+                    raise Conflict("another hotfix has been deployed", hint="see: mill hotfix list")
+                if expected not in ("", chosen.commit.sha):
+                    reason = f"{chosen.commit.sha[:7]} would now run instead of {expected[:7]}"
+                    raise Conflict(reason, hint="run the command again")
+                options = self._get_options(chosen.commit)
+                return chosen._replace(deploy=await sync.start_deploy(chosen.commit, options))
+        except MillError as error:
+            if not self.ledger.is_leader:
+                raise  # the deploy may have started
+            hint = error.hint or f"fix that, or roll back with: mill git rollback {self.name}"
+            raise Conflict(f"cannot discard the hotfix: {error.what}", hint=hint) from error
+
+    def _identify_hotfixes(self) -> set[str]:
+        return {item.deploy.id for item in list_hotfixed_workloads(self.ledger.state, self.name)}
+
+    def _get_options(self, commit: CommitManifests) -> SyncOptions:
+        """Add the effects of a pending resume, which apply only to a newer commit."""
+        source = self._source
+        if commit.sha == source.applied:
+            return self.options
+        forced = is_retried_by_resume(source, commit.sha)
+        return self.options | SyncOptions(forced=forced, rollbacks=source.resumed)
+
+    async def _choose(self, *, is_dry_run: bool) -> ChosenDiscard:
+        """Return the commit that the source may deploy next, or else its live commit."""
+        sync = self.requests.get_sync(self.name)
+        try:
+            commit = await sync.read_deployable_commit(self.options, is_dry_run=is_dry_run)
+            if commit.sha != self._source.applied:
+                self._check_earlier_attempts(commit.sha)
+            await self._check_plan(commit)
+        except MillError as error:
+            if not self._source.applied:
+                raise
+            commit = await self.requests.read_commit(
+                self.name, "", self._source.applied, self.reader
+            )
+            await self._check_plan(commit)
+            return ChosenDiscard(commit, error.what)
+        if self._source.gates and await self.requests.find_head(self.name) != commit.sha:
+            return ChosenDiscard(commit, "the head has not passed the gates")
+        return ChosenDiscard(commit)
+
+    def _check_earlier_attempts(self, commit: str) -> None:
+        state = self.ledger.state
+        if is_head_rolled_back(state, replace(self._source, head=commit)):
+            raise Conflict(f"{commit[:7]} was rolled back")
+        last = find_last_git_deploy(state, self.name, commit)
+        if last and last.failure and not last.failure.cancelled and not self._source.resumed:
+            raise Conflict(f"{commit[:7]} failed in {last.id}: {last.failure.reason}")
+
+    async def _check_plan(self, commit: CommitManifests) -> None:
+        """Raise MillError if a commit would be refused or held, or would undo a rollback."""
+        state = self.ledger.state
+        if self.name in state.preview_sources:
+            return  # a preview has an admission of its own
+        options = self._get_options(commit)
+        request = replace(
+            build_commit_plan_request(state, self._source, commit),
+            is_untrusted=False,
+            retry=options.forced,
+            discard_hotfix=options.discard_hotfix,
+            discards=options.discards,
+            rollbacks=options.rollbacks,
+        )
+        short = commit.sha[:7]
+        with contextlib.suppress(PreviewsInTheWayError):  # the deploy removes them
+            start = (await self.admission.admit(state, request)).start
+            if held := [missing.workload for missing in start.missing_hotfixes if missing.is_held]:
+                raise Conflict(f"{short} would undo the hotfix of {', '.join(held)}")
+        plan = await self.admission.plan(request)
+        if {service.action for service in plan.services} == {"remove"}:
+            raise Conflict(f"{short} would remove every service")
+        for part in plan.rolled_back or ():
+            if not options.discard_hotfix and not options.rollbacks:
+                raise Conflict(
+                    f"{short} has the version of {part.name} that {part.deploy} rolled back",
+                    hint="push a fix; to deploy that version anyway, run: "
+                    f"mill git sync {self.name} --discard-hotfix",
+                )
