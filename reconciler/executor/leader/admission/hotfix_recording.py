@@ -13,7 +13,10 @@ from msgspec.structs import replace
 from reconciler.errors import MillError
 from reconciler.executor.checkout_listings import CheckoutListing, unpack_listing
 from reconciler.executor.leader.admission.hotfix_commits import ComparedCommit
-from reconciler.executor.leader.admission.hotfix_review import can_record_hotfixes
+from reconciler.executor.leader.admission.hotfix_review import (
+    add_hotfix_warnings,
+    can_record_hotfixes,
+)
 from reconciler.executor.leader.admission.hotfix_variables import find_live_variables
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
 from reconciler.executor.requests import DeployRequest
@@ -64,6 +67,7 @@ async def record_hotfix(
             recorder = _SourceRecorder(dependencies, state, state.sources[name], request)
             records += await recorder.record([diff for diff in diffs if diff.owner == name])
             warnings += recorder.warnings
+    planned = add_hotfix_warnings(planned, records)
     if not records:
         return planned
     stored = limit_record_size(records)

@@ -8,7 +8,6 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.hotfix_review import (
-    add_hotfix_warnings,
     check_hotfix_not_overtaken,
     renew_hotfixes_to_hold,
 )
@@ -62,8 +61,7 @@ def plan(
         intent = replace(
             intent, hold=replace(hold, services=tuple(dict.fromkeys((*names, *hold.services))))
         )
-    result = PlannedDeploy(intent, state, planned)
-    return result if intent.origin.kind == "git" else add_hotfix_warnings(result, ())
+    return PlannedDeploy(intent, state, planned)
 
 
 def _list_nodes_of_failed_attempt(state: State, origin: DeployTrigger) -> list[str]:

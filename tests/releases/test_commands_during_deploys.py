@@ -1,0 +1,162 @@
+"""A rollback or a hotfix acts on the release that its user saw, or refuses with a way on."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+import httpx
+import pytest
+
+from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.world import find_commands, find_form, label_of
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    with running_stack(tmp_path) as stack:
+        yield stack
+
+
+def release(stack: Stack, change: str, part: str) -> str:
+    commit = stack.push(change, part)
+    stack.settle()
+    return commit[:7]
+
+
+def start_slow_migration(stack: Stack) -> None:
+    """Start the release of `v2`, and check out the live commit."""
+    stack.faults["migrate", "v2"] = Fault("hang")
+    stack.push("v2", "app")
+    stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
+    stack.cluster.loop.call_later(10, stack.faults.clear)
+    stack.git("checkout", "-q", "HEAD~")
+
+
+def test_rollback_during_a_deploy_offers_both_meanings_at_once(stack: Stack) -> None:
+    first = stack.show()["applied"][:7]
+    live = release(stack, "v2", "db")
+    stack.faults["db", "v3"] = Fault("hang")
+    stack.push("v3", "db")
+    stack.wait_until(lambda: stack.has_container("db", "v3"), "v3 starts")
+    started_s = stack.cluster.loop.time()
+    result = stack.run("mill git rollback prod")
+    assert result.code == 6
+    assert stack.cluster.loop.time() - started_s < 1
+    cancel, rollback = find_commands(result.stderr)
+    assert f'{live} "v2" serves, run: {cancel}' in result.stderr
+    assert f'{first} "v1", run: {rollback}' in result.stderr
+    for command in ("rollback db", "git rollback prod --dry-run", f"git rollback prod --to {live}"):
+        assert cancel in stack.run(f"mill {command}").stderr
+
+    page = stack.user.open_page("/sources/prod")
+    assert first in label_of(find_form(page, "/rollback/"))
+    assert live in label_of(find_form(page, "/cancel$"))
+    assert stack.user.submit(find_form(page, "/cancel$")).status_code == 303
+
+    refusal = stack.run("mill git rollback prod").stderr
+    assert f'{live} "v2" will serve' in refusal
+    assert find_commands(refusal) == [rollback]
+    assert not find_form(stack.user.open_page("/sources/prod"), "/cancel$")
+    result = stack.run(rollback)
+    assert "is rolling back\n" in result.text
+    assert stack.list_serving("db") == {frozenset({"v1"})}
+
+
+@pytest.mark.soak
+def test_rollback_without_an_earlier_release_offers_only_the_cancel(stack: Stack) -> None:
+    start_slow_migration(stack)
+    (command,) = find_commands(stack.run("mill git rollback prod").stderr)
+    assert command.startswith("mill cancel d-")
+    assert find_form(stack.user.open_page("/sources/prod"), "/cancel$")
+
+
+@pytest.mark.soak
+def test_rollback_of_another_service_ignores_the_deploy(stack: Stack) -> None:
+    release(stack, "post", "blog")
+    start_slow_migration(stack)
+    assert stack.run("mill rollback blog").code == 0
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["plain", *(pytest.param(c, marks=pytest.mark.soak) for c in ("older client", "late request"))],
+)
+def test_hotfix_that_would_undo_a_newer_release_is_refused(stack: Stack, case: str) -> None:
+    start_slow_migration(stack)
+    send = stack.cluster.network.send
+
+    async def disturb(request: httpx.Request) -> httpx.Response:
+        header = unquote(request.headers.get("mill-checkout", ""))
+        if header and case == "older client":
+            request.headers["mill-checkout"] = quote(re.sub(r',"live":"\w+"', "", header))
+        while header and case == "late request" and not stack.cluster.is_idle:
+            await asyncio.sleep(1)  # as after a question, an upload or a change of the leader
+        return await send(request)
+
+    stack.cluster.network.send = disturb
+    stack.edit("fix", "app")
+    stack.git("add", "-A")
+    result = stack.run("mill deploy")
+    assert result.code == 6
+    assert stack.list_serving("web") == {frozenset({"v1", "v2"})}
+    if case != "late request":
+        assert "is running the task migrate; to stop it, run: mill cancel d-" in result.text
+
+    for command in result.stderr.rpartition(": ")[2].split("&&"):
+        stack.git(*command.split()[1:])
+    stack.edit("fix", "app")
+    assert stack.run("mill deploy").code == 0
+    assert stack.list_serving("web") == {frozenset({"v1", "v2", "fix"})}
+
+
+@pytest.mark.soak
+def test_refused_hotfix_is_deployed_if_it_is_requested_again(stack: Stack) -> None:
+    start_slow_migration(stack)
+    stack.edit("fix", "blog")
+    assert "in migrate, web, worker" in stack.run("mill deploy").stderr
+    assert "lacks 1 commit" in stack.run("mill deploy").text
+    assert stack.is_serving("blog", "fix")
+
+
+@pytest.mark.soak
+def test_hotfix_that_has_the_newer_release_is_deployed_after_it(stack: Stack) -> None:
+    start_slow_migration(stack)
+    stack.git("checkout", "-q", "main")
+    stack.edit("fix", "app")
+    assert stack.run("mill deploy").code == 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("change", "path", "code"), [("edit", "app.mill", 0), ("remove", ".", 6)])
+def test_release_during_the_build_refuses_only_a_hotfix_that_undoes_it(
+    stack: Stack, change: str, path: str, code: int
+) -> None:
+    stack.edit("v2", "blog")
+    if change == "remove":
+        stack.git("rm", "-qf", "blog.mill")
+    stack.git("commit", "-qam", "Change the blog")
+    stack.git("push", "-q", "origin", "main")
+    stack.git("checkout", "-q", "HEAD~")
+    stack.edit("fix", "app")
+    stack.faults["build", "fix"] = Fault("hang")
+    stack.cluster.loop.call_later(20, stack.faults.clear)
+    assert stack.run(f"mill deploy {path}").code == code
+    assert frozenset({"v1"}) not in stack.list_serving("blog")
+
+
+def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> None:
+    stack.edit("cart", "app")
+    stack.edit("tax", "app")
+    stack.git("add", "-A")
+    stack.git("commit", "-qm", "Fix the cart")
+    assert stack.run("mill deploy --hold").code == 0
+    stack.edit("login", "app")
+    plan = stack.run("mill plan").text
+    assert "replaces" not in plan
+    assert "git checkout" not in plan
+    stack.git("rm", "-q", "app/tax")
+    assert stack.run("mill plan").text.count("lacks its version of: app/tax\n") == 1
