@@ -107,7 +107,7 @@ def evaluate_interrupted_watch_alarms(
                 AlarmKind.DEPLOY,
                 deploy.id,
                 "soon",
-                f"the watch of {subject} was {describe_interruption(deploy)}",
+                f"the watch of {subject} was {describe_interruption(watch)}",
                 who=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
                 if waiting
                 else "a failure is no longer rolled back automatically",

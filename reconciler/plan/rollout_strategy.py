@@ -22,8 +22,10 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.releases.watch_results import list_interrupted_watches
 from reconciler.plan.releases.watch_scope import list_changes_to_revert, list_watched_services
 from reconciler.plan.same_version import is_same_version_and_scale
+from reconciler.plan.worker_failures import OWN_FAILURE_REASONS, is_most_of_service
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
@@ -31,10 +33,6 @@ if TYPE_CHECKING:
 RolloutStrategy = Literal["surge", "rolling", "recreate"]
 WATCH_RESULT_FORMAT = 12
 """The first data format that extends a watch, records why it ended, and watches workers."""
-_OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
-"""The prefixes of the reasons from `describe_alloc_failure` which show that the program itself has
-failed.
-"""
 
 
 class StrategyChoice(msgspec.Struct, frozen=True):
@@ -178,6 +176,7 @@ def plan_post_deploy_watches(
         period_ms = diff.spec.watch_ms if diff.spec else 0
         if diff.action == "update" and diff.keeps_containers:
             continue
+        period_ms = period_ms or _find_period_to_repeat_ms(state, diff)
         if choice.batch:
             problem = f"its old containers stop before traffic is switched ({choice.strategy})"
         elif not diff.old.routes and not state.all_nodes_support_format(WATCH_RESULT_FORMAT):
@@ -194,18 +193,24 @@ def plan_post_deploy_watches(
     return watches if longest_ms else {}, tuple(warnings)
 
 
+def _is_restart(state: State, diff: ServiceDiff) -> bool:
+    live = state.live_revision(diff.service)
+    return live is not None and diff.generation > live.generation
+
+
+def _find_period_to_repeat_ms(state: State, diff: ServiceDiff) -> int:
+    """Return the period of the interrupted watch that a service's restart repeats, or 0."""
+    watches = list_interrupted_watches(state) if _is_restart(state, diff) else ()
+    return next((w.deploy.watch_period_ms for w in watches if diff.service in w.services), 0)
+
+
 def _continues_watch(state: State, diff: ServiceDiff) -> bool:
     """Return True if a change restarts a service that is being watched. The restart gets no watch
     of its own, which would revert to the same unproven version.
     """
-    live = state.live_revision(diff.service)
-    return (
-        live is not None
-        and diff.generation > live.generation
-        and any(
-            diff.service in list_watched_services(state, deploy)
-            for deploy in state.deploys_in_post_deploy_watch()
-        )
+    return _is_restart(state, diff) and any(
+        diff.service in list_watched_services(state, deploy)
+        for deploy in state.deploys_in_post_deploy_watch()
     )
 
 
@@ -222,13 +227,12 @@ def find_alloc_failed_after_deploy(state: State, deploy: Deploy) -> Allocation |
             alloc.live
             and alloc.healthy_ms
             and alloc.status not in ("healthy", "stopping")
-            and (not alloc.reason or alloc.reason.startswith(_OWN_FAILURE_REASONS))
+            and (not alloc.reason or alloc.reason.startswith(OWN_FAILURE_REASONS))
         ):
             unhealthy.setdefault(alloc.service, []).append(alloc)
     for service in list_watched_services(state, deploy) if unhealthy else ():
-        spec = state.live_spec(service)
         failed = unhealthy.get(service, [])
-        if spec is not None and 2 * len(failed) > max(1, state.desired_replicas(spec)):
+        if is_most_of_service(state, service, len(failed)):
             return max(failed, key=lambda alloc: (alloc.restarts, alloc.id))
     return None
 
@@ -237,6 +241,8 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
     """Return the old allocations that a deploy replaced but keeps running for a quick revert,
     sorted by id.
     """
+    if deploy.carried_watch:
+        return []  # any standbys of its services belong to a later deploy
     allocs = [alloc for alloc in state.allocations.values() if is_standby_of_deploy(alloc, deploy)]
     # The standbys of a service that has left the watch belong to its hotfix.
     watched = list_watched_services(state, deploy)

@@ -26,6 +26,7 @@ from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Allocation,
+    CarriedWatch,
     Deploy,
     DeployFailure,
     Revision,
@@ -41,6 +42,8 @@ from reconciler.plan.releases.rolled_back import find_rolled_back_build
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
     PARTIAL_WATCH_FORMAT,
+    find_successor,
+    is_covered,
     is_hotfix_change,
     list_changes_in_watch,
     list_watched_services,
@@ -72,6 +75,28 @@ def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeplo
     )
 
 
+def _carry_watch(state: State, watched: Deploy, reason: str, joins: str = "") -> EndDeployWatch:
+    """Return the command that ends a watch's rollback, and lets the watch go on as evidence."""
+    carried = CarriedWatch(until_ms=watched.watch_until_ms, joins=joins)
+    return replace(make_early_watch_end(state, watched, reason), carried=carried)
+
+
+def awaits_later_deploy(state: State, watched: Deploy) -> bool:
+    """Return True if a carried watch must go on: the watch that it joins has not ended, or a
+    rollback may yet bring one of its versions back.
+    """
+    if watched.carried_watch is None:
+        return False
+    joined: Deploy | None = watched
+    while joined and joined.carried_watch:
+        joined = state.deploys.get(joined.carried_watch.joins)
+    if joined and (joined.watch_until_ms or not (joined.committed or joined.is_finished)):
+        return True
+    covered = (change for change in watched.changes if is_covered(watched, change))
+    successors = (find_successor(state, watched, change) for change in covered)
+    return any(deploy and deploy.watch_until_ms for deploy in successors)
+
+
 def make_standby_stop(standby: Allocation) -> SetAllocStatus:
     """Return the command that gives up an old container. A revert then starts its version again."""
     return SetAllocStatus(alloc=standby.id, status="stopping", was=standby.status)
@@ -96,8 +121,11 @@ def find_watch_end_ms(
 
     Returns None while a service has no healthy replica, or is being restarted.
     """
-    end_ms = watched.watch_until_ms
+    end_ms = watched.watch_until_ms or watched.carried_until_ms
     for change in list_changes_in_watch(state, watched):
+        live = state.live_revision(change.service) if watched.carried_watch else None
+        if live and (deploy := state.deploys.get(live.deploy)) and deploy.reverts:
+            end_ms = max(end_ms, live.at_ms + watched.watch_period_ms)  # it had no traffic before
         spec = state.live_spec(change.service) if change.watch_ms else None
         if spec is None or not state.desired_replicas(spec):
             continue
@@ -140,9 +168,10 @@ def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
                 warning = f"the watch of {other.id} continues without {', '.join(leaving)}"
                 commands.append(WarnDeploy(deploy.id, warning, keep=True))
             continue
-        commands.append(make_early_watch_end(state, other, f"{deploy.id} {reason}"))
+        commands.append(_carry_watch(state, other, f"{deploy.id} {reason}", deploy.id))
         if deploy.origin.kind != "rollback":
             warning = f"this deploy ends the watch of {other.id} early, because it {reason}"
+            warning += "; its remaining services are still watched, but not rolled back"
             commands.append(WarnDeploy(deploy.id, warning, keep=True))
     return commands
 
@@ -254,13 +283,19 @@ def make_revert_commands(
     warnings: tuple[str, ...] = ()
     if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
         warnings = list_warnings_of_revert(state, failed, changes, failure.service)
+    endings = []
+    for other in state.deploys_in_post_deploy_watch():
+        is_later = deploy_number(other.id) > deploy_number(failed.id)
+        if is_later and affected_workloads(other) & affected_workloads(failed):
+            end_watch = _carry_watch if other.origin.kind == "git" else make_early_watch_end
+            endings.append(end_watch(state, other, f"{failed.id} is being rolled back"))
+            if any(is_hotfix_change(other, change) for change in other.changes):
+                warnings += (
+                    f"this rollback ends the watch of hotfix {other.id}, so a failure of that "
+                    "hotfix is no longer rolled back automatically",
+                )
     return [
-        *(
-            make_early_watch_end(state, other, f"{failed.id} is being rolled back")
-            for other in state.deploys_in_post_deploy_watch()
-            if deploy_number(other.id) > deploy_number(failed.id)
-            and affected_workloads(other) & affected_workloads(failed)
-        ),
+        *endings,
         RevertDeploy(
             failed.id,
             with_retained_revisions(changes, state, is_revert=True),

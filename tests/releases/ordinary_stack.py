@@ -213,7 +213,9 @@ class Stack:
         def is_quiet() -> bool:
             nonlocal quiet_since_s
             deploys = next(iter(cluster.processes.values())).node.ledger.state.deploys
-            if not cluster.is_idle or any(deploy.watch_until_ms for deploy in deploys.values()):
+            if not cluster.is_idle or any(
+                d.watch_until_ms or d.carried_until_ms for d in deploys.values()
+            ):
                 quiet_since_s = cluster.loop.time()
             return cluster.loop.time() - quiet_since_s > POLL_S + 1
 

@@ -197,8 +197,8 @@ def _add_watch_result(state: State, source: Source, status: CommitStatus) -> Com
     watch = find_watches_of_commits(state, source.name).get(status.commit)
     if watch is not None and watch.result == "running":
         return status._replace(reason=WATCHED_DESCRIPTION)
-    if watch is not None and watch.deploy.watch_interruption:
-        reason = f"deployed, but its watch was {describe_interruption(watch.deploy)}"
+    if watch is not None and watch.result == "interrupted" and watch.reason:
+        reason = f"deployed, but its watch was {describe_interruption(watch)}"
         return status._replace(status="interrupted", reason=reason)
     releases = find_release_history(state, source.name).commit_releases
     release = next((item for item in reversed(releases) if item.commit == status.commit), None)
@@ -360,7 +360,8 @@ class CommitStatusReporter:
         passed = deque(
             (
                 deploy.origin.commit
-                for deploy in self._ledger.state.deploys_in_post_deploy_watch()
+                for deploy in self._ledger.state.deploys.values()
+                if deploy.watch_until_ms or deploy.carried_until_ms
                 if is_commit_deploy(deploy, name)
             ),
             MAX_UNFINISHED_STATUSES,

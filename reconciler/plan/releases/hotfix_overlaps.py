@@ -46,7 +46,9 @@ class HotfixOverlapTracker:
         for watched in watches if started else ():
             # Before format 13, the end was not recorded.
             end_ms = watched.watch_passed_ms or watched.ended_ms + watched.watch_period_ms
-            if watched.watch_result == "running" or deploy.started_ms < end_ms:
+            if watched.carried_watch:
+                end_ms = watched.carried_watch.ended_ms
+            if watched.watch_until_ms or watched.carried_until_ms or deploy.started_ms < end_ms:
                 self._by_watch[watched.id] += started
         self._by_watch[deploy.id] = list(self.running.values())
 

@@ -8,7 +8,7 @@ from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.history import find_release_history, has_taken_effect
-from reconciler.plan.releases.watch_tracker import CommitWatch, record_watches
+from reconciler.plan.releases.watch_tracker import CommitWatch, find_service_result, record_watches
 
 
 def find_watches_of_commits(state: State, source: str) -> dict[str, CommitWatch]:
@@ -27,9 +27,11 @@ def list_interrupted_watches(state: State) -> list[CommitWatch]:
     last_watches: dict[str, Deploy] = {}
     for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
         if has_taken_effect(deploy) and not (deploy.reverted_by or deploy.reverts):
-            record_watches(last_watches, deploy)
+            record_watches(state, last_watches, deploy)
     services: dict[str, list[str]] = {}
     for name, deploy in sorted(last_watches.items()):
+        if find_service_result(state, deploy, name) != "interrupted":
+            continue
         if deploy.watch_interruption and not state.running_deploy_for_workload(name):
             services.setdefault(deploy.id, []).append(name)
     return [
@@ -37,6 +39,6 @@ def list_interrupted_watches(state: State) -> list[CommitWatch]:
     ]
 
 
-def describe_interruption(deploy: Deploy) -> str:
+def describe_interruption(watch: CommitWatch) -> str:
     """Return `interrupted: REASON`, or only the first word if no reason was recorded."""
-    return ": ".join(filter(None, ("interrupted", deploy.watch_interruption)))
+    return ": ".join(filter(None, ("interrupted", watch.reason)))

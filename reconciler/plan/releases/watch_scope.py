@@ -3,23 +3,30 @@
 A hotfix takes its services out of a running watch: the watch neither judges nor reverts them. If it
 keeps a service's watched containers, the watch still judges that service, and reverts it only for
 its own failure. This follows from the deploy records, so `apply` needs to know nothing of it.
+
+If a later deploy interrupts a watch, the watch is carried on without its rollback, for the services
+that still run the watched version.
 """
 
 from __future__ import annotations
 
-from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
+from reconciler.fsm.state_records import CarriedWatchFailure, Deploy, ServiceChange, TaskChange
 from reconciler.plan.releases.versions import get_version
 
 PARTIAL_WATCH_FORMAT = 14
 """The first format whose leader leaves a hotfix out of a revert. Nothing new is stored for that,
 but an older node could become the leader during the watch.
 """
+MIN_RECOVERY_MS = 60_000
+"""A worker counts as failing until it has been healthy for this long, and for a watch's period."""
 
 
 def list_changes_in_watch(state: State, watched: Deploy) -> list[ServiceChange]:
-    """Return a watched deploy's changes, except those of services that a hotfix has taken out."""
+    """Return a watched deploy's changes, except those of services that have left its watch."""
+    if watched.carried_watch:
+        return [change for change in watched.changes if is_carried(state, watched, change)]
     return [
         change
         for change in watched.changes
@@ -43,8 +50,79 @@ def list_changes_to_revert(state: State, watched: Deploy, failed: str) -> list[S
 
 
 def list_watched_services(state: State, watched: Deploy) -> tuple[str, ...]:
-    """Return the services whose failure reverts a watched deploy."""
+    """Return the services with a route or `watch` that a watch still judges."""
     return tuple(c.service for c in list_changes_in_watch(state, watched) if c.watch_ms)
+
+
+def list_watched_workers(state: State, watched: Deploy) -> tuple[str, ...]:
+    """Return the services without a route or `watch` that a watch still judges."""
+    return tuple(
+        change.service
+        for change in list_changes_in_watch(state, watched)
+        if not change.watch_ms and is_covered(watched, change)
+        if find_successor(state, watched, change) is None
+    )
+
+
+def is_covered(deploy: Deploy, change: ServiceChange) -> bool:
+    """Return True if a deploy's watch judges a service from the switch on."""
+    if change.action != "update":
+        return False
+    if change.watch_ms:
+        return True
+    worker = next((item for item in deploy.watched_workers if item.service == change.service), None)
+    # A build of the same image may have taken away the watch, or the worker's replacement.
+    if worker is None or change.batch or not (deploy.watch_period_ms and is_replacement(change)):
+        return False
+    recovery_ms = max(deploy.watch_period_ms, MIN_RECOVERY_MS)
+    return not worker.recovered_ms or worker.recovered_ms + recovery_ms < deploy.started_ms
+
+
+def is_replacement(change: ServiceChange) -> bool:
+    keeps_containers = not change.watch_ms and any(slot.keep for slot in change.slots)
+    return change.action != "unchanged" and not keeps_containers
+
+
+def find_successor(state: State, watched: Deploy, change: ServiceChange) -> Deploy | None:
+    """Return the first deploy that took a service out of a watch, and was not reverted.
+
+    A commit contains the watched one, so it takes a worker out only by watching it. Otherwise a
+    second merge would excuse a broken worker as already failing.
+    """
+    live = state.live_revision(change.service)
+    if live is not None and live.deploy == watched.id:
+        return None
+    successors = []
+    for deploy in state.deploys.values():
+        later = deploy.find_service_change(change.service)
+        if later is None or deploy_number(deploy.id) <= deploy_number(watched.id):
+            continue
+        if not deploy.committed or deploy.reverted_by or deploy.reverts:
+            continue
+        if deploy.origin.kind == "restart":
+            takes_out = bool(later.watch_ms)
+        elif deploy.origin.kind == "git" and not change.watch_ms:
+            takes_out = is_covered(deploy, later)
+        else:
+            takes_out = is_replacement(later)
+        if takes_out:
+            successors.append(deploy)
+    return min(successors, key=deploy_order, default=None)
+
+
+def is_carried(state: State, watched: Deploy, change: ServiceChange) -> bool:
+    """Return True if a running carried watch judges a service."""
+    return (
+        bool(watched.carried_until_ms)
+        and is_covered(watched, change)
+        and find_carried_failure(watched, change.service) is None
+        and find_successor(state, watched, change) is None
+    )
+
+
+def find_carried_failure(watched: Deploy, service: str) -> CarriedWatchFailure | None:
+    failures = watched.carried_watch.failures if watched.carried_watch else ()
+    return next((failure for failure in failures if failure.service == service), None)
 
 
 def is_hotfix_change(deploy: Deploy, change: ServiceChange | TaskChange) -> bool:

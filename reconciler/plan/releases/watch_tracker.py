@@ -10,6 +10,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.fsm.statuses import WatchResult
 from reconciler.plan.releases.hotfix_overlaps import HotfixOverlapTracker
+from reconciler.plan.releases.watch_scope import (
+    find_carried_failure,
+    is_carried,
+    is_covered,
+    is_replacement,
+)
 
 
 class CommitWatch(NamedTuple):
@@ -25,6 +31,16 @@ class CommitWatch(NamedTuple):
     """Set if a restart or rollback repeated a watch that gave no verdict: the ids of the deploys
     that record the first watch. Trimming keeps them, or the replay would ignore the repeat."""
 
+    @property
+    def reason(self) -> str:
+        """Why the watch failed or was interrupted, or ""."""
+        if self.deploy.failure:
+            return self.deploy.failure.reason
+        if self.result != "interrupted":
+            return ""
+        failures = (find_carried_failure(self.deploy, name) for name in self.services)
+        return next((item.reason for item in failures if item), self.deploy.watch_interruption)
+
 
 class MaskedWatch(NamedTuple):
     """A commit's services that were watched beside a hotfix, and the deploys that show this."""
@@ -39,6 +55,7 @@ class WatchTracker:
     def __init__(self, state: State, source: str) -> None:
         self.results: dict[str, CommitWatch] = {}
         self.last_watches: dict[str, Deploy] = {}
+        self._state = state
         self._source, self._commit = source, ""
         self.hotfixes = HotfixOverlapTracker(state, source)
         self._watches_by_commit: dict[str, tuple[Deploy, dict[str, Deploy]]] = {}
@@ -57,7 +74,7 @@ class WatchTracker:
         if deploy.reverts:
             self._commit = origin.commit or self._commit
             return
-        record_watches(self.last_watches, deploy, self._source)
+        record_watches(self._state, self.last_watches, deploy, self._source)
         if is_commit:
             self._commit = origin.commit
         elif deploy.hold is not None and deploy.hold.commit:
@@ -73,7 +90,7 @@ class WatchTracker:
         if is_commit or (undecided and not self.hotfixes.is_any_running):
             self._watches_by_commit[self._commit] = deploy, dict(self.last_watches)
             self.results.pop(self._commit, None)
-            if watch := _combine_watches(self.last_watches):
+            if watch := _combine_watches(self._state, self.last_watches):
                 self.results[self._commit] = watch._replace(replaces=undecided)
 
     def _list_undecided_deploys(self, commit: str) -> tuple[str, ...]:
@@ -114,29 +131,53 @@ def _list_replaced_services(deploy: Deploy, owner: str = "") -> list[str]:
     return [
         change.service
         for change in deploy.changes
-        if owner in ("", change.owner)
-        and change.action != "unchanged"
-        and (change.watch_ms or not any(slot.keep for slot in change.slots))
+        if owner in ("", change.owner) and is_replacement(change)
     ]
 
 
-def record_watches(last_watches: dict[str, Deploy], deploy: Deploy, owner: str = "") -> None:
+def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResult | None:
+    """Return the result of a deploy's watch for one service, or None if there is none."""
+    change = deploy.find_service_change(service)
+    if change is None or not is_covered(deploy, change):
+        return None
+    if is_carried(state, deploy, change):
+        return "running"
+    if deploy.carried_watch and service in deploy.carried_watch.passed:
+        return "passed"
+    if deploy.watch_ended_early and not (change.watch_ms or find_carried_failure(deploy, service)):
+        return None  # only a worker's failures count against a commit
+    return deploy.watch_result
+
+
+def record_watches(
+    state: State, last_watches: dict[str, Deploy], deploy: Deploy, owner: str = ""
+) -> None:
     """Record in `last_watches`, for each service, the deploy whose watch covers its running
     version.
     """
     for name in _list_replaced_services(deploy, owner):
-        change = deploy.find_service_change(name)
-        if change is not None and change.action == "update" and change.watch_ms:
+        if name in last_watches and _still_applies(state, last_watches[name], deploy, name):
+            continue
+        if find_service_result(state, deploy, name):
             last_watches[name] = deploy
-        # A restart keeps the version, so the earlier watch still applies.
-        elif deploy.origin.kind != "restart":
+        else:
             last_watches.pop(name, None)
 
 
-def _combine_watches(last_watches: dict[str, Deploy]) -> CommitWatch | None:
+def _still_applies(state: State, earlier: Deploy, later: Deploy, service: str) -> bool:
+    """Return True if an earlier watch decides on the containers that a later deploy started."""
+    if later.origin.kind == "restart":  # it keeps the version
+        return not any(change.watch_ms for change in later.changes if change.service == service)
+    if failure := find_carried_failure(earlier, service):
+        return failure.at_ms > later.started_ms
+    return any(is_carried(state, earlier, c) for c in earlier.changes if c.service == service)
+
+
+def _combine_watches(state: State, last_watches: dict[str, Deploy]) -> CommitWatch | None:
+    by_service = {name: find_service_result(state, d, name) for name, d in last_watches.items()}
     results: Iterable[WatchResult] = ("interrupted", "running", "passed")
     for result in results:
-        watches = {name: d for name, d in last_watches.items() if d.watch_result == result}
+        watches = {name: d for name, d in last_watches.items() if by_service[name] == result}
         if watches:
             newest = max(watches.values(), key=lambda deploy: deploy_number(deploy.id))
             return CommitWatch(result, newest, tuple(sorted(watches)))

@@ -36,7 +36,7 @@ from reconciler.api.types.rows import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
-from reconciler.plan.releases.watch_scope import list_watched_services
+from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
 from reconciler.util.containment import list_contained, map_contained
@@ -128,7 +128,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
         PostDeployWatchRow(
             deploy=deploy.id,
             until=responses.format_rfc3339(deploy.watch_until_ms),
-            services=list_watched_services(state, deploy),
+            services=list_watched_services(state, deploy) + list_watched_workers(state, deploy),
         )
         for deploy in state.deploys_in_post_deploy_watch()
     )

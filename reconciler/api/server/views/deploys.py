@@ -9,6 +9,8 @@ from reconciler.api.server import responses
 from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.rows import DeployOrigin, DeployRecord, DeployServiceChangeRow
 from reconciler.fsm.state_records import Deploy, DeployTrigger
+from reconciler.plan.releases.watch_scope import is_covered
+from reconciler.plan.releases.watch_tracker import CommitWatch
 
 
 def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
@@ -38,9 +40,7 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         failed_for=failed_service or UNSET,
         build_failed=failed_service in unbuilt or UNSET,
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
-        watch=build_watch_result_row(
-            deploy, tuple(c.service for c in deploy.changes if c.watch_ms)
-        ),
+        watch=build_watch_result_row(_get_own_watch(deploy)),
         scaled_to=len(deploy.changes[0].slots)
         if deploy.origin.kind == "scale" and deploy.changes and deploy.changes[0].action == "update"
         else UNSET,
@@ -54,13 +54,16 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
     )
 
 
-def build_watch_result_row(deploy: Deploy, services: tuple[str, ...]) -> WatchResultRow | UnsetType:
-    """Return the result of a deploy's watch, or UNSET if it has had none."""
-    if deploy.watch_result is None:
+def _get_own_watch(deploy: Deploy) -> CommitWatch | None:
+    services = tuple(c.service for c in deploy.changes if c.watch_ms or is_covered(deploy, c))
+    return CommitWatch(deploy.watch_result, deploy, services) if deploy.watch_result else None
+
+
+def build_watch_result_row(watch: CommitWatch | None) -> WatchResultRow | UnsetType:
+    if watch is None:
         return UNSET
-    reason = deploy.failure.reason if deploy.failure else deploy.watch_interruption
     return WatchResultRow(
-        result=deploy.watch_result, reason=reason, deploy=deploy.id, services=services
+        result=watch.result, reason=watch.reason, deploy=watch.deploy.id, services=watch.services
     )
 
 

@@ -103,7 +103,7 @@ class PipelineRowBuilder:
             rolled_back=tuple(c for c in candidates if is_commit_rolled_back(state, source, c)),
             release=build_release_row(live) if live else UNSET,
             hotfixes=tuple(map(build_release_row, list_running_hotfixes(state, name))),
-            watch=build_watch_result_row(watch.deploy, watch.services) if watch else UNSET,
+            watch=build_watch_result_row(watch),
             waiting=PipelineCommitRow(
                 commit=waiting.commit, subject=waiting.subject, author=waiting.author
             )

@@ -127,7 +127,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
         watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source, watch))
         or UNSET,
-        watch=build_watch_result_row(watch.deploy, watch.services) if watch else UNSET,
+        watch=build_watch_result_row(watch),
     )
 
 
@@ -298,7 +298,7 @@ def _find_watch_end_ms(state: State, source: Source, live: CommitWatch | None) -
             for deploy in state.deploys_in_post_deploy_watch()
             if is_commit_deploy(deploy, source.name) or (live and live.deploy.id == deploy.id)
         ),
-        default=0,
+        default=live.deploy.carried_until_ms if live and live.result == "running" else 0,
     )
 
 

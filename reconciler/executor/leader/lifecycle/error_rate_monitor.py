@@ -60,7 +60,7 @@ def _find_switch_time_ms(state: State, watched: Deploy) -> int:
             for revision in service.revisions
             if revision.deploy == watched.id
         ),
-        watched.watch_until_ms - watched.watch_period_ms,
+        (watched.watch_until_ms or watched.carried_until_ms) - watched.watch_period_ms,
     )
 
 
@@ -113,6 +113,7 @@ class DeployErrorRateMonitor:
 
     async def poll(self) -> DeployFailure | None:
         """Check each service once, and return a failure if the deploy must be rolled back."""
+        self._deploy = self._ledger.state.deploys.get(self._deploy.id, self._deploy)
         limits = error_rate_limits_for_deploy(self._ledger.state, self._deploy)
         failures = await asyncio.gather(*(self._check(change, limit) for change, limit in limits))
         state = self._ledger.state

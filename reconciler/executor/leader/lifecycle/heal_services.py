@@ -76,6 +76,7 @@ from reconciler.plan.volumes import (
     is_volume_used_by_rolling_back_deploy,
 )
 from reconciler.plan.watches import make_early_watch_end
+from reconciler.plan.worker_failures import is_program_failure
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
 
@@ -337,7 +338,13 @@ class AllocHealingController(msgspec.Struct):
 
     async def _set_status(self, alloc: Allocation, status: AllocStatus, reason: str = "") -> None:
         await self.ledger.propose_command(
-            c.SetAllocStatus(alloc=alloc.id, status=status, was=alloc.status, reason=reason)
+            c.SetAllocStatus(
+                alloc=alloc.id,
+                status=status,
+                was=alloc.status,
+                reason=reason,
+                is_failure=is_program_failure(reason),
+            )
         )
 
     def _needs_restart(self, alloc: Allocation, report: AllocReport) -> bool:
@@ -374,6 +381,8 @@ class AllocHealingController(msgspec.Struct):
                 reason=reason,
                 exit_code=report.exit_code,
                 restarts=alloc.restarts + 1,
+                # A container that had served was counted when it left the routes.
+                is_failure=is_program_failure(reason) and not has_served_since_start(alloc),
                 failed_starts=count_failed_starts(
                     self.ledger.state, alloc, reason, report.since_start_s
                 ),

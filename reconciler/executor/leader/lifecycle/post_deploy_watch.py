@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import filterfalse
 
@@ -23,20 +23,24 @@ from reconciler.executor.leader.lifecycle.error_rate_monitor import (
     QueryNode,
     error_rate_limits_for_deploy,
 )
+from reconciler.executor.leader.lifecycle.watch_evidence import WatchEvidence
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import affected_workloads
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, Deploy, DeployFailure
+from reconciler.fsm.state_records import (
+    PLANNED_EXIT_REASON,
+    Allocation,
+    CarriedWatchFailure,
+    Deploy,
+    DeployFailure,
+)
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
-from reconciler.plan.releases.watch_scope import list_watched_services
-from reconciler.plan.rollout_strategy import (
-    WATCH_RESULT_FORMAT,
-    find_alloc_failed_after_deploy,
-    old_allocs_kept_for_revert,
-)
+from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
+from reconciler.plan.rollout_strategy import WATCH_RESULT_FORMAT, old_allocs_kept_for_revert
 from reconciler.plan.watches import (
+    awaits_later_deploy,
     find_conflict_with_watch,
     find_watch_end_ms,
     get_healthy_since_ms,
@@ -52,12 +56,15 @@ log = structlog.get_logger()
 #
 # The replaced allocations keep running as standbys, outside the routes. The log records which
 # deploy is watched and until when, so a new leader can resume the watch.
+# A carried watch has no standbys, and records each failure instead of reverting the deploy.
 
 
 REJECTION_RETRY_DELAY_S = 0.05
 """The delay after a rejected command, so that the conflicting entry can be applied first."""
 EVIDENCE_POLL_INTERVAL_S = 1.0
 """How often the agents' reports are read while they do not confirm what the state says."""
+WORKER_POLL_INTERVAL_S = 5.0
+"""How often the reports of workers are read, because a failed start changes no state at first."""
 MAX_OVERTIME_MS = 15 * 60_000
 """One leader continues a watch for at most this long beyond three periods. That leaves time for a
 machine to come back, and ends the watch of replicas that never stay healthy.
@@ -75,21 +82,31 @@ class PostDeployWatchController(msgspec.Struct):
     ledger: Ledger
     agents: AgentPool
     query_node: QueryNode | None = None
+    _indexed: Mapping[str, Deploy] | None = None
+    _carried: tuple[Deploy, ...] = ()
 
     async def run(self) -> None:
-        await run_for_each_deploy(
-            self.ledger, State.deploys_in_post_deploy_watch, self._watch_until_finished
-        )
+        await run_for_each_deploy(self.ledger, self._list_watched, self._watch_until_finished)
+
+    def _list_watched(self, state: State) -> tuple[Deploy, ...]:
+        if state.deploys is not self._indexed:  # this runs for every new state
+            self._indexed = state.deploys
+            self._carried = tuple(d for d in state.deploys.values() if d.carried_until_ms)
+        return (*state.deploys_in_post_deploy_watch(), *self._carried)
 
     async def _watch_until_finished(self, deploy_id: str) -> None:
-        state, started_s = self.ledger.state, self.ledger.clock.monotonic()
-        deploy, errors = self._find_watched_deploy(state, deploy_id), None
-        if deploy and self.query_node and error_rate_limits_for_deploy(state, deploy):
-            errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
+        started_s = self.ledger.clock.monotonic()
+        overtime_from_s = started_s
+        evidence = WatchEvidence(self.ledger, self.agents)
+        errors = None
         try:
-            while (deploy := self._find_watched_deploy(self.ledger.state, deploy_id)) is not None:
+            while deploy := self._find_watched_deploy(state := self.ledger.state, deploy_id):
+                if not errors and self.query_node and error_rate_limits_for_deploy(state, deploy):
+                    errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
                 try:
-                    await self._watch_once(deploy, errors, started_s)
+                    await self._watch_once(deploy, errors, evidence, started_s, overtime_from_s)
+                    if awaits_later_deploy(state, deploy):
+                        overtime_from_s = self.ledger.clock.monotonic()
                 except ProposalRejectedError as rejection:
                     log.info("command_refused", reason=rejection.what)
                     await asyncio.sleep(REJECTION_RETRY_DELAY_S)
@@ -101,67 +118,103 @@ class PostDeployWatchController(msgspec.Struct):
                 await errors.stop()
 
     def _find_watched_deploy(self, state: State, deploy_id: str) -> Deploy | None:
-        return next(
-            (deploy for deploy in state.deploys_in_post_deploy_watch() if deploy.id == deploy_id),
-            None,
-        )
+        return next((d for d in self._list_watched(state) if d.id == deploy_id), None)
 
     async def _watch_once(
-        self, deploy: Deploy, errors: DeployErrorRateMonitor | None, started_s: float
+        self,
+        deploy: Deploy,
+        errors: DeployErrorRateMonitor | None,
+        evidence: WatchEvidence,
+        started_s: float,
+        overtime_from_s: float,
     ) -> None:
-        """Take the watch's next step, or wait for a reason to. This leader has been watching since
-        `started_s`, by the monotonic clock.
+        """Take the watch's next step, or wait for a reason to. By the monotonic clock, this leader
+        has been watching since `started_s`, and its time limit counts from `overtime_from_s`.
         """
         state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
-        elapsed_ms = round(1000 * (self.ledger.clock.monotonic() - started_s))
-        left_ms = 3 * deploy.watch_period_ms + MAX_OVERTIME_MS - elapsed_ms
-        end_ms = find_watch_end_ms(
-            state, deploy, partial(self._confirm_health, now_ms - elapsed_ms)
-        )
-        if failed_alloc := find_alloc_failed_after_deploy(state, deploy):
-            await self._revert(deploy, failed_alloc, errors)
+        now_s = self.ledger.clock.monotonic()
+        left_s = (3 * deploy.watch_period_ms + MAX_OVERTIME_MS) / 1000 - (now_s - overtime_from_s)
+        started_ms = now_ms - round(1000 * (now_s - started_s))
+        end_ms = find_watch_end_ms(state, deploy, partial(self._confirm_health, started_ms))
+        recorded_end_ms = find_watch_end_ms(state, deploy)
+        is_waiting = awaits_later_deploy(state, deploy)
+
+        def needs_action(state: State) -> bool:
+            return (
+                self._find_watched_deploy(state, deploy.id) != deploy
+                or evidence.find_failed_alloc(state, deploy) is not None
+                or _has_draining_standby(state, deploy)
+                or find_watch_end_ms(state, deploy) != recorded_end_ms
+                or awaits_later_deploy(state, deploy) != is_waiting
+            )
+
+        async def wait(timeout_s: float) -> None:
+            if deploy.watched_workers:
+                timeout_s = min(timeout_s, WORKER_POLL_INTERVAL_S)
+            if failure := await self._wait(timeout_s, needs_action, errors):
+                await self._fail(deploy, failure, errors)
+
+        if failed_alloc := evidence.find_failed_alloc(state, deploy):
+            await self._fail(deploy, failed_alloc, errors)
         elif _has_draining_standby(state, deploy):
             await self._interrupt(deploy, "a node with old containers is draining", errors)
         elif standby := next(
             filter(self._is_gone, old_allocs_kept_for_revert(state, deploy)), None
         ):
             await self.ledger.propose_command(make_standby_stop(standby))
+        elif is_waiting:
+            await wait(MAX_OVERTIME_MS / 1000)
         elif end_ms is not None and end_ms <= now_ms:
-            await self._conclude(deploy, errors)
-        elif left_ms <= 0:
+            has_passed = await evidence.probe_replicas(deploy)
+            if needs_action(self.ledger.state):
+                return
+            if has_passed:
+                await self._conclude(deploy, errors)
+            elif left_s <= 0:
+                await self._interrupt(deploy, "its last health checks did not pass", errors)
+            else:
+                await wait(EVIDENCE_POLL_INTERVAL_S)
+        elif left_s <= 0:
             await self._interrupt(deploy, "no replica stayed healthy for the whole period", errors)
-        elif (
-            end_ms
-            and end_ms > deploy.watch_until_ms
-            and state.all_nodes_support_format(WATCH_RESULT_FORMAT)
+        elif end_ms is None:
+            await wait(EVIDENCE_POLL_INTERVAL_S)
+        elif end_ms > deploy.watch_until_ms > 0 and state.all_nodes_support_format(
+            WATCH_RESULT_FORMAT
         ):
             await self.ledger.propose_command(c.ExtendDeployWatch(deploy.id, end_ms))
         else:
-            timeout_s = (
-                EVIDENCE_POLL_INTERVAL_S if end_ms is None else min(end_ms - now_ms, left_ms) / 1000
-            )
-            recorded_end_ms = find_watch_end_ms(state, deploy)
-
-            def needs_action(state: State) -> bool:
-                return (
-                    self._find_watched_deploy(state, deploy.id) is None
-                    or find_alloc_failed_after_deploy(state, deploy) is not None
-                    or _has_draining_standby(state, deploy)
-                    or find_watch_end_ms(state, deploy) != recorded_end_ms
-                )
-
-            if failure := await self._wait(timeout_s, needs_action, errors):
-                await self._revert(deploy, failure, errors)
+            await wait(min((end_ms - now_ms) / 1000, left_s))
 
     async def _conclude(self, deploy: Deploy, errors: DeployErrorRateMonitor | None) -> None:
         """End a watch whose period has elapsed. A new leader may not have counted errors yet."""
+        limited = [
+            item.service for item, _ in error_rate_limits_for_deploy(self.ledger.state, deploy)
+        ]
         if errors and (failure := await errors.poll()):
-            await self._revert(deploy, failure, errors)
+            await self._fail(deploy, failure, errors)
+        elif deploy.carried_watch and errors and errors.excess_errors and limited:
+            await self._record_failures(deploy, limited, errors.excess_errors)
+        elif deploy.carried_watch:
+            await self._end_carried_watch(deploy, _list_judged_services(self.ledger.state, deploy))
         elif errors and errors.excess_errors:
             await self._interrupt(deploy, errors.excess_errors, errors)
         else:
             command = c.EndDeployWatch(deploy.id, "the watch period has elapsed", records_pass=True)
             await self._end_watch(command, errors)
+
+    async def _record_failures(self, deploy: Deploy, services: Iterable[str], reason: str) -> None:
+        """Record that services have not passed a carried watch, which goes on for the others."""
+        assert deploy.carried_watch is not None
+        now_ms = self.ledger.clock.wall_ms()
+        added = tuple(CarriedWatchFailure(name, reason, now_ms) for name in services)
+        carried = replace(deploy.carried_watch, failures=deploy.carried_watch.failures + added)
+        await self.ledger.propose_command(c.EndDeployWatch(deploy.id, carried=carried))
+
+    async def _end_carried_watch(self, deploy: Deploy, passed: tuple[str, ...]) -> None:
+        assert deploy.carried_watch is not None
+        now_ms = self.ledger.clock.wall_ms()
+        carried = replace(deploy.carried_watch, until_ms=0, passed=passed, ended_ms=now_ms)
+        await self.ledger.propose_command(c.EndDeployWatch(deploy.id, carried=carried))
 
     def _confirm_health(self, watching_since_ms: int, alloc: Allocation) -> int | None:
         """Return since when a replica has been healthy, or None if its agent does not confirm that.
@@ -204,7 +257,13 @@ class PostDeployWatchController(msgspec.Struct):
     async def _interrupt(
         self, deploy: Deploy, reason: str, errors: DeployErrorRateMonitor | None
     ) -> None:
-        await self._end_watch(make_early_watch_end(self.ledger.state, deploy, reason), errors)
+        state = self.ledger.state
+        if not deploy.carried_watch:
+            await self._end_watch(make_early_watch_end(state, deploy, reason), errors)
+        elif services := _list_judged_services(state, deploy):
+            await self._record_failures(deploy, services, reason)
+        else:
+            await self._end_carried_watch(deploy, ())
 
     async def _end_watch(
         self, command: c.EndDeployWatch, errors: DeployErrorRateMonitor | None
@@ -218,7 +277,9 @@ class PostDeployWatchController(msgspec.Struct):
 
         A deploy that is still building is cancelled; its source then tries it again.
         """
-        while self._find_watched_deploy(state := self.ledger.state, deploy.id) is not None:
+        while (
+            current := self._find_watched_deploy(state := self.ledger.state, deploy.id)
+        ) and current.watch_until_ms:
             blockers = [
                 other
                 for other in state.running_deploys()
@@ -240,20 +301,47 @@ class PostDeployWatchController(msgspec.Struct):
                     )
             await self.ledger.wait_for_change(state)
 
-    async def _revert(
+    async def _fail(
         self,
         deploy: Deploy,
         cause: Allocation | DeployFailure,
         errors: DeployErrorRateMonitor | None,
     ) -> None:
+        """Revert a deploy or fail its carried watch, unless the failing version gets replaced."""
+        name = cause.service
+        failure = (
+            cause
+            if isinstance(cause, DeployFailure)
+            else self._describe_alloc_failure(self.ledger.state, cause)
+        )
         await self._wait_for_conflicting_deploys(deploy)
+
+        def is_version_settled(state: State) -> bool:
+            running = state.running_deploy_for_workload(name)
+            change = (
+                running.find_service_change(name) if running and not running.committed else None
+            )
+            return change is None or change.action == "unchanged"
+
+        state = await self.ledger.wait_until(is_version_settled)
+        if (current := self._find_watched_deploy(state, deploy.id)) is None:
+            return
+        alloc = state.allocations.get(failure.alloc)
+        if name in list_watched_services(state, current) or (
+            name in list_watched_workers(state, current) and alloc is not None and alloc.live
+        ):
+            if not current.carried_watch:
+                await self._revert(current, failure, errors)
+                return
+            reason = f"{name} failed after a later deploy had ended its automatic rollback"
+            await self._record_failures(current, [name], f"{reason}: {failure.reason}")
+        if errors is not None:
+            errors.resume()
+
+    async def _revert(
+        self, deploy: Deploy, failure: DeployFailure, errors: DeployErrorRateMonitor | None
+    ) -> None:
         state = self.ledger.state
-        if self._find_watched_deploy(state, deploy.id) is None:
-            return
-        if cause.service not in list_watched_services(state, deploy):
-            if errors is not None:  # a hotfix has replaced the failing version meanwhile
-                errors.resume()
-            return
         standbys = list(filterfalse(self._is_gone, old_allocs_kept_for_revert(state, deploy)))
         healthy_ids = [alloc.id for alloc in standbys if self._is_healthy(alloc)]
         if standbys and not healthy_ids:  # the cause is not the version, so a revert cannot help
@@ -266,11 +354,6 @@ class PostDeployWatchController(msgspec.Struct):
                 await self.ledger.propose_command(c.ConfirmDeployRoutes(deploy.id))
             await self.ledger.propose_command(c.FinishDeploy(deploy.id))
             state = self.ledger.state
-        failure = (
-            cause
-            if isinstance(cause, DeployFailure)
-            else self._describe_alloc_failure(state, cause)
-        )
         source = state.sources.get(deploy.origin.source)
         commands = make_revert_commands(state, state.deploys[deploy.id], healthy_ids, failure)
         for command in commands:
@@ -320,6 +403,10 @@ class PostDeployWatchController(msgspec.Struct):
             node=failed_alloc.node,
             logs=report.tail if report else (),
         )
+
+
+def _list_judged_services(state: State, deploy: Deploy) -> tuple[str, ...]:
+    return list_watched_services(state, deploy) + list_watched_workers(state, deploy)
 
 
 def _has_draining_standby(state: State, deploy: Deploy) -> bool:

@@ -1,0 +1,112 @@
+"""Judge a watch's replicas by their agents' reports, and probe them once more at its end."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.alloc_status import (
+    AllocCondition,
+    alloc_condition_from_report,
+    describe_alloc_failure,
+)
+from reconciler.executor.rpc.messages import ProbeRequest
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
+from reconciler.plan.restart_policy import has_served_since_start
+from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
+from reconciler.plan.worker_failures import (
+    MAX_WORKER_FAILURES,
+    is_most_of_service,
+    is_program_failure,
+    list_replicas,
+)
+
+PROBE_GRACE_S = 12.0
+"""The wait beyond a probe's timeout. A busy node may need 10 s to start a health command."""
+
+
+class WatchEvidence:
+    """The failures and the final probes of one watch's replicas."""
+
+    def __init__(self, ledger: Ledger, agents: AgentPool) -> None:
+        self._ledger = ledger
+        self._agents = agents
+        # A hanging worker is restarted only after minutes, so its final probes count as failures.
+        self._probes_failed_while_unhealthy: Counter[str] = Counter()
+
+    def find_failed_alloc(self, state: State, deploy: Deploy) -> Allocation | None:
+        """Return a failed replica of a service that fails the watch, or None."""
+        if alloc := find_alloc_failed_after_deploy(state, deploy):
+            return alloc
+        for name in list_watched_workers(state, deploy):
+            replicas = list_replicas(state, name)
+            failed = [a for a in replicas if self._count_failures(a) >= MAX_WORKER_FAILURES]
+            if is_most_of_service(state, name, len(failed)):
+                return max(failed, key=lambda alloc: alloc.status != "healthy")
+        return None
+
+    def _count_failures(self, alloc: Allocation) -> int:
+        count = alloc.failures + self._probes_failed_while_unhealthy[alloc.id]
+        if self._get_condition(alloc) in ("sick", "ended") and not has_served_since_start(alloc):
+            # A failed start is recorded only after its backoff.
+            report = self._agents[alloc.node].allocs[alloc.id]
+            count += is_program_failure(describe_alloc_failure(report))
+        return count
+
+    def _get_condition(self, alloc: Allocation) -> AllocCondition:
+        agent = self._agents.get_if_connected(alloc.node)
+        return alloc_condition_from_report(alloc, agent.allocs.get(alloc.id) if agent else None)
+
+    async def probe_replicas(self, deploy: Deploy) -> bool:
+        """Probe the running replicas of a watch now, and return True if it may pass."""
+        state = self._ledger.state
+        workers = list_watched_workers(state, deploy)
+        names = (*list_watched_services(state, deploy), *workers)
+        replicas = {name: list_replicas(state, name) for name in names}
+        probed = [a for allocs in replicas.values() for a in allocs if self._request_probe(a)]
+        probed_ids = {alloc.id for alloc in probed}
+
+        def get_result(alloc: Allocation) -> bool | None:
+            if alloc.id in probed_ids:
+                agent = self._agents.get(alloc.node)
+                return agent.probes.get(alloc.id) if agent else None
+            condition = self._get_condition(alloc)
+            if condition == "well" or alloc.is_restarting_after_planned_exit:
+                return True
+            has_crashed = is_program_failure(alloc.reason) and alloc.service not in workers
+            return False if condition == "sick" or has_crashed else None
+
+        def is_pending(alloc: Allocation) -> bool:
+            agent = self._agents.get_if_connected(alloc.node)
+            return alloc.id in probed_ids and agent is not None and alloc.id not in agent.probes
+
+        def has_passed(name: str) -> bool:
+            results = [False if is_pending(a) else get_result(a) for a in replicas[name]]
+            if is_most_of_service(state, name, results.count(False)):
+                return False
+            return any(results) or not results or name in workers
+
+        specs = filter(None, map(state.live_spec, names))
+        timeout_ms = max((spec.health.timeout_ms for spec in specs), default=0)
+        await self._agents.wait_until_or_timeout(
+            timeout_ms / 1000 + PROBE_GRACE_S,
+            lambda: all(map(has_passed, names)) or not any(map(is_pending, probed)),
+        )
+        self._probes_failed_while_unhealthy.update(
+            a.id for a in probed if get_result(a) is False and self._get_condition(a) == "sick"
+        )
+        return all(map(has_passed, names))
+
+    def _request_probe(self, alloc: Allocation) -> bool:
+        """Request a probe. Return False if the replica is not up, or its node is too old."""
+        if self._get_condition(alloc) not in ("well", "sick"):
+            return False
+        agent = self._agents[alloc.node]
+        if agent.format < ProbeRequest.__since__:
+            return False
+        agent.probes.pop(alloc.id, None)
+        agent.send(ProbeRequest(self._ledger.raft_term, alloc.id))
+        return True

@@ -1,0 +1,173 @@
+"""Which services a watch judges, on what evidence, and what a later deploy does to it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.releases.ordinary_stack import FILES, WATCH_S, Fault, Stack, running_stack
+
+SLOW_CHECKS = {"app.mill": FILES["app.mill"].replace('"5s"', '"30s"')}
+CRASH_LOOP = Fault("crash", 4)
+soak = pytest.mark.soak
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    with running_stack(tmp_path) as stack:
+        yield stack
+
+
+def release(stack: Stack, change: str, *parts: str) -> str:
+    """Push a change, and return its commit once it is live."""
+    commit = stack.push(change, *parts)
+    stack.wait_until(lambda: stack.show()["applied"] == commit, f"{change} is live")
+    return commit
+
+
+def wait_for_result(stack: Stack) -> str:
+    stack.settle()
+    return stack.show()["watch"]["result"]
+
+
+def follow_advice(stack: Stack) -> None:
+    (command,) = re.findall(r"mill restart [a-z -]+", stack.run("mill alarms").text)
+    assert not stack.run(command).code
+
+
+@pytest.mark.parametrize("fault", [Fault("crash", 9), Fault("exit", 4)], ids=str)
+def test_worker_that_fails_twice_or_recycles_itself_does_not_delay_the_watch(
+    stack: Stack, fault: Fault
+) -> None:
+    stack.faults["worker", "v2"] = fault
+    release(stack, "v2", "app")
+    stack.cluster.wait(WATCH_S)
+    watch = stack.show()["watch"]
+    assert (watch["result"], watch["services"]) == ("passed", ["web", "worker"])
+
+
+def test_failures_of_a_worker_add_up_across_a_change_of_leader(stack: Stack) -> None:
+    stack.faults["worker", "v2"] = CRASH_LOOP
+    release(stack, "v2", "app")
+    stack.cluster.loop.run(stack.cluster.kill_leader(8))
+    stack.settle()
+    assert not stack.has_container("web", "v2")
+    assert "worker" in stack.show()["reason"]
+
+
+@pytest.mark.parametrize("is_up", [True, pytest.param(False, marks=soak)])
+def test_worker_that_was_already_failing_rolls_nothing_back(stack: Stack, is_up: bool) -> None:
+    stack.faults["worker", "v1"] = Fault("crash", 12)
+    stack.run("mill restart worker")
+    stack.cluster.wait(30 if is_up else 45)
+    stack.faults["worker", "v1"] = CRASH_LOOP
+    release(stack, "v2", "app")
+    assert wait_for_result(stack) == "passed"
+    assert stack.is_serving("web", "v2")
+
+
+@pytest.mark.parametrize("service", ["web", pytest.param("worker", marks=soak)])
+def test_failure_between_two_slow_probes_is_rolled_back(tmp_path: Path, service: str) -> None:
+    with running_stack(tmp_path, files=SLOW_CHECKS) as stack:
+        stack.faults[service, "v2"] = Fault("sick", WATCH_S)
+        release(stack, "v2", "app")
+        stack.settle()
+        assert not stack.has_container("web", "v2")
+
+
+def test_short_outage_at_the_end_only_prolongs_the_watch(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files=SLOW_CHECKS) as stack:
+        release(stack, "v2", "app")
+        stack.cluster.wait(WATCH_S - 3)
+        for runtime in stack.cluster.runtimes.values():
+            for container in runtime.by_alloc.values():
+                container.serves_at_s = stack.cluster.loop.time() + 10
+        stack.cluster.wait(9)
+        assert stack.show()["watch"]["result"] == "running"
+        stack.cluster.wait(4)
+        assert stack.show()["watch"]["result"] == "passed"
+
+
+@pytest.mark.parametrize("part", ["app", "blog"])
+def test_second_merge_passes_once_the_remaining_services_have(stack: Stack, part: str) -> None:
+    release(stack, "v2", "app", "blog")
+    commit = release(stack, "v3", part)
+    stack.cluster.loop.run(stack.cluster.kill_leader(0))
+    stack.cluster.wait(1)
+    assert stack.show()["watch"]["result"] == "running"
+    assert "interrupted" not in stack.run("mill alarms").text
+    assert not stack.run(f"mill git wait prod --commit {commit} --watch").code
+    assert stack.show()["watch"]["result"] == "passed"
+
+
+def test_remaining_service_fails_the_later_watch_until_the_advised_restart(stack: Stack) -> None:
+    stack.faults["blog", "v2"] = Fault("crash", WATCH_S + 8)  # after its own period
+    release(stack, "v2", "app", "blog")
+    stack.faults.clear()
+    release(stack, "v3", "app")
+    waited = stack.run("mill git wait prod --watch")
+    assert (waited.code, "blog failed" in waited.stderr) == (6, True)
+    assert stack.is_serving("web", "v3")
+    follow_advice(stack)
+    assert wait_for_result(stack) == "passed"
+
+
+def test_bad_worker_is_not_excused_by_a_second_merge_and_its_fix_passes(tmp_path: Path) -> None:
+    files = {"app.mill": FILES["app.mill"].replace(f'"{WATCH_S}s"', '"40s"')}
+    with running_stack(tmp_path, files=files) as stack:
+        stack.faults["worker", "v2"] = Fault("sick", 4)
+        release(stack, "v2", "app", "blog")
+        stack.cluster.wait(20)
+        release(stack, "v3", "app")
+        assert wait_for_result(stack) == "interrupted"
+        stack.faults.clear()
+        release(stack, "v4", "app")
+        assert wait_for_result(stack) == "passed"
+
+
+@pytest.mark.parametrize("after_s", [pytest.param(1, marks=soak), 18])
+def test_watch_is_completed_if_the_later_commit_is_rolled_back(stack: Stack, after_s: int) -> None:
+    stack.faults["web", "v3"] = Fault("crash", after_s)
+    commit = release(stack, "v2", "app", "blog")
+    stack.push("v3", "app")
+    assert wait_for_result(stack) == "passed"
+    assert stack.show()["applied"] == commit
+
+
+@soak
+def test_commit_to_the_worker_leaves_the_watch_its_rollback(stack: Stack) -> None:
+    stack.faults["web", "v2"] = Fault("crash", WATCH_S)
+    release(stack, "v2", "app")
+    (stack.checkout / "app.mill").write_text(FILES["app.mill"].replace('"work"', '"work", "-v"'))
+    release(stack, "v3")
+    stack.settle()
+    assert not stack.has_container("web", "v2")
+
+
+@soak
+def test_committed_hotfix_strands_no_other_service(stack: Stack) -> None:
+    release(stack, "v2", "app", "blog")
+    stack.edit("fix", "app")
+    assert not stack.run("mill deploy").code
+    release(stack, "fix")
+    assert wait_for_result(stack) == "passed"
+
+
+def test_restart_repeats_the_watch_of_a_service_without_its_own(stack: Stack) -> None:
+    """The drain leaves the same record as a second merge did under 0.14.0."""
+    release(stack, "v2", "app", "blog")
+    (node,) = (
+        node
+        for node, runtime in stack.cluster.runtimes.items()
+        for request in runtime.list_running()
+        if request.image.endswith("blog:v1")
+    )
+    stack.run(f"mill drain {node}")
+    release(stack, "v3", "app")
+    assert wait_for_result(stack) == "interrupted"
+    assert stack.show()["watch"]["services"] == ["blog"]
+    follow_advice(stack)
+    assert wait_for_result(stack) == "passed"
