@@ -7,6 +7,7 @@ from status codes. They never quote an exception or a server's reply, which may 
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import contextlib
@@ -43,6 +44,7 @@ from reconciler.net.external_http import (
     InvalidUrlError,
     create_external_http_client,
     parse_retry_after_s,
+    proxy_url_for,
     system_ssl_context,
 )
 
@@ -127,6 +129,26 @@ async def ping_heartbeat_url(spec: AlarmSpec, read_secret: ReadSecret) -> None:
     """
     address = _read_address(read_secret, spec.heartbeat)
     await _send_http_request(address, _parse_url(address), "GET")
+
+
+async def connect_to_receiver(secret: str, read_secret: ReadSecret) -> None:
+    """Open and close a connection to the server in a secret, or to its proxy, and send nothing.
+
+    Raises NotificationDeliveryError on failure.
+    """
+    address = _read_address(read_secret, secret)
+    try:
+        if _SMTP_URL_RE.fullmatch(address.value):
+            _, host, port, *_ = _parse_smtp_url(address)
+        else:
+            url = _parse_url(address)
+            url = urlsplit(proxy_url_for(address.value) or url.geturl())
+            host = url.hostname or ""
+            port = url.port or (443 if url.scheme == "https" else 80)
+        _, writer = await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25)
+    except (OSError, ValueError, InvalidProxyError):
+        raise NotificationDeliveryError(f"{address.server} is not responding") from None
+    writer.close()
 
 
 def _read_address(read_secret: ReadSecret, name: str) -> _ReceiverAddress:

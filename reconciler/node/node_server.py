@@ -161,6 +161,8 @@ from reconciler.node.network_sync import (
     sync_peer_routes,
     watch_peer_reachability,
 )
+from reconciler.node.outside_handover import OutsideHandover
+from reconciler.node.outside_probe import PROBE_OUTSIDE_RPC, OutsideProbe
 from reconciler.node.pruning import UnusedDataPruner
 from reconciler.node.resources.disk_reserve import NodeDiskReserves
 from reconciler.node.resources.monitor import ResourceMonitor
@@ -240,7 +242,10 @@ class NodeServer:
             cache_root=self.data / "git-cache",
             on_new_commit=self.warm_up.start_for_commit,
         )
-        self.image_catalog = ImageCatalog(self.ledger, resolve_image_digest, list_tags)
+        self.outside = OutsideProbe(
+            self.ledger, self.poller, self._read_secret, resolve_image_digest
+        )
+        self.image_catalog = ImageCatalog(self.ledger, self.outside.resolve_and_record, list_tags)
         self.deploys = DeployOperations(
             self.ledger,
             self._create_admission(),
@@ -262,6 +267,13 @@ class NodeServer:
             self.image_catalog.list_tags,
             lambda: self.images,
             self.failures,
+            handover=OutsideHandover(
+                self.ledger,
+                self.replica,
+                PeerClient(self.ledger, self.credentials),
+                self.outside,
+                self.deploys.builds,
+            ),
         )
         self.resources = ResourceMonitor(
             config, lambda: self.ledger.state, lambda: self.edge.envoy_pids() if self.edge else ()
@@ -847,6 +859,7 @@ class NodeServer:
                 else {}
             ),
             AUDIT_QUERY_RPC: self.audit.query,
+            PROBE_OUTSIDE_RPC: self.outside.probe,
             **self.volumes.rpc_handlers,
             **self._create_image_endpoint().handlers,
             **builder.rpc_handlers,

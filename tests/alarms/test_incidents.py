@@ -11,16 +11,12 @@ from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
 from reconciler.alarms.notifier import AlarmNotifier, NotificationTarget
 from reconciler.alarms.rules import evaluate_alarms
-from reconciler.errors import Conflict
-from reconciler.executor.leader.agent_connections import AgentConnection
-from reconciler.executor.leader.nodes.dns_handover import hand_over_if_dns_fails
-from reconciler.executor.rpc.messages import Heartbeat, MachineFault
+from reconciler.executor.rpc.messages import MachineFault
 from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AlarmReceiver
 from reconciler.language.spec import AlarmSpec, Volume
-from reconciler.util.clock import FakeClock
 from tests.alarms.active_alarms import crash_allocation
 from tests.alarms.http_error_site import Site
 from tests.alarms.task_runs import TASK, deploy_task, end_run, start_run
@@ -243,24 +239,6 @@ async def test_joining_node_is_not_down_unless_its_agent_never_starts(shop: Shop
     shop.cluster.state = replace(shop.state, nodes={**shop.state.nodes, "node-4": joined})
     assert (await shop.run(100), shop.alarms) == ([], {})
     assert await shop.run(80) == ["node:node-4"]
-
-
-@pytest.mark.parametrize(("failing", "leaders"), [("a", ["c"]), ("ac", []), ("b", []), ("", [])])
-async def test_leader_without_dns_hands_over_only_to_a_voter_that_has_it(
-    failing: str, leaders: list[str]
-) -> None:
-    agents = [AgentConnection(name, "", FakeClock(), tuple, connected=True) for name in "abc"]
-    for agent in agents:
-        agent.heartbeat = Heartbeat(at_ms=0, faults=DNS.failed_checks * (agent.node in failing))
-    elected = []
-
-    async def transfer(node: str) -> None:
-        if node == "b":
-            raise Conflict("b has no vote")
-        elected.append(node)
-
-    await hand_over_if_dns_fails("a", agents, transfer)
-    assert elected == leaders
 
 
 async def test_new_leader_does_not_send_the_restarts_of_a_past_incident(shop: Shop) -> None:

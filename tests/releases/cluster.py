@@ -58,6 +58,7 @@ from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.node.config import NodeConfig, PeerConfig
 from reconciler.node.node_server import NodeServer
+from reconciler.node.outside_probe import PROBE_OUTSIDE_RPC
 from reconciler.pki.certificates import TlsIdentity, create_ca, issue_tls_identity, write_identity
 from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
 from reconciler.ui.app import WebUiApp
@@ -162,6 +163,9 @@ class NodeProcess:
             BUILD_IMAGE_RPC: self._build_image,
             REPLICATE_IMAGE_RPC: _copy_image,
             START_BUILDKIT_RPC: _start_buildkit,
+            PROBE_OUTSIDE_RPC: lambda targets: cluster.loop.start_in(
+                self, self.node.outside.probe(targets)
+            ),
             METRICS_RPC: self.node.metrics.collect,
             COUNT_RESPONSES: self.node.metrics.count_responses,
             BACKUP_JOB_RPC: partial(self.runtime.run_backup_job, self.node.clock.wall_ms),
@@ -444,6 +448,7 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "time.time_ns": lambda: round(loop.wall_s() * 1000) * 1_000_000,
         "time.monotonic": loop.time,
         "asyncio.run": loop.run,
+        "asyncio.open_connection": cluster.network.open_connection,
         "os.urandom": rng.randbytes,
         "random._urandom": rng.randbytes,
         "os.fsync": lambda _: None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import AsyncIterator, Awaitable, Callable
 from urllib.parse import unquote
 
@@ -19,14 +20,21 @@ class MemoryNetwork:
 
     def __init__(self) -> None:
         self.servers: dict[int | None, Server] = {}
+        self.is_blocked: Callable[[int | None], bool] = lambda _port: False
 
     def create_transport(self, *_: object, **__: object) -> httpx.AsyncBaseTransport:
         """Return a replacement for `httpx.AsyncHTTPTransport`."""
         return httpx.MockTransport(self.send)
 
+    async def open_connection(self, _host: str, port: int, **_: object) -> tuple[None, io.BytesIO]:
+        """Replace `asyncio.open_connection` for a client that sends nothing."""
+        if port not in self.servers or self.is_blocked(port):
+            raise ConnectionRefusedError
+        return None, io.BytesIO()
+
     async def send(self, request: httpx.Request) -> httpx.Response:
         server = self.servers.get(request.url.port)
-        if server is None:
+        if server is None or self.is_blocked(request.url.port):
             raise httpx.ConnectError("Connection refused", request=request)
         return await server(request)
 

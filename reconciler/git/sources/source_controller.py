@@ -131,6 +131,19 @@ class SourceController:
         if sync := self._syncs.get(name):
             sync.timer.request_poll()
 
+    def list_poll_failures(self) -> dict[str, bool]:
+        """Return whether each source's last poll has failed.
+
+        Previews, suspended sources and those whose server has requested a pause are omitted.
+        """
+        state = self._ledger.state
+        return {
+            name: bool(sync.memory.failed_polls)
+            for name, source in state.sources.items()
+            if (sync := self._syncs.get(name)) and name not in state.preview_sources
+            if not source.is_suspended and not sync.memory.retry_after_s
+        }
+
     def next_poll_time_ms(self, name: str) -> int | None:
         """Return the time of the source's next poll in ms since the epoch, or None if unknown."""
         sync = self._syncs.get(name)

@@ -154,6 +154,10 @@ class SourceSync:
                 pending.commit, SyncOptions(forced=pending.retry, allow_empty=pending.allow_empty)
             )
 
+    @property
+    def memory(self) -> SyncMemory:
+        return self._memory
+
     def request_sync(self, options: SyncOptions) -> None:
         """Poll now with a user's options, and skip every backoff."""
         self._requested |= options

@@ -1,6 +1,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -27,6 +29,8 @@ MIGRATE = task("migrate", TAG_OK, run="before")  # it runs until the test ends i
 class SourceStory:
     """A cluster that follows a git source, whose commits the test pushes."""
 
+    url = "file:///app"
+
     def __init__(self, recorder: stories.StoryRecorder) -> None:
         self.recorder, self.world = recorder, recorder.world
         self.world.registry_failure_rate = 0.0
@@ -52,7 +56,7 @@ class SourceStory:
         }
         self.commits.append(CommitManifests(f"{len(self.commits) + 1:04}" * 10, files))
         if "app" not in self.state.sources:
-            source = Source(name="app", url="file:///app", poll_ms=1_000)
+            source = Source(name="app", url=self.url, poll_ms=1_000)
             send(self.recorder, lambda process: process.ledger.propose_command(c.PutSource(source)))
         return self.commits[-1].sha
 
@@ -75,6 +79,9 @@ class SourceStory:
         head = self.commits[-1]
         return BranchUnchanged(last) if head.sha == last else head
 
+    async def _poll_from(self, _process: SimProcess, *arguments: Any, **_: object) -> PollResult:
+        return await self._poll(*arguments)
+
     async def _run_source_controller(self, process: SimProcess) -> None:
         async def start_deploy(source: Source, commit: CommitManifests, _: SyncOptions) -> str:
             assert process.leadership.agents is not None
@@ -89,11 +96,12 @@ class SourceStory:
         async def count_services(_files: Mapping[str, bytes], _variables: Mapping[str, str]) -> int:
             return 1
 
-        await SourceController(
+        process.leadership.sources = SourceController(
             process.ledger,
-            self._poll,
+            partial(self._poll_from, process),
             CommitDeployer(process.ledger, start_deploy, count_services),
             lambda _: None,
             chance=self.world.rng.random,
             parse_manifests=SimManifestReader().parse_manifest,
-        ).run()
+        )
+        await process.leadership.sources.run()
