@@ -12,7 +12,7 @@ from reconciler.executor.leader.deploy.stage_context import (
     MAX_PULL_ATTEMPTS,
     POLL_INTERVAL_S,
     PULL_BACKOFF_S,
-    PULL_PATIENCE_S,
+    SLOW_PULL_FAILURE_S,
     DeployContext,
     DeployFailedError,
 )
@@ -113,7 +113,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         """
         alloc = allocs[0]
         clock = self.ctx.ledger.clock
-        move_at = clock.monotonic() + PULL_PATIENCE_S
+        move_at = clock.monotonic() + SLOW_PULL_FAILURE_S
         failed_nodes = self._failed_nodes.setdefault(alloc.digest, set())
         for attempt in range(attempts):
             report = await self._request_pull(allocs)

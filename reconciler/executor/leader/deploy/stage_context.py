@@ -42,7 +42,7 @@ would make the Raft log reject writes, those of other users included.
 """
 MAX_PULL_ATTEMPTS = 4
 PULL_BACKOFF_S = (0.5, 2.0, 5.0)
-PULL_PATIENCE_S = 15.0
+SLOW_PULL_FAILURE_S = 15.0
 """A pull that fails after this long is repeated on another node, if there is one."""
 
 

@@ -26,7 +26,7 @@ from reconciler.executor.leader.container_start_request import (
 from reconciler.executor.leader.deploy.stage_context import (
     MAX_PULL_ATTEMPTS,
     PULL_BACKOFF_S,
-    PULL_PATIENCE_S,
+    SLOW_PULL_FAILURE_S,
     DeployContext,
     DeployFailedError,
 )
@@ -336,7 +336,7 @@ class TaskRunController(msgspec.Struct):
                 start.pull = agent.request_pull(request)
             return False
         report = start.pull.result
-        is_slow = now - start.seen_at > PULL_PATIENCE_S
+        is_slow = now - start.seen_at > SLOW_PULL_FAILURE_S
         if report is None:
             # The request for an on-demand run has returned by now, and cannot place it again.
             if is_slow and agent.fault and (run.due_ms or run.deploy) and self._can_move(run):
