@@ -99,6 +99,12 @@ async def test_every_commit_follows_the_table_for_hotfixes_in_any_order() -> Non
     assert result.worlds > 150
 
 
+@pytest.mark.parametrize("fix", ["push fix", "push rewrite; resolve prod"])
+@pytest.mark.parametrize("then", ["push revert", "push rewrite", "push removal"])
+async def test_fix_ends_a_hold_unless_it_is_reverted(fix: str, then: str) -> None:
+    await run_events(f"hotfix hold; suspend prod; {fix}; {then}; resume prod")
+
+
 @pytest.mark.parametrize("is_recorded", [True, False])
 async def test_older_clients_hotfix_holds_and_an_older_leaders_does_not(is_recorded: bool) -> None:
     world = await create_world(is_gated=False, kind=HotfixTableWorld)

@@ -678,3 +678,37 @@ def test_discard_that_cannot_deploy_says_why(shop: Shop, command: str, reason: s
         shop.settle()
     assert result.code == 6
     assert reason in result.text
+
+
+def test_resolve_is_not_advised_for_the_commit_that_was_rolled_back(shop: Shop) -> None:
+    shop.commit(cart="worse")
+    shop.run("mill git sync prod", "mill git rollback prod")
+    shop.hotfix("--hold")
+    shop.sync()
+    assert "resolve" not in shop.run("mill alarms", "mill plan --source prod", may_fail=True)
+    assert "was rolled back" in shop.run("mill hotfix resolve web --dry-run")
+
+
+@pytest.mark.soak
+def test_discard_works_in_a_preview(shop: Shop) -> None:
+    shop.git("push", "-q", "origin", "HEAD:refs/heads/idea")
+    shop.run("mill git previews prod --host '*.preview.example.com'", "mill scale web-idea=2")
+    assert shop.list_hotfixed() == ["web-idea"]
+    shop.run("mill hotfix discard web-idea")
+    assert not shop.list_hotfixed()
+
+
+@pytest.mark.soak
+def test_resolve_survives_a_restore_and_may_remove_a_service(shop: Shop) -> None:
+    shop.hotfix("--hold")
+    shop.edit("shop/app.mill", '"worker"', '"jobs"')
+    shop.commit(cart="squashed")
+    assert "removes worker" in shop.run("mill git suspend prod", "mill hotfix resolve web")
+    shop.write({"passphrase": "a long enough passphrase"})
+    arguments = "../cluster.backup --passphrase-file ../passphrase"
+    shop.run(f"mill backup {arguments}")
+    shop.cluster.loop.run(shop.cluster.reboot(loses_disks=True))
+    shop.run(f"mill restore {arguments}")
+    assert "it is resolved" in shop.run("mill hotfix list")
+    shop.run("mill git resume prod")
+    shop.assert_synced()

@@ -13,7 +13,9 @@ from reconciler.executor.leader.volumes.backup_operations import BackupOperation
 from reconciler.executor.leader.volumes.move_and_delete import VolumeMoveLoop, VolumeOperations
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import BackupSnapshot, ReleaseGates
+from reconciler.fsm.state_records import BackupSnapshot, HotfixComparison, ReleaseGates
+from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests
+from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from tests.api.admission_cluster import AdmissionCluster
 from tests.api.cluster import CLUSTER_KEY, TOKENS, upgrade_node_format
 from tests.ui.gated_source import FIRST, SECOND, add_source, hold_at_gates
@@ -48,6 +50,21 @@ class FormCase(NamedTuple):
     replace_target: Callable[[], Awaitable[object]] | None = None
 
 
+class LinearRepository:
+    """A repository whose head descends from every commit, and has another image of `site`."""
+
+    async def read_commit(self, *arguments: Any, **_: object) -> CommitManifests:
+        return CommitManifests(arguments[-1], {"a.mill": b'service "site" { image = "site:7" }'})
+
+    poll = read_commit
+
+    async def is_ancestor(self, *_: object, **__: object) -> bool:
+        return True
+
+    async def list_commits_between(self, *_: object) -> CommitHistory:
+        return CommitHistory(())
+
+
 class FormCluster:
     """A cluster with real admission, whose state can be saved and restored."""
 
@@ -66,6 +83,7 @@ class FormCluster:
         machine.state, applied[0] = self._saved
         del self.cluster.log.entries[applied[0] :]
         self.node.sources.synced.clear()
+        self.node.sources.heads["website"] = FIRST
 
     async def prepare_calm_day(self) -> list[FormCase]:
         ledger, sample = self.node.ledger, self.sample
@@ -170,7 +188,10 @@ class FormCluster:
     async def prepare_incident(self) -> list[FormCase]:
         propose, api = self.propose, self.admission.api
         await self.roll_back_website()
+        hotfix = await self.deploy_hotfix()
         await propose(c.RecordSourcePoll(name="website", status="held", head=FIRST))
+        comparison = HotfixComparison(hotfix=hotfix, commit=FIRST, can_resolve=True)
+        await propose(c.RecordPendingSync("website", None, (comparison,)))
         await propose(c.ApproveCommit("prod", FIRST, "t-admin"))
         await propose(c.RecordSourcePoll(name="shop", status="failing", head=FIRST))
         await api.post("/v1/tasks/prune-photos/pause")
@@ -181,6 +202,9 @@ class FormCluster:
 
         def push(source: str, status: Any) -> Callable[[], Awaitable[object]]:
             return lambda: propose(c.RecordSourcePoll(name=source, status=status, head=SECOND))
+
+        async def move_head() -> None:
+            self.node.sources.heads["website"] = SECOND
 
         async def approve_second() -> None:
             await hold_at_gates(self.cluster, SECOND, GATES)
@@ -214,6 +238,12 @@ class FormCluster:
                 lambda s: not s.sources["website"].hold and s.sources["website"].head == FIRST,
                 push("website", "held"),
             ),
+            FormCase(
+                "/sources/website/resolve",
+                DEPLOY,
+                lambda s: s.deploys[hotfix].resolutions,
+                move_head,
+            ),
             FormCase("/sources/prod/withdraw", ADMIN, has_withdrawn_only_first, approve_second),
             FormCase(
                 "/tasks/prune-photos/unpause",
@@ -231,6 +261,16 @@ class FormCluster:
                 lambda s: "source:shop" not in s.silences,
             ),
         ]
+
+    async def deploy_hotfix(self) -> str:
+        response = await self.admission.deploy(
+            'service "site" { image = "site:6"; memory = "64M" }'
+        )
+        assert response.status_code == 202, response.text
+        repositories = HotfixRepositories(self.node.ledger, LinearRepository(), lambda _: None)
+        admission = self.node.server.api.server_context.backend.deploys.admission
+        force_setattr(admission, "repositories", repositories)
+        return response.json()["id"]
 
     async def roll_back_website(self) -> None:
         started = await self.admission.api.post(

@@ -68,7 +68,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         except MillError as error:
             if not self.ledger.is_leader:
                 raise  # the deploy may have started
-            hint = error.hint or f"fix that, or roll back with: mill git rollback {self.name}"
+            hint = error.hint or f"fix that, or see: mill git rollback {self.name} --dry-run"
             raise Conflict(f"cannot discard the hotfix: {error.what}", hint=hint) from error
 
     def _identify_hotfixes(self) -> set[str]:
@@ -136,6 +136,5 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
             if not options.discard_hotfix and not options.rollbacks:
                 raise Conflict(
                     f"{short} has the version of {part.name} that {part.deploy} rolled back",
-                    hint="push a fix; to deploy that version anyway, run: "
-                    f"mill git sync {self.name} --discard-hotfix",
+                    hint="revert the commit, or push a fix",
                 )

@@ -138,7 +138,7 @@ class SourceSync:
         )
         self._gatekeeper = self._create_gatekeeper()
         self._compare_hotfixes = dependencies.compare_hotfixes
-        self._compared: object = None  # the head and the hotfixes of the last comparison
+        self._compared: object = None  # the inputs of the last comparison
         self._polling = asyncio.Lock()
         self._memory = SyncMemory()
         self._requested = SyncOptions()
@@ -568,7 +568,7 @@ class SourceSync:
         """Record how the head differs from each hotfix, for the advice of alarms."""
         source = self._get_source()
         head = find_branch_head(replace(source, head=polled or source.head))
-        key = head, self._identify_hotfixes()
+        key = head, self._identify_hotfixes(), source.quarantined, source.hold
         if self._compare_hotfixes is None or key == self._compared:
             return
         if not polled and source.status == "unreachable":

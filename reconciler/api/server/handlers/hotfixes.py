@@ -123,6 +123,9 @@ async def resolve_hotfix(
         ids = tuple(sorted({item.hotfix.deploy.id for item in results}))
         await server.ledger.propose_command(ResolveHotfix(source.name, ids, head.sha))
         server.sources.schedule_poll(source.name)
+    warnings = _list_resolution_warnings(source, head.sha, results)
+    if comparer.is_rolled_back():
+        warnings.insert(0, f"{head.sha[:7]} was rolled back")
     return HotfixResolutionResponse(
         index=ctx.local_cluster_state.index,
         hotfix=hotfix.deploy.id,
@@ -130,7 +133,7 @@ async def resolve_hotfix(
         commit=head.sha,
         subject=head.subject,
         differences=tuple(dict.fromkeys(text for item in results for text in item.differences)),
-        warnings=tuple(_list_resolution_warnings(source, head.sha, results)),
+        warnings=tuple(warnings),
     )
 
 
@@ -166,8 +169,6 @@ def _list_resolution_warnings(
         warnings.append(f"{commit[:7]} removes {', '.join(removed)}")
     if any(item.hotfix.record and item.hotfix.record.unknown_reason for item in results):
         warnings.append("the hotfix's list of files is unknown, so more may differ")
-    if commit in source.quarantined:
-        warnings.append(f"{commit[:7]} was rolled back, so it needs a later commit or a retry")
     if source.is_suspended or source.hold:
         warnings.append(f"the source deploys no commit until: mill git resume {source.name}")
     return warnings

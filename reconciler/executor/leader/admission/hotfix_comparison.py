@@ -35,6 +35,7 @@ from reconciler.plan.releases.hotfixes import (
     list_change_names,
     list_hotfixed_workloads,
 )
+from reconciler.plan.releases.next_step import is_head_rolled_back
 
 MAX_REMEMBERED_COMPARISONS = 2_000
 """While a source is held, each push would otherwise read all commits since the hotfix again."""
@@ -131,14 +132,23 @@ class HotfixComparer:
         names = list(dict.fromkeys(name for item in results for name in item.differences))
         has_fix = all(decide_hotfix_outcome(item.facts, "") == "end" for item in results)
         is_rewritten = any({*item.differences} - {*item.unfixed} for item in results)
-        is_base = self._commit == _get_required_changes(hotfix).commit
+        record = _get_required_changes(hotfix)
+        # After a rollback, the branch has changed the hotfix's files by adding the bug.
+        has_bug = (
+            self._commit == record.commit
+            or (self._commit == record.head and bool(self._source.hold or self._source.resumed))
+            or self.is_rolled_back()
+        )
         return HotfixComparison(
             hotfix=hotfix.deploy.id,
             commit=self._commit,
             differences=join_with_limit(names, MAX_CHANGES_IN_ADVICE)[:MAX_DIFFERENCES_CHARS],
             has_fix=has_fix,
-            can_resolve=is_head and is_rewritten and not has_fix and not is_base,
+            can_resolve=is_head and is_rewritten and not has_fix and not has_bug,
         )
+
+    def is_rolled_back(self) -> bool:
+        return is_head_rolled_back(self._state, replace(self._source, head=self._commit))
 
     async def is_ancestor(self, ancestor: str, descendant: str) -> bool:
         """Return True if two commits are the same, or the second descends from the first."""
