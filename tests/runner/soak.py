@@ -88,6 +88,9 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         "workload-moves": [
             _module(f"tests.sim.whole.workload_moves --seeds {size['workload-moves']}")
         ],
+        "sicknesses": [
+            _pytest("MILL_EVERY_POINT=1", "tests/sim/whole", "-k", "test_sickness or test_suspect")
+        ],
         "leaderless": [
             _module(f"tests.sim.whole.leaderless --seeds 0..{size['leaderless']}"),
             _pytest("", "tests/machines/leaderless.py"),

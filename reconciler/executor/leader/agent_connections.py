@@ -177,6 +177,13 @@ class AgentConnection(msgspec.Struct):
                 self.removed_allocs.discard(alloc)
                 self.send(request)
 
+    def may_have_started(self, run: str) -> bool:
+        """Return False if the node's inventory proves that it has never started a run.
+
+        An agent keeps a run's request through a power cut, and obeys no earlier session.
+        """
+        return not self.connected or run in self.allocs or run in self._sent_starts
+
     def request_pull(self, request: PullRequest) -> RequestedPull:
         """Ask the agent to ensure that it has an image. Concurrent callers share one request."""
         key = (request.image, request.digest)

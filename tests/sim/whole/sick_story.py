@@ -69,9 +69,9 @@ class SickStory(SourceStory):
         self.recorder.wait_for_deploys()
         return list(self.state.deploys.values())[-1]
 
-    def crash(self, name: str) -> None:
-        """End the newest container of a service on the victim."""
-        containers = self.victim.containers.by_alloc.values()
+    def crash(self, name: str, node: SimClusterNode | None = None) -> None:
+        """End the newest container of a service on a node, by default the victim."""
+        containers = (node or self.victim).containers.by_alloc.values()
         running = (item for item in reversed(containers) if item.exit_status is None)
         container = next(item for item in running if item.request.service == name)
         container.mark_exited(ContainerExit(137, oom=False))

@@ -122,10 +122,12 @@ async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun)
     find_idempotent_request_result(ctx, request_id)
     deploys = ctx.server_dependencies.deploys
     operations = TaskOperations(deploys.ledger, deploys.admission, deploys.agents())
+    before = ctx.local_cluster_state  # Another run may end while this one starts.
     run = await operations.start_on_demand_run(
         body, ctx.token_id, f"{ctx.token_id} {key}", request_id
     )
     warnings = _list_overlap_warnings(ctx.local_cluster_state, run)
+    warnings = warnings or _list_overlap_warnings(before, run)
     return msgspec.structs.replace(_run_response(ctx, run), warnings=warnings or UNSET)
 
 

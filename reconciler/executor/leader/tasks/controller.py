@@ -367,7 +367,7 @@ class TaskRunController(msgspec.Struct):
             has_moved = sum(other.deploy == run.deploy for other in runs) >= MAX_PLACEMENTS
         else:
             has_moved = run.cause == "schedule" and not run.due_ms
-        if spec is None or has_moved or not self._starts[run.id].is_unsent:
+        if spec is None or has_moved or self.agents[run.node].may_have_started(run.id):
             return False
         node = find_answering_node(state, self.agents, spec, run.digest, run.node)
         return node is not None and not self.agents.describe_suspicion(node)
