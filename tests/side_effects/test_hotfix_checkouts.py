@@ -21,6 +21,12 @@ FILES = {
 service "blog" {
   build { context = "blog" }
   file "/etc/blog.conf" { from = "blog.conf" }
+  env {
+    MOTD = <<END
+first
+second
+END
+  }
   QUICK
 }
 """,
