@@ -108,6 +108,8 @@ def _describe_release(source: str, release: Release) -> ReleaseAnnouncement:
         records = [record for record in release.deploy.hotfixes if record.source == source]
         names = [name for name in release.hotfixed if release.workloads[name].release == release.id]
         subject = ", ".join(names) + describe_changes(records)
+        if records and records[0].subject:
+            subject = f"{records[0].subject}: {subject}"
     return ReleaseAnnouncement(
         source=source,
         deploy=release.id,

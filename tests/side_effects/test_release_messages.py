@@ -53,7 +53,7 @@ def test_each_commit_and_hotfix_is_announced_once(tmp_path: Path) -> None:
         cluster.loop.run(cluster.kill_leader(0))
         (message,) = take_messages(shop)
         assert "prod: hotfix d-" in message
-        assert '"web (env.POOL)" by ada went live' in message
+        assert '"Fix the pool: web (env.POOL)" by ada went live' in message
         for entry in cluster.log.entries:
             assert decode_log_entry(entry).command.needs <= WAY_BACK_FORMAT
         assert not take_messages(shop, "mill deploy --hold")

@@ -113,7 +113,9 @@ class _SourceRecorder:
 
     def _compare_attributes(self, spec: Workload) -> HotfixRecord:
         state = self._state
+        checkouts = (item for item in self._request.checkouts if item.source == self._source.name)
         record = HotfixRecord(
+            subject=next((item.head.subject for item in checkouts if item.added_count), ""),
             source=self._source.name,
             commit=self._live,
             head="",
