@@ -152,7 +152,11 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
 @click.option(
     "--watch", is_flag=True, help="Also wait for the end of the watch, and fail unless it passes"
 )
-@click.option("--or-later", is_flag=True, help="Also succeed if a descendant of the commit is live")
+@click.option(
+    "--or-later",
+    is_flag=True,
+    help="Also accept a live descendant of the commit, and a hotfix that it has kept",
+)
 @pass_settings
 def wait_until_commit_deployed(
     settings: CliSettings, name: str, commit: str, timeout: str, watch: bool, or_later: bool
@@ -183,23 +187,29 @@ def wait_until_commit_deployed(
         loop, last, watched = asyncio.get_running_loop(), "", ""
         deadline = loop.time() + timeout_ms / 1000
         awaited = _AwaitedCommit(client, commit, or_later)
+        has_connected = False
         while True:
             try:
                 reply = await send_call_with(client, ShowSource(name))
                 source = reply.value
+                has_connected = True
                 if not watched and await awaited.is_running(source, loop.time()):
                     if not watch:
                         return reply
                     watched = source.applied
                     awaited.commit = commit or watched
-                if watched and not source.watch_until:
+                if watched:
+                    is_undecided = False
                     with suppress(Conflict):  # the watch's own result explains that better
                         if await awaited.is_running(source, loop.time()):
                             watched = source.applied
-                    await _check_commit_survived_watch(client, source, watched)
-                    return reply
+                        else:
+                            is_undecided = or_later and source.status == "deploying"
+                    if not is_undecided and not _is_watch_open(source, or_later):
+                        await _check_commit_survived_watch(client, source, watched, or_later)
+                        return reply
             except Unavailable:  # a leader election does not decide the outcome
-                if not last or loop.time() >= deadline:
+                if not has_connected or loop.time() >= deadline:
                     raise
             else:
                 head = source.head[:SHORT_COMMIT_CHARS]
@@ -209,9 +219,10 @@ def wait_until_commit_deployed(
                 if watched:
                     progress = f"{watched[:SHORT_COMMIT_CHARS]} is running, and is being watched"
                 if watched and loop.time() >= deadline:
+                    end = f"at {source.watch_until}" if source.watch_until else "after a deploy"
                     raise Conflict(
                         f"{watched[:SHORT_COMMIT_CHARS]} is still being watched after {timeout}",
-                        hint=f"the watch ends at {source.watch_until}; use a longer --timeout",
+                        hint=f"the watch ends {end}; use a longer --timeout",
                     )
                 if loop.time() >= deadline:
                     raise Conflict(
@@ -226,10 +237,37 @@ def wait_until_commit_deployed(
             await asyncio.sleep(POLL_INTERVAL_S)
 
     response, raw = run_with_client(settings, work)
-    text = f"  {sanitize_line(name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"
+    print_result(settings, raw, lambda: [_describe_live_commit(response, commit)])
+
+
+def _describe_live_commit(response: SourceRow, commit: str) -> str:
+    text = f"  {sanitize_line(response.name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"
     if not response.applied.startswith(commit):
         text += f", and includes {commit[:SHORT_COMMIT_CHARS]}"
-    print_result(settings, raw, lambda: [text])
+    if hotfixes := _list_kept_hotfixes(response):
+        names = ", ".join(row.name for row in response.out_of_sync or () if row.kind == "hotfix")
+        text += sanitize_line(f"; it keeps hotfix {', '.join(hotfixes)} of {names}")
+    return text
+
+
+def _is_watch_open(source: SourceRow, or_later: bool) -> bool:
+    """Return True during a watch, and while an acceptable later commit is about to take it over."""
+    result = source.watch.result if source.watch else None
+    if source.watch_until or result == "running":
+        return True
+    return or_later and result == "interrupted" and source.status in ("deploying", "waiting")
+
+
+def _list_kept_hotfixes(source: SourceRow) -> tuple[str, ...]:
+    """Return the hotfixes that the live commit has kept, unless a hotfix has followed it."""
+    if not source.release or source.release.hotfix:
+        return ()
+    return source.release.kept_hotfixes or ()
+
+
+def _has_drift(source: SourceRow, or_later: bool) -> bool:
+    accepted = ("scale", "hotfix") if or_later and _list_kept_hotfixes(source) else ("scale",)
+    return any(row.kind not in accepted for row in source.out_of_sync or ())
 
 
 class _AwaitedCommit:
@@ -248,17 +286,20 @@ class _AwaitedCommit:
         Raises Conflict if further waiting cannot help.
         """
         if source.head.startswith(self.commit) or source.applied.startswith(self.commit):
-            return is_commit_running(source, self.commit)
+            return is_commit_running(source, self.commit, self._or_later)
         seen = (source.head, source.applied, source.status, now_s // PROGRESS_INTERVAL_S)
         if seen != self._last_seen:
             self._accepts_live = await self._is_live_commit_accepted(source)
             self._last_seen = seen
-        return is_commit_running(source, source.applied if self._accepts_live else self.commit)
+        commit = source.applied if self._accepts_live else self.commit
+        return is_commit_running(source, commit, self._or_later)
 
     async def _is_live_commit_accepted(self, source: SourceRow) -> bool:
         try:
             progress = await self._client.call(ShowCommitProgress(source.name, self.commit))
-        except MillError:  # a leader election, or an older node that lacks this call
+        except Unavailable:
+            raise
+        except MillError:  # an older node lacks this call
             return False
         if progress.result == "failed":
             raise _make_not_running_error(source, self.commit, progress.reason)
@@ -271,7 +312,9 @@ class _AwaitedCommit:
         return progress.result in ("running", "superseded") and progress.live == source.applied
 
 
-async def _check_commit_survived_watch(client: Client, source: SourceRow, commit: str) -> None:
+async def _check_commit_survived_watch(
+    client: Client, source: SourceRow, commit: str, or_later: bool
+) -> None:
     """Raise Conflict if a commit was rolled back or replaced, or its watch was interrupted."""
     try:
         releases = (await send_call_with(client, ListReleases(source.name))).value.releases
@@ -286,20 +329,22 @@ async def _check_commit_survived_watch(client: Client, source: SourceRow, commit
     if release is not None and release.state == "rolled_back":
         reason = "it was rolled back" + (f": {release.reason}" if release.reason else "")
     elif source.applied != commit or (
-        release is not None and release.state != "live" and not is_hotfix
+        release is not None and release.state != "live" and not (is_hotfix or or_later)
     ):
         reason = "a newer commit replaced it"
-    elif source.hold or any(row.kind != "scale" for row in source.out_of_sync or ()):
+    elif source.hold or _has_drift(source, or_later):
         reason = describe_out_of_sync_services(source) or source.reason
     elif (watch := source.watch) and watch.result == "interrupted":
         reason = "it was interrupted" + (f": {watch.reason}" if watch.reason else "")
         hint = f"to watch it again, run: mill restart {' '.join(watch.services)}"
+    elif watch and watch.result != "passed":
+        reason = watch.reason or f"it has {watch.result}"
     else:
         return
     raise Conflict(f"{commit[:SHORT_COMMIT_CHARS]} did not complete its watch: {reason}", hint=hint)
 
 
-def is_commit_running(source: SourceRow, commit: str) -> bool:
+def is_commit_running(source: SourceRow, commit: str, or_later: bool) -> bool:
     """Return True if the git source has deployed the commit and its services still run it,
     whatever their number of replicas.
 
@@ -312,7 +357,7 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
     if (
         commit
         and source.applied.startswith(commit)
-        and all(row.kind == "scale" for row in source.out_of_sync or ())
+        and not _has_drift(source, or_later)
         and (not source.hold or source.hold.undone_by)
         and (source.status in ("synced", "suspended") or source.hold or not is_head)
     ):
@@ -327,8 +372,12 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
 
 
 def _make_not_running_error(source: SourceRow, commit: str, reason: str) -> Conflict:
+    hint = f"check the source with: mill git show {source.name}"
+    is_live = source.applied.startswith(commit) and source.status == "synced"
+    if is_live and _list_kept_hotfixes(source) and not _has_drift(source, or_later=True):
+        hint = "to accept the hotfix that the commit has kept, add --or-later"
     return Conflict(
         "the git source has not deployed the requested version: "
         f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running: {reason}",
-        hint=f"check the source with: mill git show {source.name}",
+        hint=hint,
     )
