@@ -99,12 +99,15 @@ def test_interrupted_watch_is_announced_and_passes_nothing_until_it_is_repeated(
     assert "interrupted" not in world.ada.read("mill alarms") + world.ada.read("mill git show prod")
 
 
-def test_commit_that_is_replaced_during_its_watch_loses_its_success(world: StoryWorld) -> None:
+def test_commit_that_is_replaced_during_its_watch_shares_the_later_success(
+    world: StoryWorld,
+) -> None:
     first, second = stage(world, "v2"), stage(world, "v3")
     assert "interrupted" not in world.ada.read("mill alarms")
     world.settle()
     states = [world.forge.statuses[commit, "mill/staging"]["state"] for commit in (first, second)]
-    assert states == ["error", "success"]
+    assert states == ["success", "success"]
+    assert second[:7] in world.forge.statuses[first, "mill/staging"]["description"]
 
 
 def test_worker_is_watched_without_a_standby_and_rolled_back_after_a_crash(

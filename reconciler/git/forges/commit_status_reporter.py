@@ -7,9 +7,10 @@ blocks a source: an unresponsive forge is retried later with the status that is 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Literal, NamedTuple
 from urllib.parse import quote, urlsplit
@@ -17,7 +18,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 import structlog
 
-from reconciler.errors import Unprocessable
+from reconciler.errors import MillError, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, is_preview, preview_url
 from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -31,6 +32,7 @@ from reconciler.net.external_http import (
     post_json,
     rate_limit_delay_s,
 )
+from reconciler.plan.releases.commit_progress import find_commit_progress
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
 from reconciler.plan.releases.watch_results import describe_interruption, find_watches_of_commits
@@ -81,6 +83,7 @@ _GITLAB_SAME_STATE_MESSAGE = "Cannot transition status"
 """Text in GitLab's response if the commit already has this status."""
 _REPLACED_STATES = ("error", "canceled")
 """GitHub and Gitea have no final state between success and these; success would mean deployed."""
+_OVERTAKEN_STATUSES = ("replaced", "interrupted")
 MAX_UNFINISHED_STATUSES = 20
 WATCHED_DESCRIPTION = "deployed, and being watched: it may still be rolled back"
 
@@ -91,7 +94,7 @@ class CommitStatus(NamedTuple):
     """
 
     commit: str
-    status: SourceStatus | Literal["replaced", "interrupted"]
+    status: SourceStatus | Literal["replaced", "interrupted", "included"]
     reason: str
     context_suffix: str = ""
     url: str = ""
@@ -169,6 +172,30 @@ def find_final_status(state: State, source: Source, commit: str) -> CommitStatus
         return CommitStatus(commit, "replaced", "not deployed: the source was removed")
     successor = source.head[:SHORT_COMMIT_CHARS] or "another commit"
     return CommitStatus(commit, "replaced", f"not deployed: replaced by {successor}")
+
+
+def _find_passed_commit(state: State, source: Source) -> str:
+    """Return the live commit if it has passed its watch or had none, and otherwise ""."""
+    history = find_release_history(state, source.name)
+    if history.live is None or source.hold:
+        return ""
+    watch = history.watches.get(history.live.commit)
+    return history.live.commit if watch is None or watch.result == "passed" else ""
+
+
+def _find_lost_success(state: State, source: Source, commits: Iterable[str]) -> CommitStatus | None:
+    """Return the new status of an earlier commit whose success no longer holds."""
+    for status in (find_final_status(state, source, c) for c in commits if c != source.head):
+        # A later release may still complete an interrupted watch.
+        is_stranded = status.status == "interrupted" and not _is_releasing(state, source)
+        if is_stranded or status.status == "failing":
+            return status
+    return None
+
+
+def _is_releasing(state: State, source: Source) -> bool:
+    watches = find_watches_of_commits(state, source.name).values()
+    return source.status == "deploying" or any(watch.result == "running" for watch in watches)
 
 
 def find_status_link(state: State, source: Source, https_port: int) -> str:
@@ -255,7 +282,7 @@ def _find_forge_states(commit_status: CommitStatus) -> tuple[str, str]:
     status = commit_status.status
     if status == "replaced" or status == "interrupted":  # noqa: PLR1714  # narrows the type
         return _REPLACED_STATES
-    return _COMMIT_STATES[status]
+    return _COMMIT_STATES["synced" if status == "included" else status]
 
 
 def forge_repository_url(source: Source) -> str:
@@ -315,7 +342,9 @@ class CommitStatusReporter:
         read_secret: Callable[[str], str | None],
         problems: dict[str, str],
         https_port: int = 443,
+        find_ancestor: Callable[[str, str, str], Awaitable[str]] | None = None,
     ) -> None:
+        self._find_ancestor = find_ancestor
         self._ledger = ledger
         self._https_port = https_port
         self._read_secret = read_secret
@@ -366,6 +395,8 @@ class CommitStatusReporter:
             ),
             MAX_UNFINISHED_STATUSES,
         )
+        # The commits with an error that a descendant can lift, and the last candidate for that.
+        overtaken: dict[str, str] = {}
 
         def find_unsent_status(state: State) -> CommitStatus | None:
             source = state.sources.get(name)
@@ -378,19 +409,35 @@ class CommitStatusReporter:
             commit = next((commit for commit in unfinished if commit not in waiting), "")
             if commit:
                 return find_final_status(state, source, commit)
-            earlier = (commit for commit in passed if commit != source.head)
-            statuses = (find_final_status(state, source, commit) for commit in earlier)
-            return next((s for s in statuses if s.status in ("failing", "interrupted")), None)
+            if lost := _find_lost_success(state, source, passed):
+                return lost
+            live = _find_passed_commit(state, source) if overtaken else ""
+            due = (c for c in overtaken if live not in ("", overtaken[c]) and c not in waiting)
+            return next((find_final_status(state, source, commit) for commit in due), None)
 
         while True:
             state = await self._ledger.wait_until(lambda now: find_unsent_status(now) is not None)
             source, commit_status = state.sources[name], find_unsent_status(state)
             assert commit_status is not None
-            is_current = commit_status.commit == source.head
+            commit = commit_status.commit
+            is_current = commit == source.head
+            live = _find_passed_commit(state, source)
+            if commit_status.status in _OVERTAKEN_STATUSES and not is_current:
+                if included := await self._find_included_status(state, source, commit, live):
+                    commit_status = included
+                elif commit in overtaken and commit not in unfinished:
+                    overtaken[commit] = live
+                    continue
             wait_s = await self._send_status(source, commit_status, unfinished)
             is_given_up = not is_current and retry_delay_s >= MAX_RETRY_DELAY_S
-            if (wait_s is None or is_given_up) and commit_status.commit in passed:
-                passed.remove(commit_status.commit)
+            if wait_s is None or is_given_up:
+                if commit in passed:
+                    passed.remove(commit)
+                overtaken.pop(commit, None)
+                if commit_status.status in _OVERTAKEN_STATUSES and not is_current:
+                    overtaken = dict(
+                        [*overtaken.items(), (commit, live)][-MAX_UNFINISHED_STATUSES:]
+                    )
             if wait_s is None:
                 retry_delay_s = RETRY_DELAY_S
                 if commit_status.status == "synced":
@@ -400,10 +447,28 @@ class CommitStatusReporter:
                 continue
             if is_given_up:
                 # The forge may no longer have the commit, as after a force push.
-                unfinished.pop(commit_status.commit, None)
+                unfinished.pop(commit, None)
             await asyncio.sleep(wait_s)
             await self._wait_before_retry(state, name, retry_delay_s)
             retry_delay_s = min(2 * retry_delay_s, MAX_RETRY_DELAY_S)
+
+    async def _find_included_status(
+        self, state: State, source: Source, commit: str, live: str
+    ) -> CommitStatus | None:
+        """Return a success if `live` descends from a commit that has not failed."""
+        if not live or self._find_ancestor is None:
+            return None
+        if find_commit_progress(state, source, commit).result == "failed":
+            return None
+        watch = find_watches_of_commits(state, source.name).get(commit)
+        carried = watch.deploy.carried_watch if watch else None
+        if (watch and watch.deploy.excess_errors) or (carried and carried.failures):
+            return None
+        with contextlib.suppress(MillError):  # the next release asks again
+            if await self._find_ancestor(source.name, commit, live):
+                reason = f"deployed as part of {live[:SHORT_COMMIT_CHARS]}"
+                return CommitStatus(commit, "included", reason)
+        return None
 
     async def _wait_before_retry(self, state: State, name: str, timeout_s: float) -> None:
         """Wait for `timeout_s`, or until the source has another token, forge URL or commit."""
