@@ -120,8 +120,9 @@ class StatementChecker:
     def check_announcements(self, deploys: list[Deploy]) -> None:
         """Check the messages about rollbacks, once all of them are due."""
         world = self._world
-        # The first line is the title, which repeats the first alarm.
-        lines = [line for text in world.forge.notifications for line in text.splitlines()[1:]]
+        # A message starts with the cluster's name.
+        texts = (text.partition(": ")[2] for text in world.forge.notifications)
+        lines = [line for text in texts for line in text.splitlines()]
         rollbacks = [
             d for d in deploys if d["origin"]["kind"] == "rollback" and d["outcome"] == "deployed"
         ]
