@@ -332,7 +332,7 @@ def list_rollback_warnings(
     # A migration runs with every new image, and mill cannot see whether it had work to do.
     migrations = [f"{text}, if it changed anything" for text in list_migration_warnings(undone)]
     if migrations:
-        migrations.append("a later hotfix or revert must keep the files of migrations that ran")
+        migrations.append("a later fix or revert must keep the files of migrations that ran")
     return (
         *migrations,
         *(

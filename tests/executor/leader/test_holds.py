@@ -93,7 +93,7 @@ async def test_source_rollback_names_migrations_and_lost_services(harness: Admis
     ).start.warnings
     migration = "the migration migrate ran for bbbbbbb and is not undone, if it changed anything"
     assert migration in warnings
-    assert "a later hotfix or revert must keep the files of migrations that ran" in warnings
+    assert "a later fix or revert must keep the files of migrations that ran" in warnings
     assert any(warning.startswith("old was removed") for warning in warnings)
 
 
