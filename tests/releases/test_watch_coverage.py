@@ -49,6 +49,7 @@ def test_worker_that_fails_twice_or_recycles_itself_does_not_delay_the_watch(
     assert (watch["result"], watch["services"]) == ("passed", ["web", "worker"])
 
 
+@soak
 def test_failures_of_a_worker_add_up_across_a_change_of_leader(stack: Stack) -> None:
     stack.faults["worker", "v2"] = CRASH_LOOP
     release(stack, "v2", "app")
@@ -78,6 +79,7 @@ def test_failure_between_two_slow_probes_is_rolled_back(tmp_path: Path, service:
         assert not stack.has_container("web", "v2")
 
 
+@soak
 def test_short_outage_at_the_end_only_prolongs_the_watch(tmp_path: Path) -> None:
     with running_stack(tmp_path, files=SLOW_CHECKS) as stack:
         release(stack, "v2", "app")
@@ -91,7 +93,7 @@ def test_short_outage_at_the_end_only_prolongs_the_watch(tmp_path: Path) -> None
         assert stack.show()["watch"]["result"] == "passed"
 
 
-@pytest.mark.parametrize("part", ["app", "blog"])
+@pytest.mark.parametrize("part", [pytest.param("app", marks=soak), "blog"])
 def test_second_merge_passes_once_the_remaining_services_have(stack: Stack, part: str) -> None:
     release(stack, "v2", "app", "blog")
     commit = release(stack, "v3", part)
@@ -115,6 +117,7 @@ def test_remaining_service_fails_the_later_watch_until_the_advised_restart(stack
     assert wait_for_result(stack) == "passed"
 
 
+@soak
 def test_bad_worker_is_not_excused_by_a_second_merge_and_its_fix_passes(tmp_path: Path) -> None:
     files = {"app.mill": FILES["app.mill"].replace(f'"{WATCH_S}s"', '"40s"')}
     with running_stack(tmp_path, files=files) as stack:
@@ -128,7 +131,8 @@ def test_bad_worker_is_not_excused_by_a_second_merge_and_its_fix_passes(tmp_path
         assert wait_for_result(stack) == "passed"
 
 
-@pytest.mark.parametrize("after_s", [pytest.param(1, marks=soak), 18])
+@soak
+@pytest.mark.parametrize("after_s", [1, 18])
 def test_watch_is_completed_if_the_later_commit_is_rolled_back(stack: Stack, after_s: int) -> None:
     stack.faults["web", "v3"] = Fault("crash", after_s)
     commit = release(stack, "v2", "app", "blog")

@@ -85,6 +85,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         ],
         "releases": [_module(f"tests.releases.run --seeds 0..{size['releases']}")],
         "overlaps": [_module("tests.releases.overlaps")],
+        "watches": [_pytest("MILL_ALL_WATCHES=1", "tests/releases/test_watch_accuracy.py")],
         "workload-moves": [
             _module(f"tests.sim.whole.workload_moves --seeds {size['workload-moves']}")
         ],

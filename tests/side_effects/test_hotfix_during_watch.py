@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,6 +81,15 @@ def list_tags(world: World) -> str:
     """Return the tags that web, api and worker run."""
     versions = (world.cluster.list_versions(name) for name in ("web", "api", "worker"))
     return " ".join(",".join(sorted({item.tag for item in items})) for items in versions)
+
+
+def test_rollback_says_that_it_ends_the_watch_of_the_hotfix(world: World) -> None:
+    release(world)
+    hotfix(world, "api:v2 → api:h1")
+    crash(world, "web", "v2")
+    rollback, fix, *_ = json.loads(world.run("mill deploys --json"))["deploys"]
+    shown = world.run(f"mill deploy-show {rollback['id']}")
+    assert f"ends the watch of hotfix {fix['id']}" in shown
 
 
 @pytest.mark.parametrize("changes_leader", [False, True])

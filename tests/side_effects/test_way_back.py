@@ -14,7 +14,7 @@ import pytest
 from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
-from tests.side_effects.world import World
+from tests.side_effects.world import REPOSITORY, World
 from tests.upgrade.versions import (
     ROOT,
     WAY_BACK_COMMITS,
@@ -23,7 +23,15 @@ from tests.upgrade.versions import (
     extract_release,
 )
 
-IGNORED_FACTS = ("watch_passed_ms", "vacated_ms", "kept_tasks", "task_specs")
+IGNORED_FACTS = (
+    "carried_watch",
+    "watched_workers",
+    "failures",
+    "watch_passed_ms",
+    "vacated_ms",
+    "kept_tasks",
+    "task_specs",
+)
 """The parts of the state that follow from fields which an older release ignores."""
 
 
@@ -77,6 +85,30 @@ def work_beside_a_suspect(world: World) -> State:
     return cluster.processes[cluster.log.leader].node.ledger.state
 
 
+def merge_quickly(world: World) -> State:
+    """Interrupt a watch with a second commit, and let its remaining services pass."""
+    manifest = (
+        'service "front" { image = "registry.test/front:%d"; watch = "30s"; QUICK }\n'
+        'service "back" { image = "registry.test/back:%d"; watch = "30s"; QUICK }\n'
+        'service "jobs" { image = "registry.test/jobs:%d"; QUICK }\n'
+    )
+    for tags in ((1, 1, 1), (2, 2, 2), (3, 2, 2)):
+        world.write({"quick/app.mill": manifest % tags})
+        commit = world.push("Change the services")
+        if tags[0] == 1:
+            world.run(f"mill git add quick {REPOSITORY} --path quick")
+        world.run("mill git sync quick", f"mill git wait quick --commit {commit}")
+    for runtime in world.cluster.runtimes.values():
+        for container in runtime.by_alloc.values():
+            if container.request.service == "jobs":
+                container.mark_exited(ContainerExit(1, oom=False))
+    world.run("mill git wait quick --watch")
+    state = world.cluster.processes[world.cluster.log.leader].node.ledger.state
+    (carried,) = (deploy.carried_watch for deploy in state.deploys.values() if deploy.carried_watch)
+    assert carried.passed == ("back", "jobs")
+    return state
+
+
 def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
     if isinstance(first, dict) and isinstance(second, dict):
         for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
@@ -99,8 +131,12 @@ def test_suspect_node_is_reported_and_needs_no_new_format(world: World) -> None:
     assert [command for command in commands if command.needs > WAY_BACK_FORMAT] == []
 
 
+def test_quick_merges_need_no_new_format(world: World) -> None:
+    assert merge_quickly(world).format <= WAY_BACK_FORMAT
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize("work", [do_ordinary_work, work_beside_a_suspect])
+@pytest.mark.parametrize("work", [do_ordinary_work, merge_quickly, work_beside_a_suspect])
 @pytest.mark.parametrize("version", WAY_BACK_COMMITS)
 def test_earlier_release_computes_the_same_state(
     world: World, tmp_path: Path, version: str, work: Callable[[World], State]

@@ -173,8 +173,7 @@ class PostDeployWatchRow(msgspec.Struct, frozen=True, kw_only=True):
     """A deploy whose new version is still being monitored for failures after traffic has switched
     to it.
 
-    Monitoring ends at `until`. `services` lists the services whose old containers are kept on
-    standby for a revert.
+    Monitoring ends at `until`. `services` lists the services whose failure reverts the deploy.
     """
 
     deploy: str
