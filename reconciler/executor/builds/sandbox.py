@@ -229,7 +229,11 @@ class BuildSandbox:
                 self._layout, node_ips, self._firewall_rules
             )
             yield address
-        except BuildNetworkError as error:
+        except BuildError as error:
+            if problem := self.disk.describe_host_problem():
+                raise BuildEnvironmentError(f"{problem}: {error}", is_external=True) from error
+            if not isinstance(error, BuildNetworkError):
+                raise
             blocked = [*ALWAYS_BLOCKED, *await _cluster_addresses(self._layout, node_ips)]
             error.hint = (
                 await diagnose_machine_network(self._layout.node, blocked, os.environ)
@@ -511,6 +515,14 @@ class BuildDisk:
         await self._ensure_file()
         self.is_small = self.file.stat().st_size < min(SMALL_DISK_BYTES, self._size_bytes)
         write_private_file(self._in_use_marker, _read_boot_id().encode())
+
+    def describe_host_problem(self) -> str:
+        """Return why this sparse file may have failed to grow, or "". That can break any step."""
+        if os.statvfs(self.file.parent).f_flag & os.ST_RDONLY:
+            return f"the disk of {self._node} is read-only"
+        if _available_bytes(self.file.parent) <= 0:
+            return f"the disk of {self._node} is too full to build on"
+        return ""
 
     async def sync_and_mark_clean(self) -> None:
         """Sync the disk once it is unmounted, and mark it as cleanly closed."""
