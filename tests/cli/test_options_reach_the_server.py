@@ -44,6 +44,7 @@ NOT_SENT = {
 
 SENT_AS = {
     **{f"{name} --dry-run": "!POST=*" for name in ("rollback", "git rollback", "git resume")},
+    **{f"hotfix {name} --dry-run": "POST=*/plan" for name in ("discard", "resolve")},
     "git approve --dry-run": "!POST=*",
     "--file": "files={}=*",
     "--forge": "forge=kind={}",

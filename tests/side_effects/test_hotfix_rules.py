@@ -712,3 +712,17 @@ def test_resolve_survives_a_restore_and_may_remove_a_service(shop: Shop) -> None
     assert "it is resolved" in shop.run("mill hotfix list")
     shop.run("mill git resume prod")
     shop.assert_synced()
+
+
+@pytest.mark.soak
+def test_discard_during_a_hung_build_names_the_cancel_that_lets_it_through(shop: Shop) -> None:
+    shop.hotfix("--hold")
+    shop.commit(tax="second")
+    shop.registry.build_s = 600
+    shop.admin.read("mill git sync prod")
+    shop.cluster.wait(5)
+    cancel = f"mill cancel {shop.source['reason']}"
+    result = shop.admin.run("mill hotfix discard web")
+    assert (result.code, "building" in result.text, cancel in result.text) == (6, True, True)
+    assert shop.live[:7] in shop.run(cancel, "mill hotfix discard web")
+    assert not shop.list_hotfixed()

@@ -23,6 +23,7 @@ from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import is_head_rolled_back
+from reconciler.plan.releases.status import find_live_commit
 
 
 class ChosenDiscard(NamedTuple):
@@ -46,6 +47,10 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
     @property
     def _source(self) -> Source:
         return get_source(self.ledger.state, self.name)
+
+    @property
+    def _live(self) -> str:
+        return find_live_commit(self.ledger.state, self._source)
 
     async def run(self, expected: str, *, is_dry_run: bool) -> ChosenDiscard:
         """Raise Conflict unless a deploy has started, or in a dry run could start."""
@@ -77,7 +82,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
     def _get_options(self, commit: CommitManifests) -> SyncOptions:
         """Add the effects of a pending resume, which apply only to a newer commit."""
         source = self._source
-        if commit.sha == source.applied:
+        if commit.sha == self._live:
             return self.options
         forced = is_retried_by_resume(source, commit.sha)
         return self.options | SyncOptions(forced=forced, rollbacks=source.resumed)
@@ -87,15 +92,13 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         sync = self.requests.get_sync(self.name)
         try:
             commit = await sync.read_deployable_commit(self.options, is_dry_run=is_dry_run)
-            if commit.sha != self._source.applied:
+            if commit.sha != self._live:
                 self._check_earlier_attempts(commit.sha)
             await self._check_plan(commit)
         except MillError as error:
-            if not self._source.applied:
+            if not self._live:
                 raise
-            commit = await self.requests.read_commit(
-                self.name, "", self._source.applied, self.reader
-            )
+            commit = await self.requests.read_commit(self.name, "", self._live, self.reader)
             await self._check_plan(commit)
             return ChosenDiscard(commit, error.what)
         if self._source.gates and await self.requests.find_head(self.name) != commit.sha:

@@ -78,6 +78,7 @@ from reconciler.plan.releases.hotfix_changes import needs_redeploy_to_end_hotfix
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
 from reconciler.plan.releases.next_step import find_branch_head
+from reconciler.plan.releases.running_deploys import describe_wait
 
 log = structlog.get_logger()
 
@@ -239,9 +240,12 @@ class SourceSync:
             await asyncio.wait_for(self._polling.acquire(), PAUSE_TIMEOUT_S)
         except TimeoutError:
             if deploy := find_running_deploy(self._ledger.state, self._name):
+                reason = (
+                    f"source {self._name} is deploying {deploy.origin.commit[:7]} in {deploy.id}"
+                )
                 raise Conflict(
-                    f"source {self._name} is deploying {deploy.origin.commit[:7]} in {deploy.id}",
-                    hint=f"try again after that deploy, or stop it with: mill cancel {deploy.id}",
+                    describe_wait(self._ledger.state, deploy.id, reason),
+                    hint="try again once that deploy has ended",
                 ) from None
             reason = f"source {self._name} is still reading its repository"
             raise Conflict(reason, hint="try again") from None

@@ -36,6 +36,7 @@ from reconciler.plan.releases.hotfixes import (
     list_hotfixed_workloads,
 )
 from reconciler.plan.releases.next_step import is_head_rolled_back
+from reconciler.plan.releases.status import find_live_commit
 
 MAX_REMEMBERED_COMPARISONS = 2_000
 """While a source is held, each push would otherwise read all commits since the hotfix again."""
@@ -168,7 +169,7 @@ class HotfixComparer:
     def _open(self, commit: str) -> ComparedCommit:
         if commit not in self._opened:
             variables = dict(self._source.variables)
-            if commit == self._source.applied != self._commit:
+            if commit == find_live_commit(self._state, self._source) != self._commit:
                 variables = find_live_variables(self._state, self._source)
             self._opened[commit] = ComparedCommit(
                 self._dependencies, self._state, self._source, commit, variables
