@@ -148,6 +148,14 @@ def test_release_during_the_build_refuses_only_a_hotfix_that_undoes_it(
     assert frozenset({"v1"}) not in stack.list_serving("blog")
 
 
+@pytest.mark.soak
+def test_wait_for_a_commit_names_only_another_deploy_for_cancelling(stack: Stack) -> None:
+    start_slow_migration(stack)
+    stack.git("checkout", "-q", "main")
+    output = stack.run(f"mill git wait prod --commit {stack.push('v3', 'app')}").text
+    assert output.count("running the task migrate; to stop it, run: mill cancel d-") == 1
+
+
 def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> None:
     stack.edit("cart", "app")
     stack.edit("tax", "app")

@@ -212,10 +212,7 @@ def wait_until_commit_deployed(
                 if not has_connected or loop.time() >= deadline:
                     raise
             else:
-                head = source.head[:SHORT_COMMIT_CHARS]
-                progress = f"{name} is {source.status}" + (f" at {head}" if head else "")
-                if source.status == "gated":
-                    progress += f": {source.reason}"
+                progress = _describe_progress(source, commit)
                 if watched:
                     progress = f"{watched[:SHORT_COMMIT_CHARS]} is running, and is being watched"
                 if watched and loop.time() >= deadline:
@@ -268,6 +265,19 @@ def _list_kept_hotfixes(source: SourceRow) -> tuple[str, ...]:
 def _has_drift(source: SourceRow, or_later: bool) -> bool:
     accepted = ("scale", "hotfix") if or_later and _list_kept_hotfixes(source) else ("scale",)
     return any(row.kind not in accepted for row in source.out_of_sync or ())
+
+
+def _describe_progress(source: SourceRow, commit: str) -> str:
+    """Describe a source's status, and the gate or the other deploy that a commit waits for."""
+    head = source.head[:SHORT_COMMIT_CHARS]
+    text = f"{source.name} is {source.status}" + (f" at {head}" if head else "")
+    if source.status == "gated":
+        return f"{text}: {source.reason}"
+    deploy = source.unswitched_deploy
+    if not deploy or (source.status == "deploying" and source.head.startswith(commit)):
+        return text
+    text += f": {deploy.summary}"
+    return f"{text}; to stop it, run: mill cancel {deploy.id}" if deploy.can_cancel else text
 
 
 class _AwaitedCommit:
