@@ -9,12 +9,15 @@ from reconciler.alarms.notifications import (
     ReleaseAnnouncement,
     sanitize_to_single_line,
 )
-from reconciler.alarms.rollback_announcements import ANNOUNCEMENT_LIFETIME_MS
-from reconciler.fsm.deploy_ids import deploy_order, is_from_before_restore
+from reconciler.alarms.rollback_announcements import (
+    ANNOUNCEMENT_LIFETIME_MS,
+    find_release_subscription_ms,
+)
+from reconciler.fsm.deploy_ids import is_from_before_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SentNotification
 from reconciler.language.alarm_kinds import RELEASE_KIND
-from reconciler.plan.releases.history import Release, find_release_history, has_taken_effect
+from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.hotfixes import describe_changes
 from reconciler.util.containment import contain
 
@@ -34,7 +37,7 @@ def build_release_notification(
     # Releases are sent in order, so the newest record also stands for those that were dropped.
     first_ms = max(
         now_ms - ANNOUNCEMENT_LIFETIME_MS,
-        _find_subscription_ms(state, *receiver.split()),
+        find_release_subscription_ms(state, *receiver.split()),
         *times_ms.values(),
     )
     for source, release in sorted(
@@ -58,18 +61,6 @@ def build_release_notification(
                 occurrence=(record.since_ms,),
             )
     return None
-
-
-def _find_subscription_ms(state: State, name: str, channel: str) -> int:
-    """Return since when a channel has asked for releases, or 0 if that is no longer recorded."""
-    since_ms = 0
-    for deploy in sorted(filter(has_taken_effect, state.deploys.values()), key=deploy_order):
-        for spec in (change.spec for change in deploy.alarms if change.alarm == name):
-            if spec and RELEASE_KIND in spec.only and channel in spec.secret_names_by_attribute:
-                since_ms = since_ms or deploy.started_ms
-            else:
-                since_ms = 0
-    return since_ms
 
 
 def _iter_releases(state: State, first_ms: int) -> Iterator[tuple[str, Release]]:

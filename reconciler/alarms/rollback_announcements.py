@@ -12,16 +12,17 @@ import msgspec
 
 from reconciler.alarms.alarm import Alarm, Severity, format_name_list
 from reconciler.alarms.hotfix_rules import describe_undone_hotfixes
-from reconciler.fsm.deploy_ids import is_from_before_restore
+from reconciler.fsm.deploy_ids import deploy_order, is_from_before_restore
 from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source
 from reconciler.fsm.successfully_deployed_commits import has_workloads
-from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.alarm_kinds import RELEASE_KIND, AlarmKind
 from reconciler.plan.releases.delayed_retry import add_retry_notice_to_hint
 from reconciler.plan.releases.history import (
     ReleaseHistory,
     find_release_history,
+    has_taken_effect,
     is_commit_deploy,
     list_deploys_of_source,
 )
@@ -78,6 +79,18 @@ def list_rollback_announcements(
                     yield RollbackAnnouncement(deploy.id, alarm, deploy.origin.kind != "rollback")
                 elif alarm := describe_undone_hotfixes(state, state.sources[name], deploy):
                     yield RollbackAnnouncement(deploy.id, alarm, is_automatic=True)
+
+
+def find_release_subscription_ms(state: State, name: str, channel: str) -> int:
+    """Return since when a channel has asked for releases, or 0 if that is no longer recorded."""
+    since_ms = 0
+    for deploy in sorted(filter(has_taken_effect, state.deploys.values()), key=deploy_order):
+        for spec in (change.spec for change in deploy.alarms if change.alarm == name):
+            if spec and RELEASE_KIND in spec.only and channel in spec.secret_names_by_attribute:
+                since_ms = since_ms or deploy.started_ms
+            else:
+                since_ms = 0
+    return since_ms
 
 
 def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int) -> Alarm | None:

@@ -121,6 +121,7 @@ async def test_task_alarm_or_log_export_waits_for_older_nodes(harness: Admission
     for text, data_format, feature in (
         (f'task "job" {{ image = "{PINNED}" }}', TASKS_FORMAT, "the task job"),
         ('alarm "ops" { slack = "hook" }', ALARMS_FORMAT, "the alarm ops"),
+        ('alarm "ops" { slack = "hook"; only = ["release"] }', 15, '"release" in the alarm ops'),
         (
             'log_export "out" { url = "https://logs.test" }',
             LOG_EXPORTS_FORMAT,
