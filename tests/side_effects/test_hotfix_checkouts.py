@@ -140,7 +140,9 @@ def test_uploaded_files_have_the_line_endings_of_their_commit(tmp_path: Path) ->
 def test_untracked_directory_is_listed_once_after_the_tracked_files(shop: World) -> None:
     shop.write({f"shop/web/cache/{number % 3}/{number}": "" for number in range(60)})
     shop.write(FIX | {"shop/web/src/a.sql": "", "shop/web/src/b.sql": ""})
-    for command in ("mill deploy", "mill hotfix list"):
-        names = dict.fromkeys(re.findall(r"shop/web/([\w./]+)", shop.run(command)))
+    plan = shop.run("mill plan")
+    shop.run("mill deploy")
+    for output in (plan, shop.run("mill hotfix list")):
+        names = dict.fromkeys(re.findall(r"shop/web/([\w./]+)", output))
         assert list(names) == ["src/cart.py", "cache/", "src/a.sql", "src/b.sql"]
     assert len(shop.reader.get_json("/v1/hotfixes")["hotfixes"][0]["record"]["files"]) == 63
