@@ -15,6 +15,8 @@ _ROUTINE_RE = re.compile(
     r"this manual deploy bypasses the release gates "
     r"|this hotfix of .* differs from \w+ in: "
     r"|this hotfix ends (only )?with "
+    r"|this commit ends the hotfix of [^:;]*$"
+    r"|source \S+ is protected: only an admin may deploy this manually"
     r"|rolling \S+ back to "
     r"|after this rollback, source \S+ is held"
 )

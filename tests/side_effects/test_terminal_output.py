@@ -48,3 +48,5 @@ def test_terminal_gets_changes_and_surprises_and_a_script_gets_everything(world:
     assert surprise.count("warning: this hotfix ships files that git does not track") == 1
     rollback = run_on_terminal(world, "mill git rollback prod")
     assert re.findall(r"\n  (rolling|after this)", rollback) == ["rolling", "after this"]
+    world.push("Fix the page")
+    assert "\n  this commit ends the hotfix" in run_on_terminal(world, "mill plan --source prod")
