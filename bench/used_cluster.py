@@ -30,7 +30,7 @@ async def deploy_apps(cluster: EndToEndCluster, real: SampleApp, builds: int) ->
     app = SampleApp(TINY_DOCKERFILE.replace("{ready}", "0"), {"server": compile_server()})
     tiny = await PushDeployedApp.create(cluster, app, directory / "web")
     manifest = tiny.clone.directory / "app.mill"
-    manifest.write_text(manifest.read_text().replace("build { }", 'build { }\n  bake = "100ms"'))
+    manifest.write_text(manifest.read_text().replace("build { }", 'build { }\n  bake = "1ms"'))
     for number in rounds(at_least=builds):
         await tiny.push(f"v{number}")
     deployed = await PushDeployedApp.create(cluster, real, directory / "shop")
