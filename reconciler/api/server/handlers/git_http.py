@@ -196,10 +196,10 @@ class GitServer:
         )
 
     def _warm_up_commit_reader(self, name: str) -> None:
-        """Read the previous commit, and warm up for a build, while the client packs its push.
+        """Warm up the git readers and a build while the client packs its push.
 
-        The reader process stays alive briefly (`git/reader/repository_poller.py`), so it is ready
-        for the new commit.
+        A query for a missing commit starts the readers' fork server, and reads no tree. Reading a
+        real commit would compete with the check of the pushed one.
         """
         backend = self._server_context.backend
         source = next(
@@ -218,7 +218,7 @@ class GitServer:
                     parse_location(source.url),
                     source.branch,
                     source.path,
-                    rules=ReadRules(variables=dict(source.variables)),
+                    "0" * 40,
                 )
             )
             self._warmup_tasks.add(reading)
