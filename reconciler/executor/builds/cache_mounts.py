@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import hashlib
 import re
-import secrets
 from collections.abc import Mapping
+
+from reconciler.executor.builds.concurrency_limit import BuildKind
+from reconciler.executor.builds.received_context import ReceivedContext
 
 NAMESPACE_ARG = "BUILDKIT_CACHE_MOUNT_NS"
 """BuildKit names a mount `NAMESPACE/ID` and never treats that as a path, so `..` has no effect.
@@ -31,13 +33,18 @@ def mentions_cache_mount(dockerfile: bytes | None) -> bool:
     return _CACHE_MOUNT_RE.search(dockerfile or b"") is not None
 
 
-def choose_file_salt(dockerfile: bytes | None, namespace: str, *, is_upload: bool) -> bytes:
-    """Return the value to add to the cache key of each changed file, or b"" for none.
+def choose_file_salt(
+    context: ReceivedContext, namespace: str, deploy: str, kind: BuildKind
+) -> bytes:
+    """Return the value to add to the cache key of each transferred file, or b"" for none.
 
-    The key has no times, so a `COPY` that staging has cached would give production a changed file
-    that is older than production's results. Uploads also go back to earlier content, as after a
-    discarded hotfix, so each has a new value.
+    The key has no times. So a `COPY` that was cached by another stack, or before a revert, would
+    bring a changed file that is older than the results in the mount.
     """
-    if not mentions_cache_mount(dockerfile):
+    if not mentions_cache_mount(context.dockerfile):
         return b""
-    return secrets.token_bytes(16) if is_upload else namespace.encode()
+    if kind == "source" and not context.copy.files:
+        # All files are transferred after a superseded build. A busy branch must not repeat every
+        # step each time.
+        return namespace.encode()
+    return f"{namespace} {deploy}".encode()

@@ -1242,6 +1242,7 @@ class MakeProject:
             deploy=os.urandom(4).hex(),
             stack=stack and f"{stack} {project}",
             service=f"{service}-{project}",
+            commit=stack and request.commit,
         )
         lines = self.lines = []
         async for step in self.builder.run_build(request):
@@ -1293,13 +1294,14 @@ async def test_production_gets_its_own_code_during_and_after_other_builds(
 
 
 @module_event_loop
-async def test_production_compiles_a_change_that_staging_copied_earlier(
+async def test_production_compiles_a_change_that_staging_copied_earlier_and_its_revert(
     project: MakeProject,
 ) -> None:
     """Staging's cached `COPY` has a file that is older than production's last results."""
     assert await project.build("staging", "b1") == "b1"
     assert await project.build("prod", "a1") == "a1"
     assert await project.build("prod", "b2") == "b2"
+    assert await project.build("prod", "a3") == "a3"
 
 
 @pytest.mark.soak
