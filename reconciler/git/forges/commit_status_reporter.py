@@ -33,7 +33,11 @@ from reconciler.net.external_http import (
     rate_limit_delay_s,
 )
 from reconciler.plan.releases.commit_progress import find_commit_progress
-from reconciler.plan.releases.history import find_release_history, is_commit_deploy
+from reconciler.plan.releases.history import (
+    find_release_history,
+    is_commit_deploy,
+    list_deploys_of_source,
+)
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
 from reconciler.plan.releases.watch_results import describe_interruption, find_watches_of_commits
 from reconciler.util.containment import await_contained, retry_contained
@@ -389,7 +393,7 @@ class CommitStatusReporter:
         passed = deque(
             (
                 deploy.origin.commit
-                for deploy in self._ledger.state.deploys.values()
+                for deploy in list_deploys_of_source(self._ledger.state, name)
                 if deploy.watch_until_ms or deploy.carried_until_ms
                 if is_commit_deploy(deploy, name)
             ),

@@ -110,6 +110,11 @@ def find_successor(state: State, watched: Deploy, change: ServiceChange) -> Depl
     return min(successors, key=deploy_order, default=None)
 
 
+def list_carried_watches(state: State) -> tuple[Deploy, ...]:
+    """Return the deploys whose carried watch is running."""
+    return tuple(deploy for deploy in state.deploys.values() if deploy.carried_until_ms)
+
+
 def is_carried(state: State, watched: Deploy, change: ServiceChange) -> bool:
     """Return True if a running carried watch judges a service."""
     return (

@@ -37,7 +37,11 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
-from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
+from reconciler.plan.releases.watch_scope import (
+    list_carried_watches,
+    list_watched_services,
+    list_watched_workers,
+)
 from reconciler.plan.rollout_strategy import WATCH_RESULT_FORMAT, old_allocs_kept_for_revert
 from reconciler.plan.watches import (
     awaits_later_deploy,
@@ -91,7 +95,7 @@ class PostDeployWatchController(msgspec.Struct):
     def _list_watched(self, state: State) -> tuple[Deploy, ...]:
         if state.deploys is not self._indexed:  # this runs for every new state
             self._indexed = state.deploys
-            self._carried = tuple(d for d in state.deploys.values() if d.carried_until_ms)
+            self._carried = list_carried_watches(state)
         return (*state.deploys_in_post_deploy_watch(), *self._carried)
 
     async def _watch_until_finished(self, deploy_id: str) -> None:
