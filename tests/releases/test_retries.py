@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -109,6 +110,7 @@ def test_newer_commit_with_the_same_version_replaces_the_retry(world: RetryWorld
     assert world.list_tags() == {"v2"}
 
 
+@soak
 def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -146,6 +148,26 @@ def test_build_waits_until_a_builder_has_no_diagnosed_fault(world: RetryWorld) -
     del world.build_failures["node-3"]
     world.cluster.wait(30)
     assert world.list_tags() == {"v2"}
+
+
+@soak
+def test_start_that_fails_during_a_fault_is_retried_on_a_healthy_node(world: RetryWorld) -> None:
+    def list_nodes() -> list[str]:
+        runtimes = world.cluster.runtimes.items()
+        return [n for n, r in runtimes for v in r.versions.values() if v.tag == "v2-sick"]
+
+    forge = world.cluster.forge
+    forge.push("Change the shop", replace(forge.head.files, web="v2-sick"))
+    while not list_nodes():
+        world.cluster.wait(0.1)
+    (node,) = list_nodes()
+    world.without_dns.add(node)
+    world.cluster.processes[node].agent.send_heartbeat()
+    world.cluster.wait(10)
+    assert world.describe_source().startswith("waiting")
+    world.cluster.wait(60)
+    assert len(set(list_nodes())) == len(list_nodes()) == 2, world.describe_source()
+    assert world.describe_source().startswith("failing")
 
 
 def test_labeled_builder_is_preferred_while_it_is_healthy(world: RetryWorld) -> None:

@@ -105,11 +105,11 @@ def _can_avoid_suspect(
     attempts = list_failed_attempts(state, deploy.origin.source, deploy.origin.commit)
     if failure.node not in suspects or len(attempts) > 1:
         return False
-    if (task := deploy.find_task_change(failure.service)) and task.spec_hash in state.task_specs:
+    # The specs of a failed deploy are deleted, so the running ones stand in for them.
+    if task := state.tasks.get(failure.service):
         node = find_node_for_task_run(state, state.task_specs[task.spec_hash], "", suspects)
         return isinstance(node, str)
-    change = deploy.find_service_change(failure.service)
-    spec = state.specs.get(change.spec_hash) if change else None
+    spec = state.live_spec(failure.service)
     if spec is None:
         return False
     healthy = state.nodes.keys() - suspects.keys()
