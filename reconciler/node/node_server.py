@@ -162,7 +162,7 @@ from reconciler.node.network_sync import (
     watch_peer_reachability,
 )
 from reconciler.node.outside_handover import OutsideHandover
-from reconciler.node.outside_probe import PROBE_OUTSIDE_RPC, OutsideProbe
+from reconciler.node.outside_probe import OutsideProbe
 from reconciler.node.pruning import UnusedDataPruner
 from reconciler.node.resources.disk_reserve import NodeDiskReserves
 from reconciler.node.resources.monitor import ResourceMonitor
@@ -243,9 +243,13 @@ class NodeServer:
             on_new_commit=self.warm_up.start_for_commit,
         )
         self.outside = OutsideProbe(
-            self.ledger, self.poller, self._read_secret, resolve_image_digest
+            self.ledger,
+            self.poller,
+            self._read_secret,
+            resolve_image_digest,
+            PeerClient(self.ledger, self.credentials),
         )
-        self.image_catalog = ImageCatalog(self.ledger, self.outside.resolve_and_record, list_tags)
+        self.image_catalog = ImageCatalog(self.ledger, self.outside.resolve_tag, list_tags)
         self.deploys = DeployOperations(
             self.ledger,
             self._create_admission(),
@@ -859,7 +863,7 @@ class NodeServer:
                 else {}
             ),
             AUDIT_QUERY_RPC: self.audit.query,
-            PROBE_OUTSIDE_RPC: self.outside.probe,
+            **self.outside.rpc_handlers,
             **self.volumes.rpc_handlers,
             **self._create_image_endpoint().handlers,
             **builder.rpc_handlers,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import compress
 from typing import Literal
 
@@ -11,7 +12,7 @@ import msgspec
 
 from reconciler.alarms.notification_channels import connect_to_receiver
 from reconciler.errors import MillError
-from reconciler.executor.rpc.peer_client import RpcMethod
+from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers, RpcMethod
 from reconciler.git.reader.reader_messages import ReadRules, RepositoryUnreachable
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location
@@ -41,6 +42,20 @@ class OutsideTargets(VersionedStruct, frozen=True):
     targets: tuple[OutsideTarget, ...]
 
 
+class TagLookup(VersionedStruct, frozen=True):
+    """A request for an image's digest, from a node that cannot connect to the registry."""
+
+    image: str
+    auth: str | None
+
+
+class ResolvedTag(VersionedStruct, frozen=True):
+    """The response to a `TagLookup`. A bare string would not survive gRPC's serialization."""
+
+    digest: str
+
+
+RESOLVE_TAG_RPC = RpcMethod("ResolveTag", TagLookup, ResolvedTag, streaming=False)
 PROBE_OUTSIDE_RPC = RpcMethod("ProbeOutside", OutsideTargets, OutsideTargets, streaming=False)
 
 
@@ -51,10 +66,37 @@ class OutsideProbe(msgspec.Struct):
     poller: RepositoryPoller
     read_secret: ReadSecret
     resolve_digest: Callable[[str, str | None], Awaitable[str]]
+    peers: PeerClient
     _failed_lookups: dict[str, tuple[str, float]] = {}
     """The image and the time of the last lookup, by registry."""
 
-    async def resolve_and_record(self, image: str, auth: str | None) -> str:
+    @property
+    def rpc_handlers(self) -> RpcHandlers:
+        return {PROBE_OUTSIDE_RPC: self.probe, RESOLVE_TAG_RPC: self._resolve_for_leader}
+
+    async def resolve_tag(self, image: str, auth: str | None) -> str:
+        """Resolve an image's tag, on one other node if this leader cannot reach the registry."""
+        try:
+            return await self._resolve_and_record(image, auth)
+        except ImagePullError as error:
+            others = [
+                name
+                for name, node in self.ledger.state.nodes.items()
+                if node.is_schedulable and name != self.ledger.leader
+            ]
+            if error.is_connection_error and self.ledger.is_leader and others:
+                with suppress(MillError):
+                    lookup = TagLookup(image, auth)
+                    response = await self.peers.call(
+                        others[0], RESOLVE_TAG_RPC, lookup, RESPONSE_TIMEOUT_S
+                    )
+                    return response.digest
+            raise
+
+    async def _resolve_for_leader(self, lookup: TagLookup) -> ResolvedTag:
+        return ResolvedTag(await self.resolve_digest(lookup.image, lookup.auth))
+
+    async def _resolve_and_record(self, image: str, auth: str | None) -> str:
         """Resolve an image's tag, and record whether its registry has responded."""
         registry = ImageRef.parse(image).registry
         self._failed_lookups.pop(registry, None)

@@ -109,6 +109,11 @@ class ImagePullError(MillError):
         self.wait_s = wait_s
         self.rate_limited = rate_limited
 
+    @property
+    def is_connection_error(self) -> bool:
+        """Whether no response arrived, so that the cause may be this machine's network."""
+        return isinstance(self.__cause__, httpx.TransportError)
+
 
 class RegistrySession:
     """An authenticated HTTP session with a container registry, for one image's repository.

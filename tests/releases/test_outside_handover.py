@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from reconciler.git.reader.reader_messages import RepositoryUnreachable
+from reconciler.oci import registry
 from reconciler.oci.registry_session import ImagePullError
 from tests.releases.event_loop import PROCESS
 from tests.releases.forge import BLOG_MANIFEST, FORGE_PORT
@@ -66,6 +67,16 @@ def test_leader_without_the_registry_hands_over(world: RetryWorld) -> None:
     world.push(worker="v2")
     world.cluster.wait(30)
     assert world.list_tags("worker") == {"v2"}
+
+
+def test_deploy_needs_no_handover_if_the_leader_cannot_look_up_a_tag(world: RetryWorld) -> None:
+    for process in world.cluster.processes.values():
+        process.handlers |= process.node.outside.rpc_handlers
+    # The stories' network refuses the real client's connection.
+    world.cluster.processes["node-1"].node.outside.resolve_digest = registry.resolve_image_digest
+    Path("blog.mill").write_text(BLOG_MANIFEST % 1)
+    world.user.read("mill deploy blog.mill")
+    assert world.list_tags("blog") == {"v1"}
 
 
 @pytest.mark.parametrize(

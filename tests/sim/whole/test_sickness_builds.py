@@ -61,7 +61,7 @@ class BuildStory(SickStory):
 
     def _create_probe(self, process: SimProcess) -> OutsideProbe:
         poller = SimpleNamespace(poll=partial(self._poll_from, process))
-        return OutsideProbe(process.ledger, poller, lambda _: None, process._resolve)
+        return OutsideProbe(process.ledger, poller, lambda _: None, process._resolve, self)
 
     async def _run_handover(self, process: SimProcess) -> None:
         await asyncio.sleep(0.1)  # The source controller starts first.
