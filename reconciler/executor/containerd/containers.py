@@ -40,7 +40,7 @@ from reconciler.executor.containerd.generated import (
     task_pb2,
 )
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
-from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec, cpu_quota_us
+from reconciler.executor.containerd.oci_runtime_spec import INIT_PATH, ContainerSpec, cpu_quota_us
 from reconciler.executor.containerd.pull import EXTRACT_PREFIX, list_snapshots, remove_snapshot
 from reconciler.executor.containerd.rootfs import (
     CGROUP_LABEL,
@@ -624,6 +624,8 @@ def _drop_shared_wait(
 # -- delivering a signal exactly once --------------------------------------------------------------
 
 _HANDLER_POLL_INTERVAL_S = 0.02
+_WAKE_UP_TIMEOUT_S = 1.0
+"""How long a process may be leaving sigtimedwait(2), during which it shows no sign of a handler."""
 _SIGNAL_RE = re.compile(
     r"(?P<number>\d{1,3})|(?:SIG)?(?P<name>[A-Z][A-Z0-9]*)(?P<off>[+-]\d{1,2})?", re.ASCII
 )
@@ -669,9 +671,11 @@ async def resend_signal_until_handled(
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + grace_s
+    awake_at = loop.time() + _WAKE_UP_TIMEOUT_S
     handled = False
     while not exit_future.done() and (remaining_s := deadline - loop.time()) > 0:
-        if not handled and (has_handler := _handles_signal(pid, signum)) is not None:
+        may_be_waking = loop.time() < awake_at
+        if not handled and (has_handler := _handles_signal(pid, signum, may_be_waking)) is not None:
             handled = has_handler
             if not handled and process_age_s(pid) >= SIGNAL_HANDLER_TIMEOUT_S:
                 return
@@ -680,8 +684,8 @@ async def resend_signal_until_handled(
         await asyncio.wait({exit_future}, timeout=wait_s)
 
 
-def _handles_signal(pid: int, signum: int) -> bool | None:
-    """Return True if the process catches the signal, or blocks it to read it later (signalfd).
+def _handles_signal(pid: int, signum: int, may_be_waking: bool) -> bool | None:
+    """Return True if the process catches the signal, blocks it to read it later, or awaits it.
 
     Return None while the process is still runc: runc catches every signal, and the program would
     never receive it.
@@ -694,7 +698,18 @@ def _handles_signal(pid: int, signum: int) -> bool | None:
     if status_fields["Name"].strip().startswith(_RUNC_INIT_PREFIX):
         return None
     masks = (int(status_fields[name], 16) for name in ("SigCgt", "SigBlk"))
-    return any(mask >> (signum - 1) & 1 for mask in masks)
+    if any(mask >> (signum - 1) & 1 for mask in masks):
+        return True
+    # While tini or dumb-init waits in sigtimedwait(2), the kernel shows its signals as unblocked.
+    wait_channel = "0"  # as for a running process; a kernel may lack the file
+    with contextlib.suppress(OSError):
+        wait_channel = Path(f"/proc/{pid}/wchan").read_text()
+    if "sigtimedwait" in wait_channel:
+        return True
+    is_own_init = status_fields["Name"].strip() == Path(INIT_PATH).name
+    if may_be_waking and (is_own_init or wait_channel == "0"):
+        return None
+    return is_own_init
 
 
 async def signal_container(

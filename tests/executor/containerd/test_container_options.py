@@ -11,6 +11,7 @@ import pytest
 from reconciler.errors import Unprocessable
 from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
 from reconciler.executor.containerd.containers import (
+    SIGNAL_HANDLER_TIMEOUT_S,
     create_and_start,
     remove_container,
     stop_container,
@@ -19,6 +20,7 @@ from reconciler.executor.containerd.containers import (
 from reconciler.executor.containerd.oci_runtime_spec import BindMount, MountedFile, TmpfsMount
 from reconciler.executor.containerd.pull import PulledImage
 from reconciler.language.spec import Device, Ulimit
+from reconciler.util.processes import process_age_s
 from tests.executor.containerd.conftest import ContainerSpecFactory, read_file
 from tests.executor.containerd.helpers import pulled_shell_image
 from tests.support.wait import wait_until
@@ -240,6 +242,25 @@ async def test_init_reaps_orphans_and_forwards_signals(
     assert process_exit.code == (143 if has_init else 137), (
         "no program hears TERM as a first process"
     )
+
+
+@pytest.mark.parametrize("is_in_image", [False, True])
+async def test_program_below_an_init_that_has_run_for_a_while_gets_its_stop_signal(
+    client: ContainerdClient, pulled_shell_image: PulledImage, tmp_path: Path, is_in_image: bool
+) -> None:
+    tini = shutil.which("tini-static")
+    assert tini is not None
+    program = ("/bin/busybox", "sh", "-c", "trap 'exit 7' TERM; busybox sleep 1000 & wait")
+    spec = ContainerSpecFactory(tmp_path, pulled_shell_image).spec(
+        entrypoint=("/tini", "--", *program) if is_in_image else program,
+        init="" if is_in_image else tini,
+        binds=(BindMount(tini, "/tini"),),
+    )
+    pid = await create_and_start(client, spec)
+    await wait_until(lambda: process_age_s(pid) > SIGNAL_HANDLER_TIMEOUT_S, "its start is over")
+    process_exit = await stop_container(client, "one", 30)
+    assert process_exit is not None
+    assert process_exit.code == 7
 
 
 async def test_privileged_container_can_mount_and_access_host_devices(
