@@ -7,6 +7,7 @@ replaces every built service and runs every built task.
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -24,7 +25,7 @@ from reconciler.plan.tasks import is_same_task_ignoring_build
 
 
 def revise_deploy_for_unchanged_images(
-    state: State, deploy: Deploy
+    state: State, deploy: Deploy, suspects: Collection[str]
 ) -> tuple[tuple[ServiceChange, ...], tuple[TaskChange, ...]]:
     """Return revised service and task changes for a deploy whose builds produced images that
     already run, so that these need no restart or new run.
@@ -37,7 +38,7 @@ def revise_deploy_for_unchanged_images(
     ):
         return (), ()
     tasks = tuple(_skip_run_if_same_image(state, change) for change in deploy.tasks)
-    changes = _keep_containers(state, replace(deploy, tasks=tasks))
+    changes = _keep_containers(state, replace(deploy, tasks=tasks), suspects)
     return changes, tuple(change for change in tasks if change not in deploy.tasks)
 
 
@@ -57,7 +58,9 @@ def _keeps_hotfix(change: ServiceChange | TaskChange) -> bool:
     return bool(change.digest) and change.digest == change.keeps_hotfix_if_digest
 
 
-def _keep_service_hotfix(state: State, deploy: Deploy, change: ServiceChange) -> ServiceChange:
+def _keep_service_hotfix(
+    state: State, deploy: Deploy, change: ServiceChange, suspects: Collection[str]
+) -> ServiceChange:
     """Return the change that leaves a hotfix running, or restarts it with a changed secret."""
     live = state.live_revision(change.service)
     assert live is not None, "only a live service is updated"
@@ -67,7 +70,7 @@ def _keep_service_hotfix(state: State, deploy: Deploy, change: ServiceChange) ->
     if any(pin.name in rotated for pin in live.secrets):
         desired = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
         with suppress(Conflict):  # without room, it stays as it is, and an alarm names the secret
-            for restart in make_deploy_plan([desired], state).changes:
+            for restart in make_deploy_plan([desired], state, suspects=suspects).changes:
                 return restart
     return ServiceChange(
         service=change.service,
@@ -133,7 +136,9 @@ def _changes_declared_secret(state: State, deploy: Deploy, change: ServiceChange
     )
 
 
-def _keep_containers(state: State, deploy: Deploy) -> tuple[ServiceChange, ...]:
+def _keep_containers(
+    state: State, deploy: Deploy, suspects: Collection[str]
+) -> tuple[ServiceChange, ...]:
     hotfixes = [change for change in deploy.changes if _keeps_hotfix(change)]
     same = [
         change
@@ -152,8 +157,8 @@ def _keep_containers(state: State, deploy: Deploy) -> tuple[ServiceChange, ...]:
     unreserved = replace(state, deploys=copy_mapping_with_key(state.deploys, deploy.id, others))
     return (
         *(_as_unchanged(state, change) for change in rebuilt),
-        *(_keep_service_hotfix(unreserved, deploy, change) for change in hotfixes),
-        *_place_on_running_containers(unreserved, edited),
+        *(_keep_service_hotfix(unreserved, deploy, change, suspects) for change in hotfixes),
+        *_place_on_running_containers(unreserved, edited, suspects),
     )
 
 
@@ -178,7 +183,9 @@ def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
     )
 
 
-def _place_on_running_containers(state: State, changes: list[ServiceChange]) -> list[ServiceChange]:
+def _place_on_running_containers(
+    state: State, changes: list[ServiceChange], suspects: Collection[str]
+) -> list[ServiceChange]:
     """Plan the placement of these services again, keeping their running containers instead of
     replacing them.
     """
@@ -190,7 +197,7 @@ def _place_on_running_containers(state: State, changes: list[ServiceChange]) -> 
         for change in changes
     ]
     try:
-        plan = make_deploy_plan(desired_services, state)
+        plan = make_deploy_plan(desired_services, state, suspects=suspects)
     except Conflict:
         return []  # additional replicas fit only where the original plan puts them
     placed = {change.service: change for change in plan.changes if change.action == "update"}

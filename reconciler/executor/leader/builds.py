@@ -138,7 +138,9 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
                     on_start,
                 )
                 group.create_task(self._build_and_record(ctx, build))
-        command = revise_deploy_command_after_builds(ctx.ledger.state, ctx.current_deploy_record)
+        command = revise_deploy_command_after_builds(
+            ctx.ledger.state, ctx.current_deploy_record, ctx.agents.find_suspects()
+        )
         if command is not None:
             await ctx.try_propose_command(command)
 
@@ -197,7 +199,9 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         return built.digest
 
 
-def revise_deploy_command_after_builds(state: State, deploy: Deploy) -> c.ReviseDeploy | None:
+def revise_deploy_command_after_builds(
+    state: State, deploy: Deploy, suspects: Collection[str] = ()
+) -> c.ReviseDeploy | None:
     """Return a Raft command that revises a deploy so that services and tasks whose rebuilt image is
     identical are not replaced.
 
@@ -205,7 +209,7 @@ def revise_deploy_command_after_builds(state: State, deploy: Deploy) -> c.Revise
     """
     if deploy.pulls_begun or not state.all_nodes_support_format(REVISE_FORMAT):
         return None
-    changes, tasks = revise_deploy_for_unchanged_images(state, deploy)
+    changes, tasks = revise_deploy_for_unchanged_images(state, deploy, suspects)
     if not changes and not tasks:
         return None
     return c.ReviseDeploy(
