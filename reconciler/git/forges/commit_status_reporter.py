@@ -33,13 +33,10 @@ from reconciler.net.external_http import (
     rate_limit_delay_s,
 )
 from reconciler.plan.releases.commit_progress import find_commit_progress
-from reconciler.plan.releases.history import (
-    find_release_history,
-    is_commit_deploy,
-    list_deploys_of_source,
-)
+from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
 from reconciler.plan.releases.watch_results import describe_interruption, find_watches_of_commits
+from reconciler.plan.releases.watch_scope import list_carried_watches
 from reconciler.util.containment import await_contained, retry_contained
 
 log = structlog.get_logger()
@@ -389,12 +386,12 @@ class CommitStatusReporter:
         """
         last_sent: CommitStatus | None = None
         unfinished, retry_delay_s = self._unfinished[name], RETRY_DELAY_S
+        state = self._ledger.state
         # The commits whose last status is a success. The head may move on before their rollback.
         passed = deque(
             (
                 deploy.origin.commit
-                for deploy in list_deploys_of_source(self._ledger.state, name)
-                if deploy.watch_until_ms or deploy.carried_until_ms
+                for deploy in (*list_carried_watches(state), *state.deploys_in_post_deploy_watch())
                 if is_commit_deploy(deploy, name)
             ),
             MAX_UNFINISHED_STATUSES,
