@@ -190,6 +190,8 @@ UNAUDITED_ENDPOINTS = {
     "POST /v1/rehearse",
     "POST /v1/services/{name}/rehearse",
     "POST /v1/sources/{name}/plan",
+    "POST /v1/hotfixes/{service}/discard/plan",
+    "POST /v1/hotfixes/{service}/resolve/plan",
     "POST /v1/session",
     "GET /v1/tokens",
     "GET /v1/audit",

@@ -91,6 +91,7 @@ def generate_state(random: Random) -> State:
     deploy = replace(
         deploy, id="d-7", outcome="deployed", origin=origin, secrets=(change,), watch_until_ms=0
     )
+    deploy = replace(deploy, carried_watch=replace(deploy.carried_watch, until_ms=0, joins=""))
     assert state.store is not None
     return replace(
         state,

@@ -17,7 +17,7 @@ from reconciler.fsm.state_records import Deploy, DeployFailure, Source
 from reconciler.plan.releases.history import list_deploys_of_source
 
 RETRY_DELAY_MS = 300_000
-RETRY_NOTICE = "mill will retry this commit once, 5 minutes after the failure"
+RETRY_NOTICE = "the source will retry this commit once, 5 minutes after the failure"
 
 
 def list_failed_attempts(state: State, source: str, commit: str) -> list[Deploy]:
