@@ -189,7 +189,7 @@ def test_node_leaves_restarts_to_a_leader_that_reaches_its_agent(
             scene.recorder.world.leaderless_invariants.local_restarts,
         ) == (2, 0)
 
-    play(story)
+    play(story, replace(WEB, per_node=True))  # any other replica would leave a suspect node
 
 
 def stop_unknown_to_the_local_log(scene: DeployedService) -> None:
