@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,18 @@ from tests.releases.user import CommandResult
 from tests.releases.world import StoryWorld
 
 
-def answer(world: StoryWorld, command: str, keys: str) -> CommandResult:
-    """Run a command as if on a terminal, and type `keys`."""
+def answer(
+    world: StoryWorld, command: str, keys: str, meanwhile: Callable[[], object] = tuple
+) -> CommandResult:
+    """Run a command as if on a terminal, and type `keys` after `meanwhile` has happened."""
+
+    class Keyboard(io.StringIO):
+        def readline(self, size: int = -1) -> str:
+            meanwhile()
+            return super().readline(size)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sys.stdin", io.StringIO(keys))
+        patch.setattr("sys.stdin", Keyboard(keys))
         for module in ("deploy", "git_rollback", "release_gates", "sources"):
             patch.setattr(f"reconciler.cli.commands.{module}.can_ask", lambda _: True)
         result = world.ada.run(command)
@@ -90,3 +99,16 @@ def test_plans_during_a_hold_name_the_rollback_and_what_happens_to_a_commit(tmp_
         assert "the hold ends once it has passed" in world.ada.read("mill git approve prod")
         world.settle()
         assert world.reader.get_json("/v1/sources/prod")["status"] == "synced"
+
+
+def test_resume_is_refused_if_the_branch_moves_during_its_question(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        world = StoryWorld(cluster)
+        world.set_up(Files())
+        cluster.has_traffic = False
+        steps.push(world, "web")
+        world.settle()
+        world.ada.read("mill git rollback staging")
+        result = answer(world, "mill git resume staging", "y\n", lambda: steps.push(world, "web"))
+        assert result.code == 6
+        assert world.reader.get_json("/v1/sources/staging")["status"] == "held"
