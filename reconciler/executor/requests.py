@@ -110,6 +110,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
     `rollbacks`: the services whose rollback a resume has ended. That discards no hotfix.
     `resolved`: the workloads whose hotfix a user has resolved with this commit or an ancestor.
+    `seen_hotfixes`: the ids of the hotfixes that ran when a manual deploy was requested.
     `hold`: only a commit that has the changes of this hotfix may replace it.
     `listings`: the packed `CheckoutListing` of each build context, by its content hash.
     `is_untrusted`: the caller may not read secrets (such as the author of an unmerged branch), so
@@ -144,6 +145,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     checkouts: tuple[CheckoutComparison, ...] = ()
     rollbacks: tuple[str, ...] = ()
     resolved: tuple[str, ...] = ()
+    seen_hotfixes: frozenset[str] | None = None
     hold: bool = False
     listings: dict[str, bytes] = {}
 

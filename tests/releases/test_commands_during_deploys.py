@@ -156,6 +156,24 @@ def test_wait_for_a_commit_names_only_another_deploy_for_cancelling(stack: Stack
     assert output.count("running the task migrate; to stop it, run: mill cancel d-") == 1
 
 
+@pytest.mark.parametrize("has_first_fix", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_queued_hotfix_never_undoes_the_hotfix_that_it_waited_for(
+    stack: Stack, has_first_fix: bool
+) -> None:
+    stack.edit("cart", "blog")
+    assert stack.run("mill deploy --hold --detach").code == 0
+    if has_first_fix:
+        stack.edit("tax", "blog")
+    else:
+        stack.git("checkout", "-q", ".")
+    stack.edit("login", "app")
+    result = stack.run("mill deploy --hold")
+    assert stack.is_serving("blog", "cart")
+    assert result.code == (0 if has_first_fix else 6)
+    assert stack.run("mill deploy --hold").code == 0
+    assert stack.is_serving("web", "login")
+
+
 def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> None:
     stack.edit("cart", "app")
     stack.edit("tax", "app")

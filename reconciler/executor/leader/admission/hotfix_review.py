@@ -108,13 +108,20 @@ def list_deployed_commits(state: State, source: Source) -> list[NamedCommit]:
 
 
 def pin_live_commits(request: DeployRequest, arrival: State) -> DeployRequest:
-    """Record the live commits at a request's arrival, if an older client has not named them."""
+    """Record the hotfixes at a request's arrival, and the commits unless its client named them."""
+    if request.origin.kind == "git":
+        return request
+    hotfixes = frozenset(
+        hotfix.deploy.id
+        for workload in (*arrival.services.values(), *arrival.tasks.values())
+        if workload.diverged and (hotfix := find_running_hotfix(arrival, workload.name))
+    )
     checkouts = tuple(
         replace(item, live=item.live or find_live_commit(arrival, arrival.sources[item.source]))
         for item in request.checkouts
         if item.source in arrival.sources
     )
-    return replace(request, checkouts=checkouts)
+    return replace(request, checkouts=checkouts, seen_hotfixes=hotfixes)
 
 
 def check_hotfix_not_overtaken(plan: DeployPlan, request: DeployRequest, state: State) -> None:
@@ -163,7 +170,10 @@ def _format_rebase(commit: str) -> str:
 
 
 def add_hotfix_warnings(planned: PlannedDeploy, records: Sequence[HotfixRecord]) -> PlannedDeploy:
-    """Add the commits that a hotfix adds or lacks, and the manual changes that it loses."""
+    """Add the commits that a hotfix adds or lacks, and the manual changes that it loses.
+
+    Raises Conflict if it loses those of a hotfix that went live after it was requested.
+    """
     plan = planned.plan
     state = planned.state
     manifest = planned.intent.manifest
@@ -174,6 +184,8 @@ def add_hotfix_warnings(planned: PlannedDeploy, records: Sequence[HotfixRecord])
     owners = {find_workload_owner(state, name) for name in manifest.stack.workloads}
     checkouts = {checkout.source: checkout for checkout in request.checkouts}
     lost = {name: _list_lost_changes(state, name, records, request) for name in changed}
+    for name in sorted(changed):
+        _check_lost_changes_were_seen(state, name, lost[name] or (), records, request)
     warnings: list[str] = []
     for name in sorted(owners & state.sources.keys()):
         has_hotfix = bool(list_hotfixed_workloads(state, name))
@@ -273,6 +285,30 @@ def _list_lost_changes(
     files = tuple(file for file in old.files if (file.path, file.mode, file.blob) not in kept)
     attributes = tuple(change for change in old.attributes if change not in new.attributes)
     return list_change_names(replace(old, attributes=attributes, files=files))
+
+
+def _check_lost_changes_were_seen(
+    state: State,
+    name: str,
+    lost: Sequence[str],
+    records: Sequence[HotfixRecord],
+    request: DeployRequest,
+) -> None:
+    hotfix = find_running_hotfix(state, name)
+    if hotfix is None or request.seen_hotfixes is None or hotfix.deploy.id in request.seen_hotfixes:
+        return
+    origin = hotfix.deploy.origin
+    if (origin.token, origin.author) == (request.origin.token, request.origin.author):
+        # A user may correct their own hotfix before it is live.
+        edited = {text for r in records if name in r.workloads for text in list_change_names(r)}
+        lost = [text for text in lost if text not in edited]
+    if lost:
+        raise Conflict(
+            f"cannot deploy this hotfix: it would undo hotfix {hotfix.deploy.id} of {name}, which "
+            "has gone live since this one was requested; nothing was changed",
+            hint=f"add its version of {join_with_limit(lost, MAX_NAMED_CHANGES)} to the checkout, "
+            "and deploy again; see: mill hotfix list",
+        )
 
 
 def _describe_replaced_changes(
