@@ -18,6 +18,7 @@ from reconciler.language.value_formatting import format_cores, format_size
 from reconciler.plan.deploy_plan import DeployPlan, InsufficientCapacityError
 from reconciler.plan.placement import (
     CapacityShortage,
+    ExistingReplica,
     PlacementRequest,
     combined_placement_request,
     place_replicas,
@@ -41,6 +42,7 @@ def find_other_node_for_replica(
     digest: str,
     *excluded_nodes: str,
     suspects: Collection[str] = (),
+    siblings: Mapping[int, str] | None = None,
 ) -> str | None:
     """Return the best node other than `excluded_nodes` for one more replica of a service,
     or None.
@@ -56,6 +58,7 @@ def find_other_node_for_replica(
         state.nodes.keys() - excluded_nodes,
         spec,
         suspects=suspects,
+        siblings=siblings,
     )
     return result if isinstance(result, str) else None
 
@@ -104,15 +107,22 @@ def find_node_for_replica(
     count_standbys: bool = True,
     also_reserved: Mapping[str, NodeReservation] | None = None,
     suspects: Collection[str] = (),
+    siblings: Mapping[int, str] | None = None,
 ) -> str | CapacityShortage:
     """Return the node for one more replica, or the shortage that prevents its placement.
 
     The node must be ready, and hold the service's volumes if it has any. `spec` defaults to the
-    live spec.
+    live spec. The replica is spread among the live ones, or among `siblings`: nodes by slot.
     """
     spec = spec or state.live_spec(service)
     nodes = {n.name: n for n in state.nodes.values() if n.name in allowed}
     existing = replicas_eligible_to_keep(state.active_allocs_of_service(service), nodes)
+    if siblings is not None:
+        existing = tuple(
+            ExistingReplica(f"slot-{slot}", node, slot)
+            for slot, node in siblings.items()
+            if node in nodes and nodes[node].is_schedulable
+        )
     demand = PlacementRequest(
         service=service,
         cpu_milli=cpu_milli,

@@ -57,6 +57,14 @@ def singletons_deploy_leaves_a_node_that_cannot_create_it(story: SickStory) -> N
 
 
 @case
+def moved_replica_is_spread_among_those_of_its_own_version(story: SickStory) -> None:
+    story.deploy(web("v1", replicas=2))
+    story.infect(CANNOT_CREATE)
+    story.deploy(web("v2", replicas=2))
+    assert sorted(story.list_nodes()) == [node.name for node in story.others]
+
+
+@case
 def suspicion_ends_and_nothing_moves_back(story: SickStory) -> None:
     story.infect(SICKNESSES["no-room"])
     story.deploy(web("v1"))

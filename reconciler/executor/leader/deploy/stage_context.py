@@ -128,8 +128,16 @@ class DeployContext(msgspec.Struct, frozen=True):
         """Return another node for a replica that failed on `failed_nodes`, or None."""
         spec = self.get_service_spec(change)
         suspects = self.agents.list_last_choices(spec, change.digest)
+        siblings = {number: slot.node for number, slot in enumerate(change.slots)}
+        allocs = self.ledger.state.allocs_of_deploy(self.deploy_id, change.service)
+        siblings |= {alloc.slot: alloc.node for alloc in sorted(allocs, key=lambda a: a.attempt)}
         return find_other_node_for_replica(
-            self.ledger.state, spec, change.digest, *failed_nodes, suspects=suspects
+            self.ledger.state,
+            spec,
+            change.digest,
+            *failed_nodes,
+            suspects=suspects,
+            siblings=siblings,
         )
 
     async def mark_failed(self, alloc_id: str, reason: str) -> None:
