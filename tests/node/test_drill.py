@@ -22,7 +22,7 @@ from tests.support.fake_replica import memory_ledger
 
 LOOPS_STOPPED_IN_A_DRILL = {
     *("alarms", "certificates", "log exports", "previews", "schedules", "sources", "statuses"),
-    *("updates", "verifications"),
+    *("outside", "updates", "verifications"),
 }
 
 

@@ -29,6 +29,7 @@ from reconciler.plan.releases.running_deploys import (
     describe_unswitched_deploy,
     find_unswitched_deploy,
 )
+from reconciler.plan.releases.status import find_live_commit
 
 
 def check_rollback_is_unambiguous(request: AnyDeployRequest, state: State) -> None:
@@ -103,7 +104,9 @@ def _advise_on_cancel(deploy: Deploy, live: str) -> str:
 
 def _describe_live_release(state: State, source: str) -> str:
     live = find_release_history(state, source).live
-    return live.description if live else state.sources[source].applied[:7] or "no commit"
+    if live:
+        return live.description
+    return find_live_commit(state, state.sources[source])[:7] or "no commit"
 
 
 def _describe_revision(state: State, service: Service, revision: Revision) -> str:
