@@ -112,7 +112,9 @@ async def resolve_hotfix(
         raise Conflict(
             f"{failure}: the branch has no commit after {hotfix.record.commit[:7]}, which the "
             "hotfix started from",
-            hint="commit and push the fix first",
+            hint="push the fix under a higher tag first"
+            if source.tags
+            else "commit and push the fix first",
         )
     names = list_workloads_of_same_hotfix(state, source.name, name)
     results = await comparer.compare_manifests(
