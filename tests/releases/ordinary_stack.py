@@ -107,6 +107,7 @@ class Stack:
 
     def __init__(self, directory: Path) -> None:
         self.checkout = directory / "checkout"
+        self.registry = Registry()
         self.faults: dict[tuple[str, str], Fault] = {}
         """By the workload's name in the manifest, or `build`, and the change."""
         self.builds: list[Changes] = []
@@ -311,7 +312,7 @@ def running_stack(
     stack = Stack(directory)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(outside, "_RecordingRuntime", lambda *given: _FaultyRuntime(stack, *given))
-        with outside.running_cluster(directory, Registry()) as cluster:
+        with outside.running_cluster(directory, stack.registry) as cluster:
             try:
                 stack.set_up(cluster, gates, FILES | (files or {}))
                 yield stack

@@ -174,6 +174,26 @@ def test_queued_hotfix_never_undoes_the_hotfix_that_it_waited_for(
     assert stack.is_serving("web", "login")
 
 
+@pytest.mark.parametrize("migration_s", [pytest.param(4, marks=pytest.mark.soak), 24])
+def test_slow_discard_never_ends_a_hotfix_that_goes_live_meanwhile(
+    stack: Stack, migration_s: int
+) -> None:
+    stack.edit("cart", "app", "blog")
+    assert stack.run("mill deploy --hold").code == 0
+    stack.edit("tax", "app")
+    stack.faults["migrate", "tax"] = Fault("hang")
+    assert stack.run("mill deploy --hold --detach").code == 0
+    stack.wait_until(lambda: stack.has_container("migrate", "tax"), "the hotfix migrates")
+    stack.cluster.loop.call_later(migration_s, stack.faults.clear)
+    stack.git("reset", "-q", "--hard")
+    stack.git("clean", "-qf")
+    stack.push("v2", "db")
+    stack.registry.fault = "slow"
+    assert stack.run("mill hotfix discard web").code == 6
+    stack.settle()
+    assert stack.is_serving("web", "tax")
+
+
 def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> None:
     stack.edit("cart", "app")
     stack.edit("tax", "app")

@@ -23,6 +23,7 @@ from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import is_head_rolled_back
+from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
 
 
@@ -63,8 +64,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
             async with sync.pause_polls():
                 chosen = await self._choose(is_dry_run=False)
                 self.requests.check_may_sync(self.name, self.options)
-                if self._identify_hotfixes() - hotfixes:
-                    raise Conflict("another hotfix has been deployed", hint="see: mill hotfix list")
+                self._check_no_other_hotfix(hotfixes)
                 if expected not in ("", chosen.commit.sha):
                     reason = f"{chosen.commit.sha[:7]} would now run instead of {expected[:7]}"
                     raise Conflict(reason, hint="run the command again")
@@ -75,6 +75,16 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
                 raise  # the deploy may have started
             hint = error.hint or f"fix that, or see: mill git rollback {self.name} --dry-run"
             raise Conflict(f"cannot discard the hotfix: {error.what}", hint=hint) from error
+
+    def _check_no_other_hotfix(self, seen: set[str]) -> None:
+        """Raise Conflict if a hotfix has gone live, or could while the discard is admitted."""
+        state = self.ledger.state
+        if self._identify_hotfixes() - seen:
+            raise Conflict("another hotfix has been deployed", hint="see: mill hotfix list")
+        for deploy in state.running_deploys():
+            if not deploy.committed and any(item.source == self.name for item in deploy.hotfixes):
+                reason = describe_wait(state, deploy.id, "another hotfix is being deployed")
+                raise Conflict(reason, hint="once it has ended, see: mill hotfix list")
 
     def _identify_hotfixes(self) -> set[str]:
         return {item.deploy.id for item in list_hotfixed_workloads(self.ledger.state, self.name)}
