@@ -81,6 +81,31 @@ def test_version_stays_and_a_new_leader_records_its_requests(clients: int, old_u
     stories.run_story(story)
 
 
+@pytest.mark.parametrize("has_errors", [True, False])
+def test_watch_waits_for_a_restarting_agent_only_if_it_has_seen_errors(has_errors: bool) -> None:
+    def story(recorder: stories.StoryRecorder) -> None:
+        world = recorder.world
+
+        def serve(clients: int, duration_s: float) -> None:
+            world.traffic.clients = clients
+            until_s = world.now_s + duration_s
+            recorder.until(lambda: world.now_s > until_s)
+
+        serve(0, 0)
+        deploy = switch_to_failing_version(recorder)
+        serve(0, 10)
+        allocs = world.cluster_invariants.newest.allocs_of_deploy(deploy)
+        node = next(node for alloc in allocs if not (node := world.all_nodes[alloc.node]).leads)
+        world.kill(node)
+        serve(20 if has_errors else 0, 1)
+        serve(0, 9)
+        assert bool(world.cluster_invariants.newest.oldest_watched_deploy_id) == has_errors
+        world.restart(node)
+        assert bool(finish_watch(recorder, deploy).reverted_by) == has_errors
+
+    stories.run_story(story)
+
+
 def test_errors_of_a_deleted_service_do_not_roll_back_a_new_one_of_its_name() -> None:
     def story(recorder: stories.StoryRecorder) -> None:
         world = recorder.world

@@ -75,7 +75,8 @@ class DeployErrorRateMonitor:
     faulty new version. It polls until `failure` has a result, or `stop` is called.
 
     `excess_errors` describes errors that were above the limit but caused no rollback, because the
-    old version was about as bad.
+    old version was about as bad. `undecided` are the services with a high rate of errors that lack
+    the counts of a node which is not down.
     """
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
@@ -86,6 +87,7 @@ class DeployErrorRateMonitor:
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
         self.excess_errors = deploy.excess_errors
+        self.undecided: set[str] = set()
         self.failure = asyncio.create_task(self._wait_for_failure())
 
     def resume(self) -> None:
@@ -130,6 +132,10 @@ class DeployErrorRateMonitor:
         nodes = {name for name, node in state.nodes.items() if node.status != "down"}
         reports = await self._collect(change, nodes)
         new, old = self._merge(change.service, reports)
+        if reports.keys() != nodes and 100 * new.errors > limit_percent * new.requests:
+            self.undecided.add(change.service)
+        else:
+            self.undecided.discard(change.service)
         if reports.keys() != nodes and is_above_error_limit(new, limit_percent):
             # A node failed and is not marked as down yet. The other edges count the requests
             # that died with it, so count again without its allocations.

@@ -173,7 +173,7 @@ class PostDeployWatchController(msgspec.Struct):
             if needs_action(self.ledger.state):
                 return
             if has_passed:
-                await self._conclude(deploy, errors)
+                await self._conclude(deploy, errors, can_wait=left_s > 0)
             elif left_s <= 0:
                 await self._interrupt(deploy, "its last health checks did not pass", errors)
             else:
@@ -189,13 +189,20 @@ class PostDeployWatchController(msgspec.Struct):
         else:
             await wait(min((end_ms - now_ms) / 1000, left_s))
 
-    async def _conclude(self, deploy: Deploy, errors: DeployErrorRateMonitor | None) -> None:
+    async def _conclude(
+        self, deploy: Deploy, errors: DeployErrorRateMonitor | None, *, can_wait: bool
+    ) -> None:
         """End a watch whose period has elapsed. A new leader may not have counted errors yet."""
         limited = [
             item.service for item, _ in error_rate_limits_for_deploy(self.ledger.state, deploy)
         ]
         if errors and (failure := await errors.poll()):
             await self._fail(deploy, failure, errors)
+        elif errors and errors.undecided.intersection(limited):
+            if can_wait:
+                await asyncio.sleep(EVIDENCE_POLL_INTERVAL_S)
+            else:
+                await self._interrupt(deploy, "a node did not report its failed requests", errors)
         elif deploy.carried_watch and errors and errors.excess_errors and limited:
             await self._record_failures(deploy, limited, errors.excess_errors)
         elif deploy.carried_watch:
