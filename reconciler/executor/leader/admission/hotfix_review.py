@@ -113,8 +113,8 @@ def pin_live_commits(request: DeployRequest, arrival: State) -> DeployRequest:
         return request
     hotfixes = frozenset(
         hotfix.deploy.id
-        for workload in (*arrival.services.values(), *arrival.tasks.values())
-        if workload.diverged and (hotfix := find_running_hotfix(arrival, workload.name))
+        for name, workload in (arrival.services | arrival.tasks).items()
+        if workload.diverged and (hotfix := find_running_hotfix(arrival, name))
     )
     checkouts = tuple(
         replace(item, live=item.live or find_live_commit(arrival, arrival.sources[item.source]))
