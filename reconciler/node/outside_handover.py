@@ -44,7 +44,7 @@ MAX_DEPLOY_WAIT_S = 900.0
 
 
 class OutsideHandover(msgspec.Struct):
-    """The leader's loop that compares its reach with that of the voters, while something fails."""
+    """Transfers the leadership if a voter reaches an outside server that the leader cannot."""
 
     ledger: Ledger
     replica: RaftReplica

@@ -36,7 +36,7 @@ def is_most_of_service(state: State, service: str, count: int) -> bool:
 def select_workers_to_watch(
     state: State, changes: Sequence[ServiceChange], specs: Mapping[str, ServiceSpec | None]
 ) -> tuple[WatchedWorker, ...]:
-    """Return the workers of a planned deploy that has a watch, except those that are down."""
+    """Return the workers that a deploy's watch will cover. Skip those that are already down."""
     if not any(change.watch_ms for change in changes):
         return ()
     workers = []

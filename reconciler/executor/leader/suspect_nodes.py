@@ -52,7 +52,7 @@ def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
 
 
 class WorkFailure(msgspec.Struct, frozen=True):
-    """A pull or a container's creation that failed on a node, at a monotonic time."""
+    """A node's failure to pull an image or create a container. `at_s` is a monotonic time."""
 
     reason: str
     at_s: float

@@ -42,7 +42,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
     _moved: list[Allocation] = msgspec.field(default_factory=list)
     """The allocations that have taken over from a failed pull, and still need their own."""
     _move_lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
-    """Keeps concurrent moves from counting on the same capacity."""
+    """Moves one allocation at a time, so that two cannot claim the same free capacity."""
 
     async def run(self) -> None:
         """Pull all images of the deploy. Raises DeployFailedError inside an exception group."""
