@@ -1,4 +1,4 @@
-"""No clock and no alarm rule can make the notifier flood a receiver."""
+"""Neither a wrong clock nor a faulty alarm rule can make the notifier flood a receiver."""
 
 from __future__ import annotations
 

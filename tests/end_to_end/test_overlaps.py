@@ -1,4 +1,4 @@
-"""Five cells of the table of overlaps, on three real nodes with a git server and BuildKit."""
+"""Five cases of tests/releases/overlaps.py, on three real nodes with a git server and BuildKit."""
 
 from __future__ import annotations
 

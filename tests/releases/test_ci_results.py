@@ -1,4 +1,4 @@
-"""What CI and the forge learn about a commit that others overtake."""
+"""`mill git wait` and commit statuses report on a commit that later commits overtake."""
 
 from __future__ import annotations
 

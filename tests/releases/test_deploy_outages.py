@@ -1,4 +1,4 @@
-"""A deploy excuses an outage for one minute."""
+"""A service that a deploy keeps down raises an alarm after one minute."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A leader hands over only if a voter reaches more of the outside than it does."""
+"""Leadership moves only to a voter that reaches more external servers than the leader."""
 
 from __future__ import annotations
 

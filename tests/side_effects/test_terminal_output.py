@@ -1,4 +1,4 @@
-"""A terminal gets no noise from an ordinary release or hotfix, and each surprise once."""
+"""On a terminal, a release or hotfix omits routine details and prints each warning once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ways in which a simulated machine can be sick while its agent keeps answering."""
+"""Sicknesses: the faults that a simulated machine can have while its agent still responds."""
 
 from __future__ import annotations
 

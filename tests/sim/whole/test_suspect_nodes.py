@@ -1,4 +1,4 @@
-"""What makes a node suspect, and what must stay in place although it is."""
+"""The failures that make a node suspect, and the workloads that must stay on a suspect node."""
 
 from __future__ import annotations
 
