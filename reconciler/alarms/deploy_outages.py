@@ -16,7 +16,7 @@ EXCUSED_OUTAGE_MS = 60_000
 def find_deploy_outage(
     state: State, spec: ServiceSpec, allocs: list[Allocation], now_ms: int
 ) -> Alarm | None:
-    """Return an alarm if a deploy stopped the service a minute ago, and no new replica serves."""
+    """Return an alarm if a deploy has kept the service down for at least a minute."""
     deploy = state.running_deploy_for_workload(spec.name)
     if deploy is None or deploy.committed or deploy.outcome != "running":
         return None
@@ -56,7 +56,7 @@ def find_deploy_outage(
 
 
 def _find_outage_start_ms(deploy: Deploy, spec: ServiceSpec, old: list[Allocation]) -> int:
-    """Return when the old replicas lost their traffic. A worker works until it has exited."""
+    """Return when the old replicas lost their traffic or, if they have no port, exited."""
     times_ms = [deploy.started_ms]
     for alloc in old:
         if alloc.port is None:

@@ -128,7 +128,7 @@ class ReceiverTracker(msgspec.Struct):
         }
 
     def _move_times_back(self, shift_ms: int) -> None:
-        """Follow a clock that was set back, as the times of the stored records do."""
+        """Shift the remembered times after the clock was set back, to match the stored records."""
         for history in (self, *self._observations.values(), *self._outages.values()):
             for field in history.__struct_fields__:
                 if field.endswith("_ms") and (time_ms := getattr(history, field)):

@@ -1,4 +1,4 @@
-"""Limit the messages to one receiver, whatever made them due. Pure.
+"""Limit the rate of notifications to one receiver. Pure.
 
 The guard counts the notifier's polls and reads no clock, because a wrong clock can cause a flood.
 """
@@ -11,11 +11,11 @@ from reconciler.alarms.notifications import AlarmNotification
 
 BURST_MESSAGES = 10
 POLLS_PER_MESSAGE = 12
-"""After a burst, one message a minute. It includes everything that is due by then."""
+"""After a burst, a receiver gets one message a minute, with all alarms that are due."""
 
 
 class FloodGuard(msgspec.Struct):
-    """Holds back a message that exceeds the rate, or only repeats the last one."""
+    """Holds back a message that exceeds the rate limit or only repeats the previous message."""
 
     _owed_polls: int = 0
     _still_due: set[object] = set()

@@ -32,7 +32,7 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     suspicion: str = ""
     """Why the node is suspect."""
     is_suspicion_unexplained: bool = False
-    """It has failed work, and has not reported a fault since. A fault has its own alarm."""
+    """Work has failed on the node, and no reported fault (with its own alarm) explains why."""
     lag: NodeLag | None = None
     links: LinkReport | None = None
     faults: tuple[str, ...] = ()

@@ -132,9 +132,9 @@ async def ping_heartbeat_url(spec: AlarmSpec, read_secret: ReadSecret) -> None:
 
 
 async def connect_to_receiver(secret: str, read_secret: ReadSecret) -> None:
-    """Open and close a connection to the server in a secret, or to its proxy, and send nothing.
+    """Test the connection to the receiver whose URL is in `secret`, or to its proxy.
 
-    Raises NotificationDeliveryError on failure.
+    Sends no data. Raises NotificationDeliveryError on failure.
     """
     address = _read_address(read_secret, secret)
     try:
@@ -274,7 +274,7 @@ def _decode_key(key: str) -> bytes:
 
 
 def _truncate_body(message: AlarmNotification, limit: int, size: Callable[[str], int]) -> str:
-    """Return the text below the title, shortened until `size` of it is at most `limit`."""
+    """Return the message's body, shortened until `size(body)` is at most `limit`."""
     chars = limit
     while (
         size(body := format_notification_body(message, chars, follows_title=True)) > limit

@@ -31,7 +31,7 @@ class RootCauseAlarmGroup(msgspec.Struct, frozen=True):
 
 
 class ReleaseAnnouncement(msgspec.Struct, frozen=True, kw_only=True):
-    """A commit, or a hotfix of one, that went live. A webhook receives these fields."""
+    """A commit or hotfix that went live. A webhook receives these fields."""
 
     source: str
     deploy: str
@@ -87,8 +87,10 @@ def _describe_past(record: SentNotification) -> str:
 
 
 def _summarize_group(group: RootCauseAlarmGroup, max_chars: int) -> str:
-    """Name the root cause. A running machine's fault may be unrelated to the failure of a workload
-    on it, so that failure comes first.
+    """Summarize an alarm group by its root cause.
+
+    If the cause is a fault of a running machine, a workload's failure is named first, because the
+    two may be unrelated.
     """
     root = group.root
     summary = sanitize_to_single_line(root.what, max_chars)
@@ -118,8 +120,8 @@ def format_notification_body(
 ) -> str:
     """Format the notification as plain text of at most `max_chars` characters.
 
-    Alarm groups that do not fit are omitted and counted in a last line. If the text
-    `follows_title`, it does not repeat that.
+    Alarm groups that do not fit are omitted and counted in a last line. With `follows_title`, the
+    text does not repeat the title.
     """
     if release := message.release:
         undone = "it has been rolled back since\n" if release.rolled_back else ""

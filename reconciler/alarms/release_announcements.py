@@ -1,4 +1,4 @@
-"""Decide which commit or hotfix a receiver is told of next, if it asks for releases. Pure."""
+"""Choose the next commit or hotfix to announce to a receiver that subscribes to releases. Pure."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from reconciler.plan.releases.hotfixes import describe_changes
 from reconciler.util.containment import contain
 
 MAX_SUBJECT_CHARS = 150
-"""Leaves room for the author in the headline."""
+"""The limit on a commit's subject, which leaves room for the author in the title."""
 
 
 def build_release_notification(
     state: State, receiver: str, sent: Iterable[SentNotification], now_ms: int
 ) -> AlarmNotification | None:
-    """Return the oldest release that is new to a receiver such as `team slack`, or None."""
+    """Return the message for the oldest release not yet sent to `receiver`, or None."""
     times_ms = {
         record.alarm: record.since_ms
         for record in sent
         if record.to == receiver and record.alarm.startswith(f"{RELEASE_KIND}:")
     }
-    # Releases are sent in order, so the newest record also stands for those that were dropped.
+    # Releases are sent in order, so any release before the newest record has been sent.
     first_ms = max(
         now_ms - ANNOUNCEMENT_LIFETIME_MS,
         find_release_subscription_ms(state, *receiver.split()),

@@ -82,7 +82,7 @@ def list_rollback_announcements(
 
 
 def find_release_subscription_ms(state: State, name: str, channel: str) -> int:
-    """Return since when a channel has asked for releases, or 0 if that is no longer recorded."""
+    """Return when a channel subscribed to releases, or 0 if that is no longer recorded."""
     since_ms = 0
     for deploy in sorted(filter(has_taken_effect, state.deploys.values()), key=deploy_order):
         for spec in (change.spec for change in deploy.alarms if change.alarm == name):

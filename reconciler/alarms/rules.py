@@ -114,7 +114,7 @@ def _link_causes(all_alarms: Sequence[Alarm]) -> tuple[Alarm, ...]:
     for alarm in list(linked.values()):
         root = find_root_cause(alarm, linked)
         if alarm.kind == AlarmKind.LAG and alarm.line and not root.line:
-            # Only the advice of a root cause is shown.
+            # Copy the advice to the root cause, because a symptom's advice is not shown.
             root = replace(root, hint=root.hint + DRAIN_HINT, line=alarm.line)
         if root.id != alarm.id:  # A root cause is as severe as its worst symptom.
             worst = min(root.severity, alarm.severity, key=SEVERITY_RANK.__getitem__)

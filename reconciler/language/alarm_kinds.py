@@ -14,7 +14,7 @@ AlarmPriority = Literal["outage", "failure", "preproduction", "warning", "notice
 as staging; it can wait; a user intended it."""
 ALARM_PRIORITIES: tuple[AlarmPriority, ...] = get_args(AlarmPriority)
 RELEASE_KIND = "release"
-"""In a receiver's `only`, this asks for a message about each release. No alarm has this kind."""
+"""The value in a receiver's `only` that subscribes it to releases. No alarm has this kind."""
 RELEASE_KIND_FORMAT = 15
 
 

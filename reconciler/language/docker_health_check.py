@@ -18,7 +18,7 @@ _DOCKER_RETRIES = 3
 _DEFAULT_DEADLINE_S = 60
 _MAX_DEADLINE_S = 3600
 _MAX_COUNTED_INTERVAL_S = 60.0
-"""A rare check does not mean a slow start, and a service may be down until the deadline."""
+"""Caps the interval used to compute `deadline`, because a service may be down for that long."""
 _MAX_SHOWN_CHARS = 2_000
 """A block goes into a warning, which the cluster stores."""
 
