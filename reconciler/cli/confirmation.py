@@ -27,7 +27,7 @@ def can_ask(settings: CliSettings) -> bool:
 
 
 def get_shown_lines() -> set[str]:
-    """Return the lines that this command has shown before a question, and need not repeat."""
+    """Return the lines already shown at a confirmation prompt, which need not be repeated."""
     context = click.get_current_context(silent=True)
     return context.meta.setdefault(_SHOWN_LINES_KEY, set()) if context else set()
 

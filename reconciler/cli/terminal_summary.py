@@ -1,4 +1,4 @@
-"""Leave out or tone down what tells a person at a terminal nothing. Scripts get everything."""
+"""Shorten plans and warnings on a terminal. Piped output and JSON stay complete."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ _ROUTINE_RE = re.compile(
     r"|rolling \S+ back to "
     r"|after this rollback, source \S+ is held"
 )
-"""The facts of every hotfix and rollback. The API calls them warnings, and any other stays one."""
+"""Matches the API's warnings that are routine for a hotfix or a rollback."""
 _BUILT_IMAGE_RE = re.compile(r"images\.mill/mill\.built[:@/]\S+")
 
 
 def format_warning(text: str) -> str:
-    """Return the line for a plan's or a deploy's warning. A terminal gets routine facts plainly."""
+    """Format a plan's or deploy's warning. On a terminal, routine warnings have no prefix."""
     is_plain = sys.stdout.isatty() and _ROUTINE_RE.match(text)
     return f"  {text}" if is_plain else f"{WARNING_PREFIX}{text}"
 
 
 def summarize_image(image: str) -> str:
-    """Return an image's name, unless that is only the hash of a build."""
+    """Return an image's name, or "(built)" if the name is only a build's hash."""
     return "(built)" if _BUILT_IMAGE_RE.fullmatch(image) else image
 
 

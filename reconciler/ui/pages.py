@@ -295,7 +295,7 @@ async def _load_sources(
         offers = details_by_source[source.name].offers
         offer = offers.get(source.rollback_to.id) if source.rollback_to else None
         rollbacks = build_cancel_buttons(source) + (offer.buttons if offer else [])
-        # Neither a second rollback, nor one to the bug that a hotfix has fixed, comes first.
+        # List rollbacks last after a rollback, or if they would restore a hotfixed bug.
         if source.hold or any(fix.first.record for fix in view.hotfixes):
             return replace(view, buttons=[*view.buttons, *rollbacks])
         return replace(view, buttons=[*rollbacks, *view.buttons])

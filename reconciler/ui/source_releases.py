@@ -65,7 +65,7 @@ async def fetch_source_releases(
 
 
 def build_cancel_buttons(source: SourceRow) -> list[ActionButton]:
-    """Return the alternative to a rollback while a release is half deployed."""
+    """Return a button that cancels the source's unswitched deploy, if it can be cancelled."""
     deploy = source.unswitched_deploy
     if not deploy or not deploy.can_cancel:
         return []

@@ -69,7 +69,10 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
     async def discard_hotfix(
         self, name: str, options: SyncOptions, commit: str = "", *, is_dry_run: bool = False
     ) -> ChosenDiscard:
-        """Start the deploy that ends a source's manual changes, if it is that of `commit`."""
+        """Start the deploy that discards a source's manual changes.
+
+        Raises Conflict if `commit` is set and another commit would be deployed.
+        """
         check_is_no_drill(self.ledger.state, "read the repository")
         requests = self._require_controller().requests
         discard = HotfixDiscard(

@@ -16,7 +16,7 @@ class HotfixFileRow(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     untracked: bool
     listed_as: str | UnsetType = UNSET
-    """The untracked directory that stands for this file in a list."""
+    """The untracked directory that lists show in place of this file."""
 
 
 class HotfixDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,7 +33,7 @@ class HotfixDetails(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[HotfixFileRow, ...]
     unknown_reason: str
     resolved_commit: str | UnsetType = UNSET
-    """The commit that has the fix, according to a user."""
+    """The commit that a user has declared to contain the fix."""
     resolvable_commit: str | UnsetType = UNSET
     """The head of the branch, if it may have the fix in another form."""
     differences: str | UnsetType = UNSET
@@ -66,7 +66,7 @@ class HotfixList(ApiResponse, frozen=True, kw_only=True):
 
 
 class HotfixDiscardResponse(DeletedResourceResponse, frozen=True, kw_only=True):
-    """The `commit` that replaces the deploy `hotfix`. A plan has no `deploy`."""
+    """The `commit` that replaces a discarded hotfix. `deploy` is empty in a dry run."""
 
     hotfix: str = ""
     commit: str = ""
@@ -76,7 +76,7 @@ class HotfixDiscardResponse(DeletedResourceResponse, frozen=True, kw_only=True):
 
 
 class HotfixResolutionResponse(ApiResponse, frozen=True, kw_only=True):
-    """The `commit` that is declared to have the fix of the deploy `hotfix`.
+    """The `commit` that resolves a hotfix. `hotfix` is the id of the hotfix's deploy.
 
     `differences` names the hotfix's attributes and files that have other values in that commit.
     """

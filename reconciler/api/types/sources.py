@@ -172,7 +172,7 @@ class PendingWorkloadMoveRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnswitchedDeployRow(msgspec.Struct, frozen=True):
-    """A commit or hotfix between its pulls and its switch. `summary` says what it is doing."""
+    """A deploy that has pulled its images but not switched traffic. `summary` is its activity."""
 
     id: str
     summary: str
@@ -239,7 +239,7 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     rollback_to: ReleaseRow | UnsetType = UNSET
     """The release that a rollback of the source goes to by default."""
     unswitched_deploy: UnswitchedDeployRow | UnsetType = UNSET
-    """The deploy during which a rollback must name its target."""
+    """While this deploy runs, a rollback must name its target."""
     next_step: NextStepRow | UnsetType = UNSET
     """What to do about the source's hold."""
     watch_until: str | UnsetType = UNSET

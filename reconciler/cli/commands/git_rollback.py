@@ -248,7 +248,7 @@ def _describe_live_commit(response: SourceRow, commit: str) -> str:
 
 
 def _is_watch_open(source: SourceRow, or_later: bool) -> bool:
-    """Return True during a watch, and while an acceptable later commit is about to take it over."""
+    """Return True if the watch is running or, with `or_later`, a later commit may continue it."""
     result = source.watch.result if source.watch else None
     if source.watch_until or result == "running":
         return True
@@ -256,7 +256,7 @@ def _is_watch_open(source: SourceRow, or_later: bool) -> bool:
 
 
 def _list_kept_hotfixes(source: SourceRow) -> tuple[str, ...]:
-    """Return the hotfixes that the live commit has kept, unless a hotfix has followed it."""
+    """Return the hotfixes that the live release left running, or () if it is itself a hotfix."""
     if not source.release or source.release.hotfix:
         return ()
     return source.release.kept_hotfixes or ()

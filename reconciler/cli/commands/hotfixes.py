@@ -90,8 +90,8 @@ def discard_hotfix(settings: CliSettings, service: str, dry_run: bool, yes: bool
     """Discard a whole hotfix and redeploy from git.
 
     This deploys the head of the branch now. If the head cannot be deployed, as at a closed gate, an
-    earlier commit runs, which may have the bug. A terminal then asks first. If git has the fix, use
-    `mill hotfix resolve` instead.
+    earlier commit runs, which may have the bug. On a terminal, mill then asks first. If git has the
+    fix, use `mill hotfix resolve` instead.
 
     Arguments:
       SERVICE: Any service it changed
@@ -119,13 +119,13 @@ def discard_hotfix(settings: CliSettings, service: str, dry_run: bool, yes: bool
 
 
 def _confirm_discard(settings: CliSettings, service: str) -> DiscardHotfix:
-    """Ask unless the head will run, and return the call that deploys only the planned commit."""
+    """Return a discard call for the planned commit. Ask the user first if it is not the head."""
     try:
         plan = send_call(settings, PlanHotfixDiscard(service)).value
     except MillError as error:
         if error.status != NotFound.status:
             raise
-        return DiscardHotfix(service)  # an older leader has no plans
+        return DiscardHotfix(service)  # an older leader cannot plan a discard
     if not plan.is_head:
         question = f"Discard the hotfix, and deploy {plan.commit[:7]}?"
         confirm_plan(_format_discard(plan, "would run"), question)

@@ -90,7 +90,7 @@ async def plan_discard(ctx: RequestContext, call: calls.PlanHotfixDiscard) -> Ho
 async def resolve_hotfix(
     ctx: RequestContext, call: calls.ResolveHotfix, *, is_dry_run: bool = False
 ) -> HotfixResolutionResponse:
-    """Fetch the head of the branch, and record that it has the fix of a workload's hotfix."""
+    """Fetch the head of the branch, and record that it resolves a workload's hotfix."""
     name = call.service
     state = ctx.local_cluster_state
     server = ctx.server_dependencies
