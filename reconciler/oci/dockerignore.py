@@ -79,8 +79,8 @@ class DockerignoreMatcher:
         return self(directory) and self.ignores_contents(directory)
 
     def ignores_contents(self, directory: str) -> bool:
-        """Return True if everything inside `directory` is ignored, even if it is not itself."""
-        # Only a rule for every name matches this one.
+        """Return True if everything inside `directory` is ignored. The directory need not be."""
+        # Only a wildcard rule can match the impossible file name "\0\0".
         return (self(directory) or self(f"{directory}/\0\0")) and not any(
             _may_match_inside(pattern, directory) for pattern in self._exceptions
         )
@@ -186,7 +186,6 @@ class CombinedDockerignore:
         )
 
     def ignores_contents(self, directory: str) -> bool:
-        """Return True if no image has a file from inside `directory`."""
         return all(matcher.ignores_contents(directory) for matcher in self._matchers)
 
     def list_markers(self, files: Iterable[str], directories: Collection[str]) -> list[str]:

@@ -42,7 +42,7 @@ _MIN_RETRY_DELAY_S = 0.5
 MAX_BRIEF_LIMIT_S = 30.0
 """How long a 429 without Retry-After is retried. A longer one is a quota, and lasts for hours."""
 _FAILURE_REPORT_S = 2.0
-"""The part of that time that is left for the last request, and for reporting the failure."""
+"""The part of MAX_BRIEF_LIMIT_S reserved for the last request and for reporting its failure."""
 MIRROR_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
 """Shorter than for a registry, since another source follows."""
 

@@ -836,7 +836,10 @@ class AllocRunner(msgspec.Struct):
                 await self._report_health(request, tracker, result, since_ms)
 
     async def probe_now(self) -> bool | None:
-        """Run an extra probe. Counting it would shorten the outage that `unhealthy` tolerates."""
+        """Run an extra probe, and return whether it passed, or None if that is unknown.
+
+        The probe does not count towards `unhealthy`, which would shorten the tolerated outage.
+        """
         request, pause_count = self.request, self.pause_counts[self.alloc]
         if request is None or self.report.phase != "running" or pause_count % 2:
             return None

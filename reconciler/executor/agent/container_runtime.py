@@ -311,7 +311,7 @@ class NodeContainerRuntime:
                 ) from error
             is_node_fault = not any(text in str(error).lower() for text in WORKLOAD_ERROR_MESSAGES)
             if request.once and isinstance(error, RuntimeUnavailableError):
-                # An unanswered start may have taken effect, so the run must not move.
+                # The start may have taken effect, so another node must not repeat the run.
                 is_node_fault = error.at != grpc_methods.TASK_START.path
             raise ContainerStartError(
                 format_start_error(error, (mount.path for mount in request.mounts)),
@@ -831,8 +831,9 @@ def select_init_program(
     """Return the path of the init program for a container that runs `args`, or "" for none.
 
     Node.js gets one by default. It catches SIGTERM and re-raises it to exit, which the kernel
-    ignores for PID 1, so every stop would last until its timeout. So does PostgreSQL, which as
-    PID 1 takes a killed orphan for a crashed backend, unless it would then miss its stop signal.
+    ignores for PID 1, so every stop would last until its timeout. PostgreSQL gets an init program
+    if `can_forward_signals` is set, because as PID 1 it mistakes a killed orphan for a crashed
+    backend.
     """
     programs = _NODEJS_PROGRAMS | POSTGRES_PROGRAMS if can_forward_signals else _NODEJS_PROGRAMS
     tokens = [word for arg in args[:4] for word in arg.split()[:2]]

@@ -21,9 +21,9 @@ _CACHE_MOUNT_RE = re.compile(rb"(?im)^(?![ \t]*#).*type=[\"']?cache")
 
 
 def compute_mount_namespace(stack: str, service: str, args: Mapping[str, str]) -> str:
-    """Return the namespace of a stack's mounts or, if `stack` is "", of a service's uploads.
+    """Return the cache mount namespace of `stack` or, if that is "", of a service's manual builds.
 
-    A namespace in the manifest's `args` only divides those mounts further.
+    A namespace in the manifest's `args` only subdivides this namespace.
     """
     parts = (stack, "" if stack else service, args.get(NAMESPACE_ARG, ""))
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
@@ -38,13 +38,13 @@ def choose_file_salt(
 ) -> bytes:
     """Return the value to add to the cache key of each transferred file, or b"" for none.
 
-    The key has no times. So a `COPY` that was cached by another stack, or before a revert, would
-    bring a changed file that is older than the results in the mount.
+    BuildKit's key ignores modification times. Without a salt, a `COPY` cached by another stack, or
+    before a revert, would make a changed file look older than the results in a cache mount.
     """
     if not mentions_cache_mount(context.dockerfile):
         return b""
     if kind == "source" and not context.copy.files:
-        # All files are transferred after a superseded build. A busy branch must not repeat every
-        # step each time.
+        # All files are transferred again after a superseded build. A constant salt lets a busy
+        # branch keep its cached steps.
         return namespace.encode()
     return f"{namespace} {deploy}".encode()

@@ -517,7 +517,7 @@ class BuildDisk:
         write_private_file(self._in_use_marker, _read_boot_id().encode())
 
     def describe_host_problem(self) -> str:
-        """Return why this sparse file may have failed to grow, or "". That can break any step."""
+        """Return the host disk's problem that keeps this sparse file from growing, or ""."""
         if os.statvfs(self.file.parent).f_flag & os.ST_RDONLY:
             return f"the disk of {self._node} is read-only"
         if _available_bytes(self.file.parent) <= 0:

@@ -625,7 +625,7 @@ def _drop_shared_wait(
 
 _HANDLER_POLL_INTERVAL_S = 0.02
 _WAKE_UP_TIMEOUT_S = 1.0
-"""How long a process may be leaving sigtimedwait(2), during which it shows no sign of a handler."""
+"""The time allowed for a process to leave sigtimedwait(2). Meanwhile, /proc shows no handler."""
 _SIGNAL_RE = re.compile(
     r"(?P<number>\d{1,3})|(?:SIG)?(?P<name>[A-Z][A-Z0-9]*)(?P<off>[+-]\d{1,2})?", re.ASCII
 )
@@ -688,7 +688,7 @@ def _handles_signal(pid: int, signum: int, may_be_waking: bool) -> bool | None:
     """Return True if the process catches the signal, blocks it to read it later, or awaits it.
 
     Return None while the process is still runc: runc catches every signal, and the program would
-    never receive it.
+    never receive it. With `may_be_waking`, also return None if it may be leaving sigtimedwait(2).
     """
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
@@ -701,7 +701,7 @@ def _handles_signal(pid: int, signum: int, may_be_waking: bool) -> bool | None:
     if any(mask >> (signum - 1) & 1 for mask in masks):
         return True
     # While tini or dumb-init waits in sigtimedwait(2), the kernel shows its signals as unblocked.
-    wait_channel = "0"  # as for a running process; a kernel may lack the file
+    wait_channel = "0"  # the value for a running process; some kernels lack the file
     with contextlib.suppress(OSError):
         wait_channel = Path(f"/proc/{pid}/wchan").read_text()
     if "sigtimedwait" in wait_channel:

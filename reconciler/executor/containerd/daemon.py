@@ -468,7 +468,7 @@ class ContainerdSupervisor:
         self._on_change = on_change
         self.error = ""
         self.database_error = ""
-        """Why a daemon that responds cannot read its database. This only makes a suspect."""
+        """Why the running daemon cannot read its database. This only marks the node as suspect."""
         self.outdated_reason = ""
         """Why an outdated daemon was left running."""
 

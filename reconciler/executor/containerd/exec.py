@@ -56,7 +56,7 @@ PIPE_BUFFER_BYTES = 1024 * 1024
 HANGUP_GRACE_S = 5.0
 """How long a command may take to exit by itself after the user disconnects."""
 _PROBE_LOOKUP_TIMEOUT_S = 5.0
-"""Less than the time that a health command has to start, so that containerd gets the blame."""
+"""Shorter than a health command's start timeout, so that a hang is attributed to containerd."""
 PAUSE_WAIT_S, _PAUSE_POLL_INTERVAL_S = 20.0, 0.5
 """How long a command waits for a container that a backup has paused."""
 _PAUSED_ERROR = "cannot exec in a paused"

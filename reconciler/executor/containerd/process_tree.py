@@ -7,8 +7,8 @@ a crashed backend: it ends all sessions and runs crash recovery.
 But a shell that has reaped its child starts the next command. So all processes are held, and each
 parent runs only until it has reaped its children. It gets its signal before it runs again.
 
-Other programs may do work before they reap, and only their main thread can be held. They get no
-time to reap, unless that is all they are waiting for, or PostgreSQL would inherit their children.
+Other programs may do work before they reap, and only their main thread can be held. They get time
+to reap only if they are already waiting for a child, or if PostgreSQL would inherit their children.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _MAX_REAP_SLEEP_S = 0.5
 _POLL_INTERVAL_S = 0.02
 _STEP_POLL_INTERVAL_S = 0.0005
 _SHELLS = frozenset(b"sh ash bash csh dash ksh mksh tcsh zsh timeout".split())
-"""The programs that reap before they go on. `timeout` waits for a signal, as some shells do."""
+"""The programs that reap a child before they continue. `timeout` waits as some shells do."""
 POSTGRES_PROGRAMS = frozenset({"postgres", "postmaster"})
 
 
@@ -155,7 +155,7 @@ class _ProcessTree:
             self._send_signal(ready | self._reap_children(childless), signum)
 
     def _hold_all(self, signum: int) -> None:
-        """Hold the processes. Signal those with threads now, before they see a child end."""
+        """Pause the processes. Signal multithreaded processes now, before they see a child exit."""
         processes = self._list_processes()
         threaded = {pid for pid, status in processes.items() if status.threads > 1}
         if self._must_leave_no_orphan:

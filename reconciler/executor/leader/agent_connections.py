@@ -135,7 +135,7 @@ class AgentConnection(msgspec.Struct):
     connection_error: str = ""
     lag: NodeLag | None = None
     fault_seen_at: float = float("-inf")
-    """When a heartbeat last showed a fault, which explains the work that had failed until then."""
+    """When a heartbeat last reported a fault. Earlier failed work is attributed to that fault."""
     requests: asyncio.Queue[AgentRequest] = msgspec.field(
         default_factory=lambda: asyncio.Queue(MAX_QUEUED_REQUESTS)
     )
@@ -180,7 +180,7 @@ class AgentConnection(msgspec.Struct):
     def may_have_started(self, run: str) -> bool:
         """Return False if the node's inventory proves that it has never started a run.
 
-        An agent keeps a run's request through a power cut, and obeys no earlier session.
+        The inventory survives a power cut, and the agent ignores requests from earlier sessions.
         """
         return not self.connected or run in self.allocs or run in self._sent_starts
 
@@ -363,7 +363,7 @@ class AgentPool:
         return failure.reason if failure else ""
 
     def find_suspects(self) -> dict[str, str]:
-        """Return the suspect nodes with their reasons. Every choice of a node sorts them last."""
+        """Return the reason for each suspect node, by node name."""
         return {node: reason for node in self._agents if (reason := self.describe_suspicion(node))}
 
     def has_failed_runtime(self, node: str) -> bool:
@@ -371,9 +371,9 @@ class AgentPool:
         return agent is not None and bool(describe_runtime_fault(agent.heartbeat))
 
     def list_last_choices(self, spec: Workload | None, digest: str) -> set[str]:
-        """Return the suspects, and the nodes that have just failed this image or container.
+        """Return the suspect nodes, and the nodes that recently failed to pull or start this spec.
 
-        Only a success on another node can show whether the latter are suspect.
+        Such a failure makes a node suspect only once the same work succeeds on another node.
         """
         return {
             *self.find_suspects(),
@@ -382,7 +382,7 @@ class AgentPool:
         }
 
     def _record_work_result(self, agent: AgentConnection, report: AgentReport) -> None:
-        """Record how a pull or a container's creation has ended, before the report is stored."""
+        """Record the result of a pull or container creation. Call before storing the report."""
         if isinstance(report, PullReport):
             if report.state == "done":
                 self.failed_work.record_success(report.digest, agent.node)

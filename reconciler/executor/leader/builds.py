@@ -316,7 +316,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
     async def _attempt(
         self, node: Node, lines: deque[str], *, is_retry: bool
     ) -> _FinishedBuild | BuildProgress | None:
-        """Build on one node. Return the node's last message if that fails, or else as `run`."""
+        """Build on one node. Return the same as `run`, or the node's last message on failure."""
         build = self.spec.build
         assert build is not None, "that is why it is unbuilt"
         context = await self._prepare_context(build, node, is_retry=is_retry)
@@ -571,9 +571,9 @@ def rank_build_nodes(
 ) -> list[Node]:
     """Return the nodes that can build for a service or task, best first.
 
-    `failures` are those of the commit's earlier attempts. One that may be the commit's fault does
-    not move the build off the labeled nodes. The node that built last has most layers cached. Equal
-    nodes are sorted by free memory and rotated by `node_offset`, to spread concurrent builds.
+    `failures` come from the commit's earlier attempts. Only a failure with an external cause moves
+    the build off the nodes labeled `builder`. The node that built last has most layers cached.
+    Equal nodes are sorted by free memory and rotated by `node_offset`, to spread concurrent builds.
     """
     service = state.services.get(name)
     live = service.find_revision(service.live) if service else None

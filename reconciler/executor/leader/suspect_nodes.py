@@ -16,9 +16,9 @@ from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.util.clock import Clock
 
 SUSPICION_S = 300.0
-"""How long failed work makes a node suspect, and how long a failure awaits a success elsewhere."""
+"""How long a node stays suspect after failed work, and how long an unconfirmed failure is kept."""
 MAX_FAILED_NODES = 2
-"""Work that more nodes have failed is probably at fault itself, and moves no further."""
+"""If work fails on more nodes than this, it is probably faulty itself and is not moved again."""
 MAX_REASON_CHARS = 300
 _NEEDED_FOR_STARTS = frozenset(
     (disks.HOLDS_NODE, disks.HOLDS_RAFT_LOG, disks.HOLDS_CONTAINERS, disks.HOLDS_RUNTIME_FILES)
@@ -52,16 +52,16 @@ def describe_node_fault(heartbeat: Heartbeat, lag: NodeLag | None) -> str:
 
 
 class WorkFailure(msgspec.Struct, frozen=True):
-    """A node's failure to pull an image or create a container. `at_s` is a monotonic time."""
+    """A failed build, pull or container creation on a node. `at_s` is a monotonic time."""
 
     reason: str
     at_s: float
 
 
 class FailedWorkTracker(msgspec.Struct):
-    """Finds the nodes that failed work which another node then did.
+    """Finds the nodes on which work failed that later succeeded on another node.
 
-    `work` is any value that is equal for the same pull, or for containers of the same spec.
+    `work` is a key that identifies a build, a pull, or the containers of one spec.
     """
 
     clock: Clock
@@ -85,7 +85,7 @@ class FailedWorkTracker(msgspec.Struct):
                 self._confirmed[other] = (work, failure, self.clock.monotonic() + SUSPICION_S)
 
     def list_failed_nodes(self, work: Hashable) -> set[str]:
-        """Return the nodes that have failed work which no node has done since."""
+        """Return the nodes on which `work` has failed since it last succeeded on any node."""
         self._forget_old_failures()
         return set(self._failures.get(work, ()))
 
@@ -97,7 +97,7 @@ class FailedWorkTracker(msgspec.Struct):
         return failure if self.clock.monotonic() < until_s else None
 
     def _forget_old_failures(self) -> None:
-        """Forget a work's failures only together, so that hopeless work does not circle."""
+        """Expire all failures of the same work together, so that it cannot cycle through nodes."""
         since_s = self.clock.monotonic() - SUSPICION_S
         self._failures = {
             work: failures

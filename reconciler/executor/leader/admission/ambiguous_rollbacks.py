@@ -1,7 +1,7 @@
 """Refuse a rollback without a target while a release is half deployed. Pure.
 
-Its user may mean to undo that release, or the live one. If it waited, the result of the deploy
-would decide which.
+The user may mean to undo either that release or the live release. If the rollback waited, its
+target would depend on whether the deploy succeeds.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from reconciler.plan.releases.status import find_live_commit
 
 
 def check_rollback_is_unambiguous(request: AnyDeployRequest, state: State) -> None:
-    """Raise Conflict, with a command for each meaning, if a rollback could mean two things."""
+    """Raise Conflict if a rollback has two possible targets. The hint has a command for each."""
     if isinstance(request, SourceRollbackRequest) and not request.commit:
         _check_source(request, state)
     elif isinstance(request, RollbackRequest) and not (request.to or request.expected_to):
@@ -41,7 +41,7 @@ def check_rollback_is_unambiguous(request: AnyDeployRequest, state: State) -> No
 
 
 def advise_on_unswitched_deploy(state: State, source: str) -> str:
-    """Return how to get back to a source's live release, or "" if no deploy is leaving it."""
+    """Return advice on cancelling a source's unswitched deploy, or "" if there is none."""
     deploy = find_unswitched_deploy(state, source)
     return _advise_on_cancel(deploy, _describe_live_release(state, source)) if deploy else ""
 
@@ -115,7 +115,7 @@ def _describe_revision(state: State, service: Service, revision: Revision) -> st
 
 
 def _name_release(state: State, source: str, target: Release) -> str:
-    """Return a release's commit or, if that has several releases, its id."""
+    """Return a release's short commit id, or the release's id if the commit is ambiguous."""
     commit = target.commit[:7]
     releases = find_release_history(state, source).releases.values()
     return commit if sum(item.commit.startswith(commit) for item in releases) == 1 else target.id

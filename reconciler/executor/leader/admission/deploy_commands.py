@@ -252,8 +252,8 @@ def supports_concurrent_deploys(state: State) -> bool:
 def _store_new_spec_commands(specs: Mapping[str, Workload], state: State) -> Iterator[StoreSpec]:
     """Yield the commands that store the specs which some node may lack.
 
-    A node that has gone back to 0.12.0 has dropped the task versions that a hotfix kept. Storing
-    those again can go once 0.13.0 is the oldest version to go back to.
+    A node that has gone back to 0.12.0 has dropped the task versions that a hotfix kept. Stop
+    storing them again once 0.13.0 is the oldest supported downgrade.
     """
     kept = {task.spec_hash for source in state.sources.values() for task in source.kept_tasks}
     kept -= {task.spec_hash for task in state.tasks.values()}

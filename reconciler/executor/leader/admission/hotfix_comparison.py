@@ -1,4 +1,4 @@
-"""Compare a commit, and the commits that lead to it, with the running hotfixes."""
+"""Compare a commit and its ancestors with the running hotfixes."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ from reconciler.plan.releases.next_step import is_head_rolled_back
 from reconciler.plan.releases.status import find_live_commit
 
 MAX_REMEMBERED_COMPARISONS = 2_000
-"""While a source is held, each push would otherwise read all commits since the hotfix again."""
+"""Without this cache, each push to a held source would reread all commits since the hotfix."""
 MAX_DIFFERENCES_CHARS = 300
-"""A deploy's log entry has this text once for each workload."""
+"""Limits the list of differences, which a deploy's log entry repeats for each workload."""
 
 
 class HotfixEvidence(msgspec.Struct, frozen=True):
     """The result of comparing a commit with one workload of a hotfix.
 
-    `differences` names the hotfix's attributes and files that the commit lacks, and `unfixed` those
-    of them that it has as they were before the hotfix. After a `failure`, both are incomplete.
+    `differences` names the hotfix's attributes and files that the commit lacks. `unfixed` is the
+    subset with values from before the hotfix. If `failure` is set, both are incomplete.
     """
 
     hotfix: RunningHotfix
@@ -74,7 +74,7 @@ class HotfixComparer:
         self._histories: dict[str, tuple[str, ...]] = {}
 
     async def compare_manifests(self, hotfixes: Sequence[RunningHotfix]) -> list[HotfixEvidence]:
-        """Compare the commit without its plan. Raises MillError if it cannot be read."""
+        """Compare the commit's manifests with each hotfix. Raises MillError if a read fails."""
         specs = await self._open(self._commit).read_workloads() if hotfixes else {}
         results = [await self.compare(hotfix, specs.get(hotfix.workload)) for hotfix in hotfixes]
         for evidence in results:
@@ -90,9 +90,10 @@ class HotfixComparer:
         *,
         is_looked_up: bool = False,
     ) -> HotfixEvidence:
-        """Compare the commit's `spec` and `digest`, which `is_looked_up` if it was just resolved.
+        """Compare the commit's `spec` and image `digest` with one workload of a hotfix.
 
-        Raises MillError if the commit's place in the history cannot be read.
+        `is_looked_up` means that the digest was just resolved from its tag. Raises MillError if the
+        commit's ancestry cannot be read.
         """
         record = _get_required_changes(hotfix)
         resolved = hotfix.resolution.commit if hotfix.resolution else ""
@@ -124,7 +125,7 @@ class HotfixComparer:
         return HotfixEvidence(hotfix, replace(facts, has_changes=has_changes), differences, unfixed)
 
     def summarize(self, results: Sequence[HotfixEvidence], *, is_head: bool) -> HotfixComparison:
-        """Return the comparison of the workloads of one hotfix, for its advice."""
+        """Merge the results for one hotfix's workloads into the comparison that advice uses."""
         hotfix = results[0].hotfix
         if hotfix.resolution and results[0].facts.precedes_resolution:
             return HotfixComparison(
@@ -134,7 +135,7 @@ class HotfixComparer:
         has_fix = all(decide_hotfix_outcome(item.facts, "") == "end" for item in results)
         is_rewritten = any({*item.differences} - {*item.unfixed} for item in results)
         record = _get_required_changes(hotfix)
-        # After a rollback, the branch has changed the hotfix's files by adding the bug.
+        # A rolled-back commit may differ in the hotfix's files only because it added the bug.
         has_bug = (
             self._commit == record.commit
             or (self._commit == record.head and bool(self._source.hold or self._source.resumed))
@@ -162,7 +163,7 @@ class HotfixComparer:
         return self._ancestries[key]
 
     async def precedes(self, other: str) -> bool:
-        # Ask this first: the search for a descendant among ancestors reads the whole history.
+        # Test this direction first, because a failing ancestor search reads the whole history.
         is_newer = await self.is_ancestor(other, self._commit)
         return not is_newer and await self.is_ancestor(self._commit, other)
 
@@ -177,7 +178,7 @@ class HotfixComparer:
         return self._opened[commit]
 
     async def _read_spec(self, commit: str, hotfix: RunningHotfix) -> Workload | None:
-        """Return another commit's version of a workload. An invalid or lost commit has none."""
+        """Return the workload's spec in `commit`, or None if the commit is invalid or missing."""
         try:
             return (await self._open(commit).read_workloads()).get(hotfix.workload)
         except Unavailable:
@@ -214,9 +215,9 @@ class HotfixComparer:
     async def _find_unfixed(
         self, record: HotfixRecord, hotfix: RunningHotfix, commit: str, spec: Workload | None
     ) -> list[str]:
-        """Name those of a record's changes that a commit has at their value before the hotfix.
+        """Return the recorded attributes and files that have their pre-hotfix values in `commit`.
 
-        If the earlier files are lost, as after a force push, every file counts.
+        If the base commit is missing, as after a force push, every recorded file is included.
         """
         if spec is None:
             return []
@@ -230,7 +231,7 @@ class HotfixComparer:
         return list_change_names(replace(record, attributes=attributes, files=files))
 
     async def _reverts(self, fix: str, hotfix: RunningHotfix, spec: Workload | None) -> bool:
-        """Return True if the commit takes back one of the hotfix's changes that `fix` had made."""
+        """Return True if the commit reverts a change of the hotfix that the commit `fix` had."""
         if fix == self._commit:
             return False
         record = _get_required_changes(hotfix)
@@ -240,7 +241,7 @@ class HotfixComparer:
             and fixed
             and (base := await self._read_spec(record.commit, hotfix))
         ):
-            # The changes of that commit stand for the unknown list.
+            # The hotfix's changes are unknown, so use the changes of `fix` instead.
             files = list_changed_files(
                 await self._list_files(record.commit, base), await self._list_files(fix, fixed), ()
             )
@@ -249,7 +250,7 @@ class HotfixComparer:
         return not unfixed.issubset(await self._find_unfixed(record, hotfix, fix, fixed))
 
     async def _find_fix(self, hotfix: RunningHotfix) -> str:
-        """Return a commit between a hotfix's base and this commit that has its changes, or ""."""
+        """Return an ancestor, newer than the hotfix's base, with the hotfix's changes, or ""."""
         base = _get_required_changes(hotfix).commit
         if base == self._commit:
             return ""
@@ -264,14 +265,15 @@ class HotfixComparer:
                 commit, hotfix
             ):
                 continue
-            # A branch from before the base has the old files that a hotfix may have restored.
+            # Skip branches that fork before the base: their old files may match the hotfix.
             if await self.is_ancestor(base, commit):
                 return commit
         return ""
 
     async def _list_fixed(self, commit: str, wanted: RunningHotfix) -> list[str]:
-        """Return the workloads whose hotfix an earlier commit has, reading it once for all."""
-        hotfixes = self.hotfixes if wanted in self.hotfixes else [wanted]  # it may be moving here
+        """Return the workloads whose hotfix changes `commit` contains. The result is cached."""
+        # The wanted workload may be moving here from another source.
+        hotfixes = self.hotfixes if wanted in self.hotfixes else [wanted]
         memory = self._dependencies.hotfix_memory.committed_workloads
         ids = tuple((hotfix.workload, hotfix.deploy.id) for hotfix in hotfixes)
         key = commit, self._source.path, self._source.variables, ids
@@ -295,7 +297,7 @@ class HotfixComparer:
 async def compare_hotfixes_with_head(
     dependencies: AdmissionDependencies, state: State, source: Source, head: str
 ) -> tuple[HotfixComparison, ...]:
-    """Compare each hotfix of a source with a newer head. Raises MillError if it cannot be read."""
+    """Compare a source's hotfixes with `head`. Raises MillError if a commit cannot be read."""
     comparer = HotfixComparer(dependencies, state, source, head)
     groups = group_by_hotfix(h for h in comparer.hotfixes if h.record and h.record.commit != head)
     results = [await comparer.compare_manifests(group) for group in groups]
@@ -311,7 +313,7 @@ def _get_required_changes(hotfix: RunningHotfix) -> HotfixRecord:
 
 
 def _has_same_inputs(hotfix: RunningHotfix, spec: Workload) -> bool:
-    """Compare the names of two images. That of a built image is a hash of its inputs."""
+    """Return True if `spec` names the hotfix's image. A built image's name hashes its inputs."""
     return hotfix.version.spec is not None and hotfix.version.spec.image == spec.image
 
 

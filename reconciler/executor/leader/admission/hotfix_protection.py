@@ -1,7 +1,7 @@
-"""Apply the outcome of each hotfix to a commit's deploy: hold it, or say what it does.
+"""Hold a commit's deploy if it would undo a protected hotfix, or report its effect on the hotfix.
 
-A build may still show that the commit keeps a hotfix, or produces its image. So the deploy carries
-the facts, with which `find_hotfix_hold` decides again after the builds.
+A build may still show that the commit keeps a hotfix, or produces the hotfix's image. So the deploy
+stores the comparison, and `find_hotfix_hold` decides again after the builds.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def _list_diffs_of_hotfixes(
 async def _is_head(
     request: DeployRequest, source: Source, dependencies: AdmissionDependencies
 ) -> bool:
-    """Return False for the plan of another branch, or an earlier commit that a gate has chosen."""
+    """Return True if the request's commit is the head of the source's branch."""
     commit = request.origin.commit
     if not request.is_untrusted:
         return find_branch_head(replace(source, head=commit)) == commit

@@ -30,10 +30,10 @@ from reconciler.plan.releases.commit_deploys import list_released_changes, list_
 
 
 class ImageRights(NamedTuple):
-    """The images of a limited stack, which consists of `workloads`: those with one of these
-    `references`, and those in the cluster's registry with one of these `names` or `digests`.
+    """The images that a limited stack, which consists of `workloads`, may use.
 
-    The stack may also take new versions from `repositories`, which are `REGISTRY/REPOSITORY`.
+    An image must match `references` or, in the cluster's registry, `names` or `digests`. Any
+    version from `repositories` (each `REGISTRY/REPOSITORY`) is allowed too.
     """
 
     workloads: frozenset[str]
@@ -67,7 +67,8 @@ def _find_rights_from_uses(
     images = {(use.spec.image, use.digest) for use in uses} | _list_pushed_bases(state, uses)
     pinned = (f"{image_repository(image)}@{digest}" for image, digest in images)
     running = {workload_image_and_digest(state, use.spec.name) for use in uses}
-    # All builds share one repository, and a digest of the cluster runs under any external name.
+    # Built images grant no repository, because all builds share one. Neither does an external name
+    # for an image that the cluster stores, because no registry has confirmed that name.
     repositories = {
         image_repository(image)
         for image, digest in images

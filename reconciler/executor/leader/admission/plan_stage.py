@@ -65,9 +65,9 @@ def plan(
 
 
 def _list_nodes_of_failed_attempt(state: State, origin: DeployTrigger) -> list[str]:
-    """Return the nodes that a commit's retry should leave, because its last deploy failed there.
+    """Return the nodes that a commit's retry should avoid, because its last deploy failed there.
 
-    They are not known to be at fault, so enough nodes remain to spread every service.
+    They may not be at fault, so the list is shortened to leave enough nodes to spread replicas.
     """
     last = (
         find_last_git_deploy(state, origin.source, origin.commit) if origin.kind == "git" else None

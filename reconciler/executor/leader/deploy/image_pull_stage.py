@@ -40,7 +40,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
     _failed_nodes: dict[str, set[str]] = msgspec.field(default_factory=dict)
     """The nodes whose last pull has failed, by digest."""
     _moved: list[Allocation] = msgspec.field(default_factory=list)
-    """The allocations that have taken over from a failed pull, and still need their own."""
+    """The replacements for allocations whose pull failed. Their nodes have yet to pull."""
     _move_lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
     """Moves one allocation at a time, so that two cannot claim the same free capacity."""
 
@@ -56,7 +56,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         while allocs := self._moved.copy():
             self._moved.clear()
             await self.ctx.try_propose_commands(*last_records)
-            # One attempt each, or the retries would multiply in an outage of the registry.
+            # Try each new node once, or the retries would multiply during a registry outage.
             last_records = await self._pull_in_parallel(allocs, 1)
         if not self.ctx.current_deploy_record.pulls_done:
             last_records += self._warn_about_unused_health_checks()
@@ -70,7 +70,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
     async def _pull_in_parallel(
         self, allocs: list[Allocation], attempts: int
     ) -> list[c.AnyCommand]:
-        """Pull the images. Return the last record, which can share a commit with FinishPulls."""
+        """Pull the images. Return the last pull's commands, to be proposed with FinishPulls."""
         remaining: dict[tuple[str, str, str], list[Allocation]] = {}
         for alloc in allocs:
             remaining.setdefault((alloc.image, alloc.node, alloc.digest), []).append(alloc)
@@ -107,9 +107,9 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         return [c.WarnDeploy(self.ctx.deploy_id, text, keep=True) for text in sorted(warnings)]
 
     async def _pull(self, allocs: list[Allocation], attempts: int) -> list[c.RecordPull]:
-        """Pull the image that some allocations of one node share, or else move them.
+        """Pull the image that `allocs` share on one node, or move them if the pull fails.
 
-        Return the command that records the pull, if there is a new one.
+        Return the command that records a successful pull, unless the pull is already recorded.
         """
         alloc = allocs[0]
         clock = self.ctx.ledger.clock
@@ -148,10 +148,10 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         return []
 
     async def _move(self, allocs: list[Allocation], reason: str, *, accepts_suspect: bool) -> None:
-        """Replace allocations on other nodes and remove them from `allocs`, until one must stay."""
+        """Move allocations to other nodes and remove them from `allocs`, until one cannot move."""
         ctx = self.ctx
         async with self._move_lock:
-            # Until the pulls are done, no leader has sent a start, so even a singleton may move.
+            # No container starts before all pulls are done, so even a singleton may move.
             while allocs and not ctx.current_deploy_record.pulls_done:
                 alloc = allocs[0]
                 change = ctx.current_deploy_record.find_service_change(alloc.service)
@@ -183,7 +183,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
                 ledger = self.ctx.ledger
                 request = image_pull_request_for(ledger.state, alloc, ledger.raft_term)
                 pull = agent.request_pull(request)
-            # A lost node sends no report, and a hanging disk or containerd may not either.
+            # Poll, because a node that is lost, or whose disk or containerd hangs, may not report.
             has_report = await completes_within(POLL_INTERVAL_S, next_report.wait())
             if not has_report and (cause := self.ctx.agents.describe_suspicion(alloc.node)):
                 await self._move(allocs, f"{alloc.node} is suspect: {cause}", accepts_suspect=False)

@@ -59,9 +59,9 @@ from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
 RUNTIME_RECOVERY_TIMEOUT_S = 15.0
-"""Enough for a restart of containerd, and for its next check."""
+"""Long enough for containerd to restart and pass its next check."""
 STOP_CONFIRM_TIMEOUT_S = 5.0
-"""A container that failed to start is removed at once, and its service is down meanwhile."""
+"""Short, because the service is down meanwhile, and a failed container is removed at once."""
 CONFIRM_RETRY_DELAY_S = 0.5
 EARLY_EXIT_BACKOFF_S = (1.0, 2.0, 4.0, 8.0)
 """The delays before restarting a new service that exited while others of its deploy were starting.
@@ -133,7 +133,7 @@ class ContainerStartStage(msgspec.Struct):
                 watcher.cancel()
 
     async def _check_old_replicas_can_stop(self, starting: list[ServiceChange]) -> None:
-        """Fail before a recreate takes a replica out of service that its node cannot stop."""
+        """Raise DeployFailedError if a recreate must stop a replica whose containerd is down."""
         agents = self.ctx.agents
         working = {node for _, node in self.ctx.current_deploy_record.pulled}
         old = [
@@ -286,7 +286,7 @@ class ContainerStartStage(msgspec.Struct):
     async def _stop_for_move(
         self, change: ServiceChange, alloc: Allocation, fault: NodeFaultError
     ) -> bool:
-        """Stop a replica that another node could run. Return True if its node confirms that."""
+        """Stop a replica if another node can run it. Return True if the stop is confirmed."""
         if (
             alloc.status in ENDED_STATUSES
             or persistent_volumes(self.ctx.get_service_spec(change))

@@ -125,7 +125,6 @@ class DeployContext(msgspec.Struct, frozen=True):
         return self.ledger.state.specs[change.spec_hash]
 
     def find_node_for_failed_replica(self, change: ServiceChange, *failed_nodes: str) -> str | None:
-        """Return another node for a replica that failed on `failed_nodes`, or None."""
         spec = self.get_service_spec(change)
         suspects = self.agents.list_last_choices(spec, change.digest)
         siblings = {number: slot.node for number, slot in enumerate(change.slots)}
@@ -141,7 +140,6 @@ class DeployContext(msgspec.Struct, frozen=True):
         )
 
     async def mark_failed(self, alloc_id: str, reason: str) -> None:
-        """Give up an allocation, unless it has ended."""
         status = self.get_allocation(alloc_id).status
         if status not in ENDED_STATUSES:
             await self.try_propose_command(
@@ -149,7 +147,7 @@ class DeployContext(msgspec.Struct, frozen=True):
             )
 
     async def replace_alloc(self, alloc: Allocation, node: str) -> Allocation:
-        """Schedule and return an ended allocation's successor. Raises DeployFailedError."""
+        """Schedule and return a replacement on `node`. Raises DeployFailedError if rejected."""
         command = c.ScheduleAlloc(
             alloc=self.new_id(alloc.service),
             service=alloc.service,
@@ -171,7 +169,7 @@ class DeployContext(msgspec.Struct, frozen=True):
         return self.get_allocation(command.alloc)
 
     async def wait_until_stopped(self, list_allocs: Callable[[State], list[Allocation]]) -> None:
-        """Wait until only allocations remain whose containerd has failed, and cannot stop them."""
+        """Wait until the listed allocations have stopped, except where containerd has failed."""
 
         def is_done(state: State) -> bool:
             return all(self.agents.has_failed_runtime(alloc.node) for alloc in list_allocs(state))

@@ -75,8 +75,8 @@ class DeployErrorRateMonitor:
     faulty new version. It polls until `failure` has a result, or `stop` is called.
 
     `excess_errors` describes errors that were above the limit but caused no rollback, because the
-    old version was about as bad. `undecided` are the services with a high rate of errors that lack
-    the counts of a node which is not down.
+    old version was about as bad. `undecided` lists the services whose error rate is above the limit
+    while a node that is not down has yet to report.
     """
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:

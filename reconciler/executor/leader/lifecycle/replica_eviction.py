@@ -22,7 +22,7 @@ EVICTION_DELAY_S = 20.0
 
 
 class ReplicaEvictor(msgspec.Struct):
-    """Gives up the replicas that are down on a suspect node, or that their node cannot create."""
+    """Evicts replicas that are down on a suspect node, or that their node cannot create."""
 
     _down_since: dict[str, float] = msgspec.field(default_factory=dict)
 
@@ -48,7 +48,7 @@ class ReplicaEvictor(msgspec.Struct):
                 return None
             reason = f"{alloc.node} could not start it: {report.error}"
             if alloc.node not in agents.list_last_choices(spec, alloc.digest):
-                return None  # It failed under an earlier leader, and would be placed here again.
+                return None  # This leader has not seen the failure, and would pick this node again.
         else:
             return None
         if not _can_replace_on_healthy_node(state, agents, alloc, spec):
@@ -57,7 +57,7 @@ class ReplicaEvictor(msgspec.Struct):
         exit_code = report.exit_code if report else None
         needs_proof = spec.forbids_concurrent_containers and exit_code is None
         if needs_proof and agents.has_failed_runtime(alloc.node):
-            return None  # No confirmation would come, and it may yet recover.
+            return None  # The node cannot confirm a stop, and the replica may still recover.
         return c.SetAllocStatus(
             alloc=alloc.id,
             status="stopping" if needs_proof else "failed",
@@ -82,14 +82,14 @@ def _is_down(
         return is_overdue
     deploy = state.deploys.get(alloc.deploy)
     if deploy is not None and deploy.watch_until_ms and not is_overdue:
-        return False  # The watch must see the failure, which may be that of the release.
+        return False  # The release may be the cause, so the watch must see the failure.
     match alloc_condition_from_report(alloc, report):
         case "ended":
             return not is_planned_exit(alloc, report)
         case "coming":
             return is_overdue and not report.detail  # The detail names an awaited dependency.
         case "sick":
-            # If replicas fail on other nodes too, the cause is elsewhere, and they may still serve.
+            # Failures on other nodes suggest a shared cause, and this replica may still serve.
             others = (
                 a for a in state.active_allocs_of_service(alloc.service) if a.node != alloc.node
             )

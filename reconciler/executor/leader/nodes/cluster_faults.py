@@ -42,7 +42,7 @@ def attribute_failure(
 
 
 def blame_cluster_fault(state: State, failure: DeployFailure, fault: str) -> DeployFailure:
-    """Return the failure with a diagnosed fault as its cause, so that its source waits."""
+    """Attribute a failure to a diagnosed fault, so that the source waits and retries."""
     return replace(
         failure,
         reason=f"{failure.reason}; the likely cause: {fault[:MAX_FAULT_CHARS]}",
@@ -97,15 +97,15 @@ def _iter_unavoidable_faults(
 def _can_avoid_suspect(
     state: State, agents: AgentPool, deploy: Deploy, failure: DeployFailure
 ) -> bool:
-    """Return True if a workload failed on a suspect, and a healthy node has room for it.
+    """Return True if a workload failed on a suspect node, and a healthy node has room for it.
 
-    Only the first retry relies on that, because other replicas may still be placed on the suspect.
+    Returns False after the first retry, because other replicas may still land on the suspect node.
     """
     suspects = agents.find_suspects()
     attempts = list_failed_attempts(state, deploy.origin.source, deploy.origin.commit)
     if failure.node not in suspects or len(attempts) > 1:
         return False
-    # The specs of a failed deploy are deleted, so the running ones stand in for them.
+    # A failed deploy's specs are deleted, so estimate with the live specs.
     if task := state.tasks.get(failure.service):
         node = find_node_for_task_run(state, state.task_specs[task.spec_hash], "", suspects)
         return isinstance(node, str)

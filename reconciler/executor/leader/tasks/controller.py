@@ -338,7 +338,7 @@ class TaskRunController(msgspec.Struct):
         report = start.pull.result
         is_slow = now - start.seen_at > SLOW_PULL_FAILURE_S
         if report is None:
-            # The request for an on-demand run has returned by now, and cannot place it again.
+            # An on-demand run cannot move: only its API request could move it, and has returned.
             if is_slow and agent.fault and (run.due_ms or run.deploy) and self._can_move(run):
                 reason = f"was not started: {run.node} is suspect: {agent.fault}"
                 start.failure = _make_start_failure(run, reason, node_fault=True)

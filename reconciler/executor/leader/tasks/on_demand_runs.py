@@ -92,7 +92,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
     async def _wait_for_node(self, run: TaskRun) -> TaskRun:
         """Return a new run's record once it has started or ended, or has a reason to wait.
 
-        The caller follows the run that it is given, so only this request can replace it.
+        The client follows the run in the response, so the run cannot be replaced afterwards.
         """
         agents = self.agents
         agent = agents.get(run.node) if agents else None
