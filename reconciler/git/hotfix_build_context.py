@@ -1,4 +1,4 @@
-"""Read a hotfix's files as a commit of them would have them.
+"""Read a hotfix's files as git would commit them.
 
 A checkout can differ from its commit in ways that `git status` does not show: files may be absent,
 and line endings converted.
@@ -38,7 +38,7 @@ MAX_NAMED_PATHS = 5
 
 
 class _TrackedPath(NamedTuple):
-    """An entry of git's index. If it `is_unwatched`, git reports no change of it."""
+    """An entry of git's index. `is_unwatched`: git does not report changes to this path."""
 
     mode: int
     blob: str
@@ -46,7 +46,7 @@ class _TrackedPath(NamedTuple):
 
 
 class HotfixBuildContext(LocalBuildContext):
-    """A build context with the line endings of a commit. `git_ids` are its files' ids, by path."""
+    """A build context with the line endings that git stores. `git_ids` maps paths to blob ids."""
 
     def _hash_files(self) -> list[BuildContextEntry]:
         entries = super()._hash_files()
@@ -80,7 +80,7 @@ def restore_line_endings(path: str, data: bytes) -> bytes:
 
 
 def _convert_line_endings(data: bytes, git_id: str) -> bytes | None:
-    """Return `data` with LF for CRLF if exactly that is git's conversion, or else None."""
+    """Return `data` with CRLF converted to LF if the result has the id `git_id`, or else None."""
     converted = data.replace(b"\r\n", b"\n")
     ids = (_hash_blob(converted, name) for name in GIT_OBJECT_FORMATS)
     return converted if converted != data and git_id in ids else None
@@ -93,9 +93,9 @@ def _hash_blob(data: bytes, object_format: str = GIT_OBJECT_FORMATS[0]) -> str:
 
 
 def _find_git_ids(directory: str, paths: Iterable[str]) -> dict[str, str]:
-    """Return the ids that a commit would give these files, as far as git can tell.
+    """Return the blob id that git would give each file, omitting files that git cannot hash.
 
-    They differ from the hashes of the bytes with Git LFS, converted line endings or SHA-256 ids.
+    With Git LFS, converted line endings or SHA-256, the id is not the usual hash of the file.
     """
     root = repository_root(Path(directory))
     ids: dict[str, str] = {}
@@ -119,7 +119,7 @@ def _iter_git_ids(root: Path, names: set[str]) -> Iterator[tuple[str, str]]:
             names.remove(name)
             yield name, entry.blob
     names = {name for name in names if "\n" not in name and not (root / name).is_symlink()}
-    # Automatic conversion spares a file that was committed with CRLF. hash-object does not know.
+    # Git does not auto-convert a file that was committed with CRLF, but hash-object would.
     spared = {
         name
         for name, (stored, _, attribute, *_) in modified.items()
@@ -140,7 +140,7 @@ def _list_files(root: Path, *options: str) -> dict[str, list[str]]:
 
 
 def _read_index(root: Path) -> dict[str, _TrackedPath]:
-    """Read git's index. Only git knows all of its formats, but a hotfix must work without git."""
+    """Read the index with git, which supports all of its formats, or else with dulwich."""
     with suppress(OSError, subprocess.SubprocessError):
         return {
             path: _TrackedPath(int(mode, 8), blob, tag != "H")

@@ -66,7 +66,7 @@ class BuildContextListing:
         ]
 
     def would_include(self, path: Path, *, is_directory: bool) -> bool:
-        """Return True if the context would have a tracked file, or any file of a directory."""
+        """Return True if the context would include a tracked file, or any file in a directory."""
         name = os.path.relpath(path, self._root)
         if is_directory and Path(self._root).is_relative_to(path):
             return True

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 GIT_TIMEOUT_S = 10.0
-"""A hotfix is urgent. After this time, it continues without git's result."""
+"""A hotfix is urgent, so it continues without git's result after this timeout."""
 
 
 def run_git(directory: str | Path, arguments: Sequence[str], stdin: bytes = b"") -> bytes:

@@ -185,7 +185,7 @@ def _find_passed_commit(state: State, source: Source) -> str:
 
 
 def _find_lost_success(state: State, source: Source, commits: Iterable[str]) -> CommitStatus | None:
-    """Return the new status of an earlier commit whose success no longer holds."""
+    """Return the new status of an earlier commit that was reported as passed but no longer is."""
     for status in (find_final_status(state, source, c) for c in commits if c != source.head):
         # A later release may still complete an interrupted watch.
         is_stranded = status.status == "interrupted" and not _is_releasing(state, source)
@@ -396,7 +396,7 @@ class CommitStatusReporter:
             ),
             MAX_UNFINISHED_STATUSES,
         )
-        # The commits with an error that a descendant can lift, and the last candidate for that.
+        # Maps each overtaken commit to the last live commit that was tested as its descendant.
         overtaken: dict[str, str] = {}
 
         def find_unsent_status(state: State) -> CommitStatus | None:
@@ -456,7 +456,7 @@ class CommitStatusReporter:
     async def _find_included_status(
         self, state: State, source: Source, commit: str, live: str
     ) -> CommitStatus | None:
-        """Return a success if `live` descends from a commit that has not failed."""
+        """Return the status `included` if `commit` has not failed and is an ancestor of `live`."""
         if not live or self._find_ancestor is None:
             return None
         if find_commit_progress(state, source, commit).result == "failed":
@@ -465,7 +465,7 @@ class CommitStatusReporter:
         carried = watch.deploy.carried_watch if watch else None
         if (watch and watch.deploy.excess_errors) or (carried and carried.failures):
             return None
-        with contextlib.suppress(MillError):  # the next release asks again
+        with contextlib.suppress(MillError):  # the check is repeated at the next release
             if await self._find_ancestor(source.name, commit, live):
                 reason = f"deployed as part of {live[:SHORT_COMMIT_CHARS]}"
                 return CommitStatus(commit, "included", reason)

@@ -84,7 +84,7 @@ log = structlog.get_logger()
 
 PENDING_SYNC_FORMAT = 8
 PAUSE_TIMEOUT_S = 15.0
-"""How long a user's request waits for a poll, which includes its deploy, before it is refused."""
+"""How long a request waits for a running poll and its deploy before the request is refused."""
 
 CompareHotfixes = Callable[[State, Source, str], Awaitable[tuple[HotfixComparison, ...]]]
 
@@ -260,9 +260,10 @@ class SourceSync:
     ) -> CommitManifests:
         """Return the commit that a sync would deploy now. Raises Conflict if there is none."""
         source = self._get_source()
-        gatekeeper = self._create_gatekeeper()  # a poll may be using the other
+        gatekeeper = self._create_gatekeeper()  # a running poll may be using self._gatekeeper
         result = await self._select_commit(gatekeeper, source, "", options)
-        unrecorded = replace(source, status="waiting", reason="")  # so that a reason is given
+        # Clear the reason, because a decision omits a reason that is already recorded.
+        unrecorded = replace(source, status="waiting", reason="")
         decision = decide_sync_action(self._ledger.state, unrecorded, result, options)
         if isinstance(decision, NoDeployDecision):
             raise Conflict(decision.command.reason if decision.command else source.reason)
@@ -272,8 +273,9 @@ class SourceSync:
         return decision.commit
 
     async def start_deploy(self, commit: CommitManifests, options: SyncOptions) -> str:
-        """Start a commit's deploy within `pause_polls`, and return its id. The next poll follows it
-        as it would after a change of leader. Raises MillError if it does not start.
+        """Start a commit's deploy and return its id. Raises MillError if it does not start.
+
+        Call this within `pause_polls`. The next poll follows the deploy, as after a leader change.
         """
         earlier = self._ledger.state.deploys
 
@@ -341,14 +343,14 @@ class SourceSync:
                 assert_never(decision)
 
     def _seconds_until_retry(self, source: Source) -> float:
-        """Return the time until a failed build or pull is retried, or 0 if none has to wait."""
+        """Return the time until a failed build or pull is retried, or 0 if no retry is waiting."""
         deploy = find_deploy_to_retry(self._ledger.state, source)
         if deploy is None:
             return 0.0
         return max(0, deploy.ended_ms + RETRY_DELAY_MS - self._ledger.clock.wall_ms()) / 1000
 
     async def _begin_due_retry(self, source: Source) -> Deploy | None:
-        """Return the failed deploy whose retry is due, and have its commit read again."""
+        """Return the failed deploy whose retry is due, and make the poll reread its commit."""
         deploy = find_deploy_to_retry(self._ledger.state, source)
         if deploy is None or self._seconds_until_retry(source):
             return None
@@ -361,7 +363,7 @@ class SourceSync:
         return deploy
 
     def _lift_quarantine(self, source: Source, retry: Deploy | None) -> Source:
-        """Return the source as a poll should see it: a commit whose retry is due counts as new."""
+        """Return a copy of the source in which the commit to retry is not quarantined."""
         if retry is None or find_deploy_to_retry(self._ledger.state, source) is None:
             return source
         others = tuple(commit for commit in source.quarantined if commit != retry.origin.commit)
@@ -581,7 +583,7 @@ class SourceSync:
             comparisons = await self._compare_hotfixes(self._ledger.state, source, head)
         except Unavailable:
             return
-        except MillError:  # the source's status has the problem of an invalid commit
+        except MillError:  # the source's status already reports an invalid commit
             comparisons = ()
         source = self._get_source()
         can_store = self._ledger.state.all_nodes_support_format(PENDING_SYNC_FORMAT)
