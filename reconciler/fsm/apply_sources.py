@@ -80,7 +80,7 @@ def put_source(state: State, command: c.PutSource) -> State:
 
 
 def resolve_hotfix(state: State, command: c.ResolveHotfix) -> State:
-    """Record the commit that has a hotfix's fix, in place of an earlier declaration."""
+    """Record the commit that resolves the hotfixes, replacing any earlier resolution."""
     source = require_source(state, command.source).name
     resolution = HotfixResolution(source, command.commit, state.time_ms)
     deploys = dict(state.deploys)

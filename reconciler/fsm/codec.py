@@ -61,7 +61,7 @@ def encode_log_entry(entry: LogEntry) -> bytes:
 def encode_proposal(entry: LogEntry) -> bytes:
     """Encode a new log entry. Older nodes read an IgnorableCommand as a command without effect.
 
-    This disguise can go once 0.13.0 is the oldest version to go back to. Its decoding must stay.
+    Remove that encoding, but not its decoding, once 0.13.0 is the oldest supported downgrade.
     """
     if isinstance(entry.command, IgnorableCommand):
         return bytes([VERSION]) + _encoder.encode((entry.at_ms, _NO_OPERATION, entry.command))

@@ -305,7 +305,7 @@ class Allocation(
     failed_starts: int = added_in_format(12, 0)
     volume_folders_while_unknown: tuple[str, ...] = added_in_format(12, ())
     vacated_ms: int = added_in_format(1, 0)
-    """When a deploy began to stop it before the commit; 0 also if an older version did that."""
+    """When an uncommitted deploy began to stop this allocation, or 0. Older versions leave it 0."""
     failures: int = added_in_format(1, 0)
 
     @property
@@ -561,9 +561,9 @@ class DeployFailure(
     is_held_by_hotfix: bool = added_in_format(1, False)
     """The commit was cancelled after its builds, because it would have undone a hotfix."""
     has_retry: bool = added_in_format(1, False)
-    """A build or pull failed before anything ran, and its source may retry the commit once."""
+    """A build or pull failed before anything ran, so the source may retry the commit once."""
     is_repeat: bool = added_in_format(1, False)
-    """That retry failed in a build or pull too, which needs no further notification."""
+    """The automatic retry also failed to build or pull, so no second notification is sent."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):
@@ -704,7 +704,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     - `unknown_reason`: why `attributes` and `files` are incomplete, or "".
     - `hold`: only a commit that has these changes may replace the hotfix.
     - `untracked_directories`: the directories that messages name in place of their `files`.
-    - `subject`: that of the newest commit that the checkout adds, or "".
+    - `subject`: the subject of the newest commit that the checkout adds, or "".
     """
 
     source: str
@@ -721,7 +721,7 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
 
 
 class HotfixResolution(ImmutableRecord, frozen=True, since=15):
-    """A user's declaration that a source's `commit` has the fix of a hotfix."""
+    """A user's declaration that a source's `commit` fixes the same bug as a hotfix."""
 
     source: str
     commit: str
@@ -729,10 +729,10 @@ class HotfixResolution(ImmutableRecord, frozen=True, since=15):
 
 
 class HotfixComparison(ImmutableRecord, frozen=True, kw_only=True):
-    """How a commit differs from the deploy `hotfix`. It words the advice, and decides nothing.
+    """How a commit differs from a hotfix. Used only for advice, never for decisions.
 
-    `differences` names attributes and files. `can_resolve`: the commit is the head of the branch,
-    and has changed one of those in another way.
+    `hotfix` is a deploy id. `differences` names attributes and files. `can_resolve`: the commit is
+    the head of the branch, and changes one of them differently than the hotfix does.
     """
 
     hotfix: str
@@ -775,10 +775,10 @@ class CarriedWatchFailure(ImmutableRecord, frozen=True):
 
 
 class CarriedWatch(ImmutableRecord, frozen=True, kw_only=True):
-    """The rest of a watch that a later deploy has interrupted. It rolls nothing back.
+    """The continuation of a watch that a later deploy interrupted. It never causes a rollback.
 
-    It lasts until `until_ms`, and for as long as the watch of the deploy `joins`. Once it has
-    ended, `until_ms` is 0.
+    It lasts until `until_ms` has passed and the watch of the later deploy, `joins`, has ended.
+    Afterwards, `until_ms` is 0.
     """
 
     until_ms: int

@@ -21,8 +21,10 @@ from reconciler.net.netlink import DUMP, find_attribute, send_request
 from reconciler.net.netns import run_network_command, write_sysctl
 
 _REMOVED_BY_OLDER_VERSIONS = "nat_cache"
-"""Makes 0.12.0 and 0.13.0 delete a table after a downgrade. This and `_REMOVAL_SYSCTL` can go once
-0.14.0 is the oldest version to go back to; that version must still find the tables by their names.
+"""A marker in a table's name that makes 0.12.0 and 0.13.0 delete the table after a downgrade.
+
+Remove this and `_REMOVAL_SYSCTL` once 0.14.0 is the oldest supported downgrade. That version must
+still find the tables by their names.
 """
 _REMOVAL_SYSCTL = "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst"
 

@@ -1,7 +1,7 @@
-"""Hand the leadership to a voter that reaches outside servers which this leader cannot reach.
+"""Transfer leadership to a voter that can reach external servers which this leader cannot.
 
-The voter must also reach all that the leader does. So an outage of a server moves nothing, and the
-leadership cannot circle between nodes that each lack something.
+The voter must also reach every server that the leader reaches. So a server's own outage causes no
+transfer, and leadership cannot cycle between nodes that each miss a different server.
 """
 
 from __future__ import annotations
@@ -35,12 +35,11 @@ CHECK_INTERVAL_S = 5.0
 MAX_PROBE_INTERVAL_S = 300.0
 """While the same targets fail, the time between comparisons doubles up to this."""
 PROBE_ORDER = ("voter", "leader", "voter", "voter", "leader", "leader", "voter")
-"""All these probes must agree, so that a server that fails now and then rarely fools them."""
+"""All these probes must agree, so that an intermittent server failure rarely causes a handover."""
 MIN_HANDOVER_INTERVAL_S = 600.0
-"""A node hands over at most this often, in case such a server does."""
+"""Limits a node's handovers, in case an intermittent server failure misleads the probes."""
 MAX_DEPLOY_WAIT_S = 900.0
-"""After this long, notifications matter more than a running deploy, which the next leader resumes.
-"""
+"""The longest that a handover waits for running deploys. The next leader resumes them."""
 
 
 class OutsideHandover(msgspec.Struct):
@@ -56,7 +55,7 @@ class OutsideHandover(msgspec.Struct):
     async def run(
         self, agents: AgentPool, sources: SourceController, notifier: AlarmNotifier
     ) -> None:
-        """Run until cancelled."""
+        """Look for a better voter whenever a target is failing, until cancelled."""
         now = self.ledger.clock.monotonic
         known: set[OutsideTarget] = set()
         since_s = due_s = now()
@@ -120,7 +119,10 @@ class OutsideHandover(msgspec.Struct):
     async def _is_better(
         self, voter: str, targets: OutsideTargets, failing: set[OutsideTarget]
     ) -> bool:
-        """Probe from both nodes in turn, so that the start or end of an outage proves nothing."""
+        """Return True if the voter reaches the leader's targets and also a failing target.
+
+        The nodes probe in turn, so that an outage that starts or ends meanwhile favors neither.
+        """
         reached = set(targets.targets)
         own: set[OutsideTarget] = set()
         for prober in PROBE_ORDER:
@@ -131,7 +133,7 @@ class OutsideHandover(msgspec.Struct):
                     response = await self.peers.call(
                         voter, PROBE_OUTSIDE_RPC, targets, FETCH_TIMEOUT_S + RESPONSE_TIMEOUT_S
                     )
-                except MillError:  # It has just failed, or runs an older version.
+                except MillError:  # The voter has just failed, or runs an older version.
                     return False
                 reached.intersection_update(response.targets)
             if not own <= reached or not failing & (reached - own):
@@ -141,7 +143,7 @@ class OutsideHandover(msgspec.Struct):
     async def _hand_over(self, voter: str, failing: set[OutsideTarget]) -> None:
         names = sorted(f"{target.kind} {target.name}" for target in failing)
         log.info("leader_without_outside_hands_over", to=voter, unreachable=names)
-        # A transfer that succeeds cancels this loop.
+        # Set this first, because a successful transfer cancels this task.
         self._next_handover_at = self.ledger.clock.monotonic() + MIN_HANDOVER_INTERVAL_S
         try:
             await self.replica.transfer_leadership(voter)

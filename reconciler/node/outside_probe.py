@@ -30,7 +30,7 @@ LOOKUP_MEMORY_S = 600.0
 
 
 class OutsideTarget(VersionedStruct, frozen=True):
-    """A source's name, the secret with a receiver's address, or an image of a registry."""
+    """An external server, identified by a source's name, a receiver's secret or an image."""
 
     kind: Literal["source", "receiver", "registry"]
     name: str
@@ -68,14 +68,14 @@ class OutsideProbe(msgspec.Struct):
     resolve_digest: Callable[[str, str | None], Awaitable[str]]
     peers: PeerClient
     _failed_lookups: dict[str, tuple[str, float]] = {}
-    """The image and the time of the last lookup, by registry."""
+    """The image and the time of the last failed lookup, by registry."""
 
     @property
     def rpc_handlers(self) -> RpcHandlers:
         return {PROBE_OUTSIDE_RPC: self.probe, RESOLVE_TAG_RPC: self._resolve_for_leader}
 
     async def resolve_tag(self, image: str, auth: str | None) -> str:
-        """Resolve an image's tag, on one other node if this leader cannot reach the registry."""
+        """Resolve an image's tag. If this leader cannot reach the registry, try one other node."""
         try:
             return await self._resolve_and_record(image, auth)
         except ImagePullError as error:
@@ -114,7 +114,6 @@ class OutsideProbe(msgspec.Struct):
         return {OutsideTarget("registry", image) for image, _ in self._failed_lookups.values()}
 
     async def probe(self, request: OutsideTargets) -> OutsideTargets:
-        """Return the targets that this node reaches."""
         results = await asyncio.gather(*map(self._can_reach, request.targets))
         return OutsideTargets(tuple(compress(request.targets, results)))
 
@@ -136,7 +135,7 @@ class OutsideProbe(msgspec.Struct):
         return True
 
     async def _can_read_source(self, name: str) -> bool:
-        """Read the branch as a poll does, which also fails if a new commit finds no disk space."""
+        """Return True if this node can poll the source, which needs disk space for new commits."""
         source = self.ledger.state.sources.get(name)
         if source is None:
             return False
