@@ -44,9 +44,7 @@ def find_other_node_for_replica(
     suspects: Collection[str] = (),
     siblings: Mapping[int, str] | None = None,
 ) -> str | None:
-    """Return the best node other than `excluded_nodes` for one more replica of a service,
-    or None.
-    """
+    """Return the best node outside `excluded_nodes` for one more replica, or None."""
     if spec.per_node:
         return None  # every other node already has its replica
     result = find_node_for_replica(
@@ -112,7 +110,7 @@ def find_node_for_replica(
     """Return the node for one more replica, or the shortage that prevents its placement.
 
     The node must be ready, and hold the service's volumes if it has any. `spec` defaults to the
-    live spec. The replica is spread among the live ones, or among `siblings`: nodes by slot.
+    live spec. Spreading considers the live replicas or, if given, `siblings` (the node by slot).
     """
     spec = spec or state.live_spec(service)
     nodes = {n.name: n for n in state.nodes.values() if n.name in allowed}

@@ -242,7 +242,7 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
     sorted by id.
     """
     if deploy.carried_watch:
-        return []  # any standbys of its services belong to a later deploy
+        return []  # any standbys of these services belong to a later deploy
     allocs = [alloc for alloc in state.allocations.values() if is_standby_of_deploy(alloc, deploy)]
     # The standbys of a service that has left the watch belong to its hotfix.
     watched = list_watched_services(state, deploy)

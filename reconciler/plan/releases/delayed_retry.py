@@ -1,7 +1,7 @@
 """Decide on the one automatic retry of a commit whose build or pull has failed. Pure.
 
-Nothing of such a commit has run, and the cause may have been a brief outage that mill cannot see.
-The retry follows from the deploy records, so it survives a change of leader.
+No container of such a commit has run, and the cause may have been a brief, undetected outage. The
+retry is derived from the deploy records, so it survives a change of leader.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def decide_delayed_retry(state: State, deploy: Deploy, failure: DeployFailure) -
     earlier = _find_blamed_attempt(state, source.name, deploy.origin.commit)
     if earlier is not None and earlier.failure is not None:
         return replace(failure, has_retry=False, is_repeat=earlier.failure.has_retry)
-    # Otherwise only a user's command, such as a discard, deploys the running commit again.
+    # Without one of these reasons, a user's command started the deploy, so it is not retried.
     is_needed = (
         deploy.origin.commit != source.applied
         or source.redeploy_index
@@ -60,7 +60,7 @@ def decide_delayed_retry(state: State, deploy: Deploy, failure: DeployFailure) -
 
 
 def find_deploy_to_retry(state: State, source: Source) -> Deploy | None:
-    """Return the failed deploy of a source's head whose retry is neither used up nor dropped."""
+    """Return the failed deploy of a source's head that still awaits its retry, or None."""
     if source.hold is not None or source.is_suspended:
         return None
     deploy = _find_blamed_attempt(state, source.name, source.head)
@@ -76,7 +76,7 @@ def add_retry_notice_to_hint(state: State, source: Source, hint: str) -> str:
 
 
 def _find_blamed_attempt(state: State, source: str, commit: str) -> Deploy | None:
-    """Return the newest attempt that did not just fail for an external reason."""
+    """Return the commit's newest attempt that was cancelled or failed without an external cause."""
     for deploy in list_failed_attempts(state, source, commit):
         if deploy.failure and (deploy.failure.cancelled or not deploy.failure.has_external_cause):
             return deploy

@@ -120,7 +120,7 @@ def has_attributes_of_hotfix(hotfix: RunningHotfix, spec: Workload) -> bool:
 
 
 def list_attributes(record: HotfixRecord) -> list[FieldChange]:
-    """Return the changed attributes that a manifest can state, which a digest is not."""
+    """Return a hotfix's changed attributes, except the digest, which is not in the manifest."""
     return [change for change in record.attributes if change.field != DIGEST_ATTRIBUTE]
 
 
@@ -176,7 +176,7 @@ def is_resolution_pending(state: State, hotfix: RunningHotfix) -> bool:
 
 
 def needs_redeploy_to_end_hotfix(state: State, source: Source) -> bool:
-    """Return True if the live commit had kept a hotfix, and a user has since resolved that."""
+    """Return True if the live commit resolves a hotfix, and was not deployed since the resolve."""
     for hotfix in list_hotfixed_workloads(state, source.name):
         resolution = hotfix.resolution
         if resolution and resolution.commit == source.applied == source.head:
@@ -188,7 +188,7 @@ def needs_redeploy_to_end_hotfix(state: State, source: Source) -> bool:
 
 
 def list_missing_hotfixes(deploy: Deploy, outcome: HotfixOutcome) -> list[MissingHotfix]:
-    """Return the hotfixes with this outcome, now that the images of a commit's deploy are built."""
+    """Return the deploy's `missing_hotfixes` that have this outcome. Call this after its builds."""
     changes = list_changes(deploy) if deploy.missing_hotfixes else {}
     matches = []
     for missing in deploy.missing_hotfixes:
@@ -218,7 +218,7 @@ def find_hotfix_hold(state: State, deploy: Deploy) -> DeployFailure | None:
 
 
 def describe_hotfix_hold(state: State, held: Sequence[MissingHotfix]) -> str:
-    """Return a message that names the hotfixes that hold a commit, and how to release it, or ""."""
+    """Describe the hotfixes that hold a commit and how to release the commit, or return ""."""
     comparisons = {missing.workload: missing.comparison for missing in held}
     texts = []
     for group in group_by_hotfix(

@@ -7,14 +7,14 @@ from typing import Literal
 import msgspec
 
 HotfixOutcome = Literal["keep", "end", "hold", "replace", "build"]
-"""`build` means that the commit is held unless its build produces one of two known images."""
+"""`build`: the commit is held unless its build produces `unchanged_digest` or `fixed_digest`."""
 
 
 class HotfixFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about a commit's version of one hotfixed service or task.
 
     - `is_resolved`: a user has declared that the commit, or an ancestor, has the fix.
-    - `precedes_resolution`: the user has declared that of a later commit.
+    - `precedes_resolution`: a user has declared that a later commit has the fix.
     - `is_protected`: the hotfix has `--hold`, was resolved, or is newer than the commit.
     - `unchanged_digest`: with this image, the commit leaves the workload as it was in git.
     - `fixed_digest`: with this image, the commit has the hotfix's changes after all.
@@ -30,7 +30,7 @@ class HotfixFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decide_hotfix_outcome(facts: HotfixFacts, digest: str) -> HotfixOutcome:
-    """Return what a commit with the image `digest` does to a hotfix. Before a build, that is ""."""
+    """Return what a commit does to a hotfix. `digest` is the commit's image, or "" if unbuilt."""
     if facts.is_resolved:
         return "end"
     if facts.is_removed:

@@ -30,10 +30,10 @@ NEW_IMAGE = "a new image"
 
 
 class RunningHotfix(msgspec.Struct, frozen=True):
-    """The hotfix `deploy`, as the service or task `workload` runs it in `version`.
+    """One service or task that runs a hotfix, with its `version` and the hotfix's `deploy`.
 
-    `earlier` are the ids of the hotfixes of this workload that it has replaced. `committed` is
-    the version that git had before them, if it is still known.
+    `earlier` lists the ids of the workload's hotfixes that this hotfix replaced. `committed` is the
+    version that git had before them, if it is still known.
     """
 
     workload: str
@@ -133,7 +133,7 @@ def format_file_path(record: HotfixRecord, file: HotfixFile) -> str:
 
 
 def format_collapsed_path(record: HotfixRecord, file: HotfixFile) -> str:
-    """Return the path of a hotfix's file, or that of its untracked directory, as git does."""
+    """Return a hotfix file's path or, like `git status`, the untracked directory that holds it."""
     for directory in record.untracked_directories if file.is_untracked else ():
         if file.path.startswith(f"{directory}/"):
             return f"{format_file_path(record, msgspec.structs.replace(file, path=directory))}/"
@@ -171,7 +171,7 @@ def describe_changes(records: Iterable[HotfixRecord | None]) -> str:
 def advise_on_hotfix(
     hotfixes: Sequence[RunningHotfix], comparison: HotfixComparison | None
 ) -> tuple[str, str]:
-    """Return the advice for the workloads of one hotfix, and the command that resolves it or "".
+    """Return advice on how to end a hotfix, and the `mill hotfix resolve` command or "".
 
     A discard is never advised, because it may deploy a commit that has the bug.
     """

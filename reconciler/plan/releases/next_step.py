@@ -312,7 +312,8 @@ def find_next_step_for_hotfix(source: Source, hotfixes: Sequence[RunningHotfix])
     comparison = find_comparison_with_head(source, hotfixes[0])
     is_held = source.head == find_branch_head(source) and not {*names}.isdisjoint(source.held_by)
     if comparison and (is_held or comparison.commit == source.applied):
-        comparison = replace(comparison, has_fix=False)  # only its deploy has compared the images
+        # The deploy's result overrides the poll's, because only the deploy compared the images.
+        comparison = replace(comparison, has_fix=False)
     advice, command = advise_on_hotfix(hotfixes, comparison)
     if comparison and comparison.has_fix:
         command = f"mill git show {source.name}"

@@ -1,4 +1,4 @@
-"""Describe a running deploy to the user of a command that meets it."""
+"""Describe a running deploy to a user whose command it delays or blocks."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from reconciler.plan.releases.versions import list_changes
 def find_unswitched_deploy(
     state: State, source: str, services: Collection[str] = ()
 ) -> Deploy | None:
-    """Return a source's commit or hotfix that is past its pulls and before its switch.
+    """Return a source's commit or hotfix deploy that has pulled its images but not switched.
 
-    Clients may already feel it, but it is not the live release. With `services`, it must change
-    one of them.
+    Such a deploy may already affect clients, but is not the live release. If `services` is given,
+    the deploy must change one of them.
     """
     for deploy in state.running_deploys():
         if deploy.origin.kind not in ("git", "manual") or deploy.committed or not deploy.pulls_done:
@@ -34,7 +34,7 @@ def can_cancel(deploy: Deploy) -> bool:
 
 
 def describe_activity(state: State, deploy: Deploy) -> str:
-    """Return the words that follow `it is`, such as `running the task migrate`."""
+    """Return a deploy's current activity, such as `running the task migrate`."""
     if deploy.outcome == "rolling_back":
         return "rolling back"
     for run in state.runs.values():
@@ -59,7 +59,7 @@ def describe_unswitched_deploy(state: State, deploy: Deploy) -> str:
 
 
 def describe_wait(state: State, deploy_id: str, reason: str) -> str:
-    """Add to the reason for a wait what the other deploy is doing, and how to stop it."""
+    """Return `reason` with the blocking deploy's activity and, if allowed, its cancel command."""
     deploy = state.deploys.get(deploy_id)
     if deploy is None or deploy.is_finished:
         return reason

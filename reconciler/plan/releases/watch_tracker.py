@@ -145,7 +145,7 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     if deploy.carried_watch and service in deploy.carried_watch.passed:
         return "passed"
     if deploy.watch_ended_early and not (change.watch_ms or find_carried_failure(deploy, service)):
-        return None  # only a worker's failures count against a commit
+        return None  # an interrupted watch counts for a worker only if the worker failed
     return deploy.watch_result
 
 
@@ -165,8 +165,8 @@ def record_watches(
 
 
 def _still_applies(state: State, earlier: Deploy, later: Deploy, service: str) -> bool:
-    """Return True if an earlier watch decides on the containers that a later deploy started."""
-    if later.origin.kind == "restart":  # it keeps the version
+    """Return True if an earlier watch still covers a service that a later deploy replaced."""
+    if later.origin.kind == "restart":  # a restart keeps the version
         return not any(change.watch_ms for change in later.changes if change.service == service)
     if failure := find_carried_failure(earlier, service):
         return failure.at_ms > later.started_ms
