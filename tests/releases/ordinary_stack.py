@@ -170,11 +170,11 @@ class Stack:
         self.note(f"pushed {commit[:7]} {change}")
         return commit
 
-    def run(self, command: str) -> CommandResult:
+    def run(self, command: str, answer: Callable[[], str] | None = None) -> CommandResult:
         """Run a command in the checkout, through a follower."""
         self.note(f"$ {command}")
         with contextlib.chdir(self.checkout):
-            result = self.user.run(command)
+            result = self.user.run(command, answer)
         self.transcript += [f"         {line}" for line in result.text.splitlines()]
         return result
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -21,16 +20,11 @@ def answer(
 ) -> CommandResult:
     """Run a command as if on a terminal, and type `keys` after `meanwhile` has happened."""
 
-    class Keyboard(io.StringIO):
-        def readline(self, size: int = -1) -> str:
-            meanwhile()
-            return super().readline(size)
+    def type_keys() -> str:
+        meanwhile()
+        return keys
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sys.stdin", Keyboard(keys))
-        for module in ("deploy", "git_rollback", "release_gates", "sources"):
-            patch.setattr(f"reconciler.cli.commands.{module}.can_ask", lambda _: True)
-        result = world.ada.run(command)
+    result = world.ada.run(command, type_keys)
     world.settle()
     return result
 
@@ -101,7 +95,22 @@ def test_plans_during_a_hold_name_the_rollback_and_what_happens_to_a_commit(tmp_
         assert world.reader.get_json("/v1/sources/prod")["status"] == "synced"
 
 
-def test_resume_is_refused_if_the_branch_moves_during_its_question(tmp_path: Path) -> None:
+def release_and_roll_back(world: StoryWorld) -> None:
+    world.bob.read("mill git resume staging")
+    world.settle()
+    world.bob.read("mill git rollback staging")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda world: steps.push(world, "web"), id="push"),
+        pytest.param(release_and_roll_back, marks=pytest.mark.soak),
+    ],
+)
+def test_resume_is_refused_if_its_plan_changes_during_its_question(
+    tmp_path: Path, change: Callable[[StoryWorld], object]
+) -> None:
     with running_cluster(tmp_path) as cluster:
         world = StoryWorld(cluster)
         world.set_up(Files())
@@ -109,6 +118,7 @@ def test_resume_is_refused_if_the_branch_moves_during_its_question(tmp_path: Pat
         steps.push(world, "web")
         world.settle()
         world.ada.read("mill git rollback staging")
-        result = answer(world, "mill git resume staging", "y\n", lambda: steps.push(world, "web"))
+        steps.push(world, "web")
+        result = answer(world, "mill git resume staging", "y\n", lambda: change(world))
         assert result.code == 6
         assert world.reader.get_json("/v1/sources/staging")["status"] == "held"

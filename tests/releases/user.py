@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import shlex
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import httpx
+import pytest
 
 from reconciler.cli.main import run_command_line
 from tests.releases.cluster import StoryCluster, send_request
@@ -39,11 +40,21 @@ class User:
     def _url(self) -> str:
         return self._cluster.follower_url if self.uses_follower else self._cluster.leader_url
 
-    def run(self, command: str) -> CommandResult:
-        """Run a command line that starts with `mill`."""
+    def run(self, command: str, answer: Callable[[], str] | None = None) -> CommandResult:
+        """Run a command line that starts with `mill`.
+
+        With `answer`, the command has a terminal, and reads the reply to each question from it.
+        """
         connection = ["--address", self._url, "--token", self._token]
         stdout, stderr = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
-        with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("sys.stdout", stdout)
+            patch.setattr("sys.stderr", stderr)
+            if answer:
+                stdin = io.StringIO()
+                stdin.readline = answer
+                stdin.isatty = stderr.isatty = lambda: True
+                patch.setattr("sys.stdin", stdin)
             code = run_command_line([*connection, *shlex.split(command)[1:]])
         for stream in (stdout, stderr):
             stream.seek(0)
