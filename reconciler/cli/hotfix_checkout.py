@@ -61,7 +61,7 @@ def fetch_hotfix_base(
 
 
 def compare_checkout(
-    directory: str, deployed: Mapping[str, Sequence[str]]
+    directory: str, deployed: Mapping[str, Sequence[str]], hotfixes: Mapping[str, tuple[str, ...]]
 ) -> Iterator[CheckoutComparison]:
     """Compare HEAD with the newest of each source's `deployed` commits that the repository has."""
     for source, commits in list(deployed.items())[:MAX_COMPARED_SOURCES]:
@@ -78,6 +78,7 @@ def compare_checkout(
             head=head,
             base=base,
             live=next(iter(commits), ""),
+            hotfixes=hotfixes.get(source),
             added=tuple(added[:MAX_NAMED_COMMITS]),
             added_count=len(added),
             lacking=tuple(lacking[:MAX_NAMED_COMMITS]),

@@ -97,6 +97,8 @@ class CheckoutComparison(msgspec.Struct, frozen=True, kw_only=True):
     lacking_count: int
     live: str = ""
     """The source's live commit when the command started. It outlasts a change of the leader."""
+    hotfixes: tuple[str, ...] | None = None
+    """The ids of the source's running hotfixes at that time. An older client sends none."""
 
 
 class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):

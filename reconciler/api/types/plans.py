@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, field
 
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_reviews import ReleaseReview
@@ -45,12 +45,14 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
 class HotfixBaseResponse(ApiResponse, frozen=True, kw_only=True):
     """The `variables` that a manual deploy of a manifest gets from its git sources, and the
     `commits` of each source: the live one, then earlier ones. An older leader rejects a request
-    with `listings`, and does not set `accepts_listings`.
+    with `listings`, and does not set `accepts_listings`. `hotfixes` has the IDs of each source's
+    running hotfixes.
     """
 
     variables: dict[str, str]
     commits: dict[str, tuple[str, ...]]
     accepts_listings: bool = False
+    hotfixes: dict[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):

@@ -471,7 +471,7 @@ def _build_deploy_request(
     )
     manifests.warn_of_omitted_manifests(settings, paths, files, base.commits if base else ())
     directory = os.path.dirname(os.path.abspath(next(iter(texts))))
-    checkouts = list(compare_checkout(directory, base.commits if base else {}))
+    checkouts = list(compare_checkout(directory, base.commits, base.hotfixes)) if base else []
     listings = None
     if base and base.commits:
         contexts = manifests.get_build_contexts(files) if base.accepts_listings else {}

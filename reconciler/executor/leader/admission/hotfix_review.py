@@ -107,15 +107,23 @@ def list_deployed_commits(state: State, source: Source) -> list[NamedCommit]:
     return [NamedCommit(*item) for item in reversed(subjects.items())][:MAX_DEPLOYED_COMMITS]
 
 
+def list_hotfix_ids(state: State, source: str) -> tuple[str, ...]:
+    return tuple(sorted({item.deploy.id for item in list_hotfixed_workloads(state, source)}))
+
+
 def pin_live_commits(request: DeployRequest, arrival: State) -> DeployRequest:
-    """Record the hotfixes at a request's arrival, and the commits unless its client named them."""
+    """Record in a manual deploy the commits and hotfixes that were live when it was requested.
+
+    A client names those from the start of its command. Otherwise, the state at `arrival` counts.
+    """
     if request.origin.kind == "git":
         return request
+    named = {item.source: item.hotfixes for item in request.checkouts if item.hotfixes is not None}
     hotfixes = frozenset(
         hotfix.deploy.id
         for name, workload in (arrival.services | arrival.tasks).items()
-        if workload.diverged and (hotfix := find_running_hotfix(arrival, name))
-    )
+        if workload.owner not in named and (hotfix := find_running_hotfix(arrival, name))
+    ).union(*named.values())
     checkouts = tuple(
         replace(item, live=item.live or find_live_commit(arrival, arrival.sources[item.source]))
         for item in request.checkouts

@@ -45,7 +45,10 @@ from reconciler.executor.leader.admission.change_requests import (
     ScaleRequest,
     SourceRollbackRequest,
 )
-from reconciler.executor.leader.admission.hotfix_review import list_deployed_commits
+from reconciler.executor.leader.admission.hotfix_review import (
+    list_deployed_commits,
+    list_hotfix_ids,
+)
 from reconciler.executor.leader.admission.hotfix_variables import (
     find_hotfix_variables,
     list_hotfix_sources,
@@ -91,15 +94,17 @@ async def find_hotfix_base(
         ctx.request, deploys.parse_manifest(request.files, request.variables, request.origin.token)
     )
     state = await ctx.read_cluster_state()
+    sources = list(list_hotfix_sources(reading, state, request))
     return HotfixBaseResponse(
         index=state.index,
         variables=find_hotfix_variables(reading, state, request).values,
         commits={
             source.name: tuple(commit.id for commit in commits)
-            for source in list_hotfix_sources(reading, state, request)
+            for source in sources
             if (commits := list_deployed_commits(state, source))
         },
         accepts_listings=True,
+        hotfixes={source.name: list_hotfix_ids(state, source.name) for source in sources},
     )
 
 
