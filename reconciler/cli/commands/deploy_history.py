@@ -111,7 +111,8 @@ def show_deploy(settings: CliSettings, deploy: str | None, follow: bool) -> int:
 def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     """Cancel a running deploy or build.
 
-    A cancelled deploy is rolled back.
+    A cancelled deploy is rolled back. Its source then deploys no commit that repeats all the
+    cancelled changes: push a revert or a fix, or run `mill git sync SOURCE --retry`.
 
     Arguments:
       ID: Deploy ID, from `mill deploys`
@@ -119,7 +120,7 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     Examples:
       mill cancel d-42
     """
-    send_call_and_print_result(
+    result = send_call_and_print_result(
         settings,
         CancelDeploy(deploy),
         lambda response: (
@@ -129,6 +130,13 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
             f"mill deploy-show {response.id} -f"
         ),
     )
+    origin = result.origin
+    if origin.kind == "git" and origin.commit and not settings.json:
+        print_hint(
+            f"push a revert or a fix; to deploy {origin.commit[:SHORT_COMMIT_CHARS]} after all, "
+            f"run: mill git sync {origin.source} --retry",
+            settings,
+        )
 
 
 def _format_outcome(record: DeployRecord) -> str:

@@ -53,6 +53,7 @@ from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import state_without_previews
+from reconciler.plan.releases.cancellations import CANCELLED_BY_USER
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
@@ -302,9 +303,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
             raise Conflict(
                 f"cannot cancel deploy {deploy_id}: it has already finished ({deploy.outcome})"
             )
-        await self.ledger.propose_command(
-            c.RollBackDeploy(deploy_id, DeployFailure(reason="cancelled", cancelled=True))
-        )
+        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, CANCELLED_BY_USER))
 
     async def stream_image_pull_progress(
         self, deploy_id: str

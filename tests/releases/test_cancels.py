@@ -1,0 +1,68 @@
+"""A cancelled release stays out until a person asks for it, and mill's advice deploys it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.releases.ordinary_stack import Stack, running_stack
+from tests.releases.user import CommandResult
+from tests.releases.world import find_commands
+
+pytestmark = pytest.mark.soak
+
+
+def approve_if_gated(stack: Stack) -> None:
+    if stack.show().get("gates"):
+        stack.settle()
+        stack.run("mill git approve prod")
+
+
+def cancel_migration(stack: Stack) -> CommandResult:
+    stack.push("v2", "app")
+    approve_if_gated(stack)
+    stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
+    (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
+    result = stack.run(f"mill cancel {deploy['id']}")
+    stack.settle()
+    return result
+
+
+@pytest.mark.parametrize("gates", ["", "--after staging --approval"])
+@pytest.mark.parametrize("has_hotfix", [False, True])
+def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_hotfix: bool) -> None:
+    with running_stack(tmp_path, gates) as stack:
+        (retry,) = find_commands(cancel_migration(stack).stderr)
+        if has_hotfix:
+            stack.edit("fix", "db")
+            assert stack.run("mill deploy db.mill --hold").code == 0
+            stack.push("Commit the hotfix")
+            approve_if_gated(stack)
+            stack.settle()
+            assert retry in stack.run("mill git show prod").text
+        assert not stack.is_serving("web", "v2")
+        assert stack.run(retry).code == 0
+        stack.settle()
+        assert stack.is_serving("web", "v2")
+        assert stack.is_serving("db", "fix") == has_hotfix
+
+
+def test_commit_is_deployed_if_a_hotfix_has_shipped_the_cancelled_changes(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        cancel_migration(stack)
+        assert stack.run("mill deploy").code == 0
+        stack.push("post", "blog")
+        stack.settle()
+        assert stack.is_serving("blog", "post")
+
+
+def test_discard_does_not_deploy_the_cancelled_changes(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        cancel_migration(stack)
+        stack.push("post", "blog")
+        stack.edit("fix", "db")
+        assert stack.run("mill deploy db.mill").code == 0
+        assert stack.run("mill hotfix discard db").code == 0
+        stack.settle()
+        assert stack.list_serving("web") == stack.list_serving("db") == {frozenset({"v1"})}
