@@ -73,8 +73,8 @@ class CellRun:
         self.may_lose: set[str] = set()
         self.rolled_back: set[str] = set()
         self.surprises: list[str] = []
-        self.uncommitted_fix = ""
-        """The part whose hotfix the branch lacks."""
+        self.uncommitted_fixes: set[str] = set()
+        """The parts whose hotfixes the branch lacks."""
         self.may_need_person = False
         self.may_kill_tasks = False
 
@@ -113,7 +113,7 @@ class CellRun:
         stack = self.stack
         _, phase, fate, event = self.cell
         parts = [self.part, "blog"]
-        if event in ("discard", "resolve"):
+        if event in ("discard", "resolve", "hotfix-then-discard"):
             self.deploy_hotfix("--hold", parts.pop())
         elif event == "discard-replaced":
             self.deploy_hotfix()
@@ -145,11 +145,10 @@ class CellRun:
 
     def _commit_fix_in_another_form(self) -> None:
         """Edit the checkout as a squash does that others have changed too."""
-        if self.uncommitted_fix == "app":
+        if "app" in self.uncommitted_fixes:
             (self.stack.checkout / "app" / "fix").write_text("the fix, reformatted\n")
-        elif self.uncommitted_fix:
-            self.stack.edit("fix.reformatted", self.uncommitted_fix)
-        self.uncommitted_fix = ""
+        self.stack.edit("fix.reformatted", *self.uncommitted_fixes - {"app"})
+        self.uncommitted_fixes.clear()
 
     # The events
 
@@ -164,16 +163,28 @@ class CellRun:
         self.stack.git("revert", "--no-commit", "HEAD")
         self._push('Revert "v3"')
 
-    def deploy_hotfix(self, options: str = "", part: str = "") -> None:
+    def deploy_hotfix(
+        self,
+        options: str = "",
+        part: str = "",
+        change: str = "fix",
+        answer: Callable[[], str] | None = None,
+    ) -> None:
         stack = self.stack
-        self.uncommitted_fix = part or self.part
+        part = part or self.part
+        self.uncommitted_fixes.add(part)
+        branch = stack.git("branch", "--show-current")
         stack.git("checkout", "-q", stack.show()["applied"])
-        stack.edit("fix", self.uncommitted_fix)
+        stack.edit(change, part)
         stack.git("add", "-A")
-        if stack.run(f"mill deploy {options}").code == 0:
+        if answer:  # a commit that the source does not run makes the command ask
+            stack.git("checkout", "-qb", "hotfix")
+            stack.git("commit", "-qm", "Fix it")
+        if stack.run(f"mill deploy {options}", answer).code == 0:
             self.may_need_person = True
-            self._expect(stack.read_checkout(), "the hotfix")
-        stack.git("checkout", "-qf", "main")
+            if "--detach" not in options:
+                self._expect(stack.read_checkout(), "the hotfix")
+        stack.git("checkout", "-qf", branch)
 
     def roll_back(self, command: str) -> None:
         stack = self.stack
@@ -231,6 +242,53 @@ class CellRun:
             started = [start.service for start in self.stack.cluster.starts[count:]]
             assert service in started, "rule 1: the restart has started no container"
 
+    # The events in which a second person acts
+
+    def cancel_then_commit(self) -> None:
+        if self.cancel():
+            self.rolled_back = {"v3"}
+        self.push_to_other_service()
+        self._settle()
+        if self._needs_only_approval():
+            self.stack.run("mill git approve prod")
+
+    def cancel_then_hotfix(self) -> None:
+        self.cancel()
+        self.deploy_hotfix()
+
+    def queue_two_hotfixes(self) -> None:
+        self.deploy_hotfix("--hold --detach")
+        self.deploy_hotfix("--hold", "blog")
+
+    def deploy_hotfix_during_question(self) -> None:
+        def answer() -> str:
+            self.deploy_hotfix("--hold")
+            return "y\n"
+
+        self.deploy_hotfix("--hold", "blog", answer=answer)
+
+    def discard_during_hotfix(self) -> None:
+        """Discard the first hotfix of the blog while the second one is starting."""
+        self.deploy_hotfix("--hold --detach", "blog", "fix.reformatted")
+        self.stack.registry.fault = "slow"
+        self.discard("blog")
+        self.stack.registry.fault = ""
+
+    def revert_fix_during_resume(self) -> None:
+        """Roll back and push a fix. While the resume asks, a colleague reverts that fix."""
+        stack = self.stack
+        self.roll_back("mill git rollback prod --to {first}")
+        if not self.rolled_back:
+            return
+        stack.git("read-tree", "-u", "--reset", next(iter(self.commits)))
+        self._push("mended", self.part)
+
+        def answer() -> str:
+            self.push_revert()
+            return "y\n"
+
+        stack.run("mill git resume prod", answer)
+
     # The rules
 
     def _expect(self, versions: dict[str, Changes], promise: str) -> None:
@@ -255,7 +313,7 @@ class CellRun:
 
     def _check_step(self, name: str, old: Changes, new: Changes) -> None:
         lost = old - new
-        is_hotfix = "fix" in new - old and self.cell.event.startswith("hotfix")
+        is_hotfix = "fix" in new - old and "hotfix" in self.cell.event
         if not is_hotfix:
             lost -= self.may_lose
         if not is_hotfix and any(change in old for _, change in self.stack.faults):
@@ -316,6 +374,12 @@ EVENTS: dict[str, Callable[[CellRun], object]] = {
     "resolve": CellRun.resolve,
     "cancel": CellRun.cancel,
     "restart": CellRun.restart,
+    "cancel-then-commit": CellRun.cancel_then_commit,
+    "cancel-then-hotfix": CellRun.cancel_then_hotfix,
+    "hotfix-then-hotfix": CellRun.queue_two_hotfixes,
+    "hotfix-then-discard": CellRun.discard_during_hotfix,
+    "question-then-hotfix": CellRun.deploy_hotfix_during_question,
+    "question-then-revert": CellRun.revert_fix_during_resume,
 }
 CELLS = [
     cell
