@@ -270,6 +270,7 @@ class CellRun:
     def discard_during_hotfix(self) -> None:
         """Discard the first hotfix of the blog while the second one is starting."""
         self.deploy_hotfix("--hold --detach", "blog", "fix.reformatted")
+        self._push("v4", "db")  # the discard must look up this tag, which takes long
         self.stack.registry.fault = "slow"
         self.discard("blog")
         self.stack.registry.fault = ""
