@@ -96,7 +96,7 @@ class CheckoutComparison(msgspec.Struct, frozen=True, kw_only=True):
     lacking: tuple[NamedCommit, ...]
     lacking_count: int
     live: str = ""
-    """The source's live commit when the command started. It outlasts a change of the leader."""
+    """The live commit when the command started. The client resends it after a leader change."""
     hotfixes: tuple[str, ...] | None = None
     """The ids of the source's running hotfixes at that time. An older client sends none."""
 

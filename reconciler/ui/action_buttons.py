@@ -312,7 +312,7 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
 
 
 def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
-    """Return the action that resolves a hotfix, if the server advises that."""
+    """Return the button that resolves a hotfix, or None unless the server advises resolving."""
     record = hotfix.record
     if not record or not record.resolvable_commit:
         return None

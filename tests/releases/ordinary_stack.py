@@ -1,4 +1,4 @@
-"""An ordinary team's stack on the stories' cluster, with a real repository and faults to choose.
+"""A typical stack on a simulated cluster, with a real repository and injectable faults.
 
 The part `app` is one built image for `web`, which has a watch, for `worker` and for the task
 `migrate`. The part `blog` has a route and no watch, and the part `db` has a volume.

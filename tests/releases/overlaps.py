@@ -1,4 +1,4 @@
-"""The table of overlaps: something arrives while a release is in each of its phases.
+"""The table of overlaps: each cell runs a command or an event during one phase of a release.
 
 No cell has an expected result. Each checks three rules against what the containers run:
 

@@ -28,7 +28,7 @@ from reconciler.plan.releases.status import find_live_commit
 
 
 class ChosenDiscard(NamedTuple):
-    """The commit that a discard deploys. `obstacle` says why that is not the head, or is ""."""
+    """The commit that replaces a hotfix. `obstacle` says why the head was not chosen, or is ""."""
 
     commit: CommitManifests
     obstacle: str = ""
@@ -36,7 +36,7 @@ class ChosenDiscard(NamedTuple):
 
 
 class HotfixDiscard(msgspec.Struct, frozen=True):
-    """One request to discard the manual changes that `options` name, in the source `name`."""
+    """A request to discard the manual changes of the source `name` that `options` select."""
 
     ledger: Ledger
     admission: DeployAdmission
@@ -54,7 +54,10 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         return find_live_commit(self.ledger.state, self._source)
 
     async def run(self, expected: str, *, is_dry_run: bool) -> ChosenDiscard:
-        """Raise Conflict unless a deploy has started, or in a dry run could start."""
+        """Choose the commit and, unless this is a dry run, start its deploy.
+
+        Raises Conflict if the deploy cannot start, or if `expected` names another commit.
+        """
         self.requests.check_may_sync(self.name, self.options)
         sync = self.requests.get_sync(self.name)
         hotfixes = self._identify_hotfixes()
@@ -77,7 +80,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
             raise Conflict(f"cannot discard the hotfix: {error.what}", hint=hint) from error
 
     def _check_no_other_hotfix(self, seen: set[str]) -> None:
-        """Raise Conflict if a hotfix has gone live, or could while the discard is admitted."""
+        """Raise Conflict if a hotfix that is not in `seen` is live or being deployed."""
         state = self.ledger.state
         if self._identify_hotfixes() - seen:
             raise Conflict("another hotfix has been deployed", hint="see: mill hotfix list")
@@ -90,7 +93,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         return {item.deploy.id for item in list_hotfixed_workloads(self.ledger.state, self.name)}
 
     def _get_options(self, commit: CommitManifests) -> SyncOptions:
-        """Add the effects of a pending resume, which apply only to a newer commit."""
+        """Return a commit's sync options. A pending resume does not apply to the live commit."""
         source = self._source
         if commit.sha == self._live:
             return self.options
@@ -127,7 +130,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         """Raise MillError if a commit would be refused or held, or would undo a rollback."""
         state = self.ledger.state
         if self.name in state.preview_sources:
-            return  # a preview has an admission of its own
+            return  # previews have their own admission checks
         options = self._get_options(commit)
         request = replace(
             build_commit_plan_request(state, self._source, commit),
@@ -138,7 +141,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
             rollbacks=options.rollbacks,
         )
         short = commit.sha[:7]
-        with contextlib.suppress(PreviewsInTheWayError):  # the deploy removes them
+        with contextlib.suppress(PreviewsInTheWayError):  # the deploy removes those previews
             start = (await self.admission.admit(state, request)).start
             if held := [missing.workload for missing in start.missing_hotfixes if missing.is_held]:
                 raise Conflict(f"{short} would undo the hotfix of {', '.join(held)}")

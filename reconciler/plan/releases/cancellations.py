@@ -22,7 +22,7 @@ CANCELLED_BY_USER = DeployFailure(reason="cancelled", cancelled=True)
 def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
     """Return the deploys of new commits that users have cancelled since a commit last went live.
 
-    A further deploy of the live commit, as for the discard of a hotfix, counts as neither.
+    Redeploys of the live commit, such as the discard of a hotfix, are ignored.
     """
     cancelled: list[Deploy] = []
     live = ""
@@ -43,7 +43,7 @@ def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
 def list_repeated_workloads(state: State, cancelled: Deploy, plan: ChangeSet) -> list[str] | None:
     """Return the workloads that `plan` would change in the same way as a cancelled deploy.
 
-    Returns None if it differs from that deploy in any workload that the deploy changed.
+    Returns None if `plan` differs from that deploy in any workload that the deploy changed.
     """
     planned = list_changes(plan)
     names = []

@@ -69,7 +69,7 @@ QUEUE_TIMEOUT_S = 600.0
 PREEMPTION_TIMEOUT_S = 60.0
 """How long a preempted deploy may take to finish before the waiting client is told about it."""
 WAIT_REPORT_INTERVAL_S = 5.0
-"""How soon a waiting client learns of the other deploy's next phase. Short ones are skipped."""
+"""How often the blocking deploy's phase is checked, to report it to a waiting client."""
 MAX_ADMISSION_ATTEMPTS = 3
 """Admission is retried, because the state may change between planning and proposing."""
 
@@ -187,7 +187,7 @@ class DeployQueue:
 
 
 class _WaitReporter(msgspec.Struct):
-    """Tells a queued request's client what the other deploy is doing, without repeating itself."""
+    """Reports each new phase of the blocking deploy to the client of a queued request."""
 
     ledger: Ledger
     last: DeployQueued | None = None

@@ -114,7 +114,7 @@ def list_hotfix_ids(state: State, source: str) -> tuple[str, ...]:
 def pin_live_commits(request: DeployRequest, arrival: State) -> DeployRequest:
     """Record in a manual deploy the commits and hotfixes that were live when it was requested.
 
-    A client names those from the start of its command. Otherwise, the state at `arrival` counts.
+    The values that the client read when its command started take precedence over `arrival`.
     """
     if request.origin.kind == "git":
         return request
@@ -136,7 +136,7 @@ def check_hotfix_not_overtaken(plan: DeployPlan, request: DeployRequest, state: 
     """Raise Conflict if a hotfix would undo a commit that went live after it was requested."""
     for checkout in request.checkouts:
         source = state.sources.get(checkout.source)
-        # A shortened list of the checkout's own commits does not prove that it lacks any.
+        # A truncated list of added commits cannot prove that the checkout lacks a commit.
         if source is None or checkout.added_count > len(checkout.added):
             continue
         ids = [commit.id for commit in list_deployed_commits(state, source)]
@@ -161,7 +161,7 @@ def check_hotfix_not_overtaken(plan: DeployPlan, request: DeployRequest, state: 
 
 
 def _find_last_change(history: ReleaseHistory, name: str) -> Release | None:
-    """Return the commit that has given a workload its version, or has removed it."""
+    """Return the release of the last commit that changed or removed a workload, or None."""
     if version := history.live and history.live.workloads.get(name):
         version = version.committed
         return (
@@ -178,9 +178,9 @@ def _format_rebase(commit: str) -> str:
 
 
 def add_hotfix_warnings(planned: PlannedDeploy, records: Sequence[HotfixRecord]) -> PlannedDeploy:
-    """Add the commits that a hotfix adds or lacks, and the manual changes that it loses.
+    """Warn of the commits that a hotfix adds or lacks, and of the manual changes that it undoes.
 
-    Raises Conflict if it loses those of a hotfix that went live after it was requested.
+    Raises Conflict if it would undo another hotfix that went live after this request arrived.
     """
     plan = planned.plan
     state = planned.state
@@ -232,7 +232,7 @@ def _describe_checkout(
         f"cannot tell whether these files are based on {live}, which source {source.name} runs"
     )
     advice = f"to start from the live commit, run: git fetch && git checkout {live}"
-    if has_hotfix:  # the live commit lacks that fix
+    if has_hotfix:  # checking out the live commit would drop the running hotfix
         advice = f"the checkout should have only {live} and the fixes; see: mill hotfix list"
     if checkout is None:
         if source.head not in ("", ids[0]):
@@ -284,7 +284,7 @@ def _list_lost_changes(
     if old is None or old.unknown_reason or not (old.attributes or old.files):
         return None
     new = next((record for record in records if name in record.workloads), None)
-    if new is None:  # it returns to the version in git
+    if new is None:  # the workload returns to its version in git
         may_see_files = not (request.is_untrusted or request.allowed_services)
         return list_change_names(old) if may_see_files else None
     if new.unknown_reason:
