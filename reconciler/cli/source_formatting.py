@@ -81,6 +81,11 @@ def format_release_lines(source: SourceRow) -> list[str]:
         for label, release in (("live", source.release), ("previous", source.rollback_to))
         if release
     ]
+    if source.release and source.hold and not source.hold.commit:
+        # The line for drift omits the rollback that holds a source.
+        names = [row.name for row in source.out_of_sync or () if row.kind == "rollback"]
+        if names:
+            output.insert(1, sanitize_line(f"  except     {', '.join(names)} (rolled back)"))
     variables = source.release.variables if source.release else None
     if isinstance(variables, dict) and variables != source.variables:
         pairs = " ".join(f"{name}={value}" for name, value in sorted(variables.items()))

@@ -206,3 +206,10 @@ def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> 
     assert "git checkout" not in plan
     stack.git("rm", "-q", "app/tax")
     assert stack.run("mill plan").text.count("lacks its version of: app/tax\n") == 1
+
+
+@pytest.mark.soak
+def test_held_source_names_the_services_that_do_not_run_its_live_commit(stack: Stack) -> None:
+    release(stack, "v2", "app")
+    assert stack.run("mill rollback web --hold").code == 0
+    assert "except     web (rolled back)" in stack.run("mill git show prod").text
