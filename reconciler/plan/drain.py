@@ -8,7 +8,7 @@ import msgspec
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
-from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.capacity import find_node_for_replica, find_other_node_for_replica
 from reconciler.plan.placement import CapacityShortage
 
 # These functions depend only on the state, so every leader reaches the same result.
@@ -96,6 +96,15 @@ def find_replacement_node(
         ready,
         suspects=suspects,
     )
+
+
+def can_drain_standby(state: State, standby: Allocation) -> bool:
+    """Return True if a standby's node is draining, and a rollback could use another node."""
+    node = state.nodes.get(standby.node)
+    spec = state.spec_of_alloc(standby)
+    if node is None or spec is None or not node.draining:
+        return False
+    return find_other_node_for_replica(state, spec, standby.digest, node.name) is not None
 
 
 def is_drain_move_overdue(state: State, move: DrainMove, now_ms: int) -> bool:

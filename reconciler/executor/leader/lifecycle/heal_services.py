@@ -75,7 +75,7 @@ from reconciler.plan.volumes import (
     is_volume_restored_for_running_deploy,
     is_volume_used_by_rolling_back_deploy,
 )
-from reconciler.plan.watches import make_early_watch_end
+from reconciler.plan.watches import make_standby_stop
 from reconciler.plan.worker_failures import is_program_failure
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
@@ -456,16 +456,10 @@ class AllocHealingController(msgspec.Struct):
                     else None
                 )
                 for deploy in state.deploys_in_post_deploy_watch() if node_without_standbys else ():
-                    if any(
-                        standby.node == node_without_standbys
-                        for standby in old_allocs_kept_for_revert(state, deploy)
-                    ):
-                        await self.ledger.propose_command(
-                            make_early_watch_end(
-                                state, deploy, "the capacity of the old containers is needed"
-                            )
-                        )
-                        return False
+                    for standby in old_allocs_kept_for_revert(state, deploy):
+                        if standby.node == node_without_standbys:
+                            await self.ledger.propose_command(make_standby_stop(standby))
+                            return False
                 continue
             await self.ledger.propose_command(
                 c.ScheduleAlloc(

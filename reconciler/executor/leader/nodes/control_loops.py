@@ -28,6 +28,7 @@ from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups import unhealthy_services_using_volume
 from reconciler.plan.drain import (
+    can_drain_standby,
     drain_moves_in_progress,
     draining_nodes,
     find_replacement_node,
@@ -174,6 +175,12 @@ class _DrainReporter(msgspec.Struct):
                     f"{alloc.service}: no other node has capacity for {alloc.id}: {missing}. It "
                     "will move when capacity is available: scale a service down, add a node, "
                     f"or cancel the drain: mill undrain {self.name}"
+                )
+        for alloc in state.active_allocs_on_node(self.name) if node and node.draining else ():
+            if alloc.standby and alloc.status != "stopping" and not can_drain_standby(state, alloc):
+                yield (
+                    f"{alloc.service}: the old container {alloc.id} stays until its watch has "
+                    "ended, because a rollback could start that version on no other node"
                 )
         for volume, reason in self.blocked_volumes().items():
             if volume in self._volumes and reason:
