@@ -113,6 +113,7 @@ class AgentConnection(msgspec.Struct):
     is_expected: bool = False
     has_reported: bool = False
     last_seen_ms: int = 0
+    connected_at: float = 0.0
     seen_at: float = 0.0
     allocs: dict[str, AllocReport] = msgspec.field(default_factory=dict)
     removed_allocs: set[str] = msgspec.field(default_factory=set)
@@ -230,6 +231,7 @@ class AgentConnection(msgspec.Struct):
                 self.format, self.version = report.format, report.version
                 self.pulls.clear()
                 self.connected, self.connection_error = True, ""
+                self.connected_at = self.seen_at
             case AllocReport():
                 subject = report.alloc
                 self._handle_alloc_report(report)

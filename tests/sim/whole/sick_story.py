@@ -93,6 +93,11 @@ class SickStory(SourceStory):
     def list_nodes(self) -> list[str]:
         return [node for _, node in self.list_serving()]
 
+    def check_spread(self) -> None:
+        """Assert that no two replicas of `web` share a node, since two healthy nodes have room."""
+        nodes = self.list_nodes()
+        assert len(set(nodes)) == len(nodes), f"replicas share a node: {nodes}"
+
     def find_suspects(self) -> dict[str, str]:
         process = self.recorder.wait_for_leader().process
         assert process is not None

@@ -123,6 +123,7 @@ def test_push_with_build_succeeds_beside_a_sick_node(
             if container.exit_status is None
         ]
         assert images.count(built_web(2).image) == 2
+        story.check_spread()
         assert story.find_suspects().keys() <= {story.victim.name}
 
     stories.run_story(tell)

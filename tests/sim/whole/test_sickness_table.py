@@ -78,6 +78,7 @@ def test_operation_succeeds_beside_a_sick_node(
             story.wait(delay_s)
 
         operation(story, fall_sick)
+        story.check_spread()
         assert story.find_suspects().keys() <= {story.victim.name}
         starts = story.world.cluster_invariants.starts
         assert sum(starts[alloc] for alloc in starts if alloc.startswith("ballast")) == 2

@@ -169,7 +169,8 @@ class PostDeployWatchController(msgspec.Struct):
             has_passed = await evidence.probe_replicas(deploy)
             if needs_action(self.ledger.state):
                 return
-            if has_passed:
+            is_observed = evidence.has_observed_workers(self.ledger.state, deploy)
+            if has_passed and (is_observed or left_s <= 0):
                 await self._conclude(deploy, errors, can_wait=left_s > 0)
             elif left_s <= 0:
                 await self._interrupt(deploy, "its last health checks did not pass", errors)

@@ -17,6 +17,7 @@ from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
+from reconciler.plan.watches import get_healthy_since_ms
 from reconciler.plan.worker_failures import (
     MAX_WORKER_FAILURES,
     is_most_of_service,
@@ -36,6 +37,7 @@ class WatchEvidence:
         self._agents = agents
         # A hanging worker is restarted only after minutes, so its final probes count as failures.
         self._probes_failed_while_unhealthy: Counter[str] = Counter()
+        self._first_healthy_ms: dict[str, int] = {}
 
     def find_failed_alloc(self, state: State, deploy: Deploy) -> Allocation | None:
         """Return a failed replica of a service that fails the watch, or None."""
@@ -47,6 +49,36 @@ class WatchEvidence:
             if is_most_of_service(state, name, len(failed)):
                 return max(failed, key=lambda alloc: alloc.status != "healthy")
         return None
+
+    def has_observed_workers(self, state: State, deploy: Deploy) -> bool:
+        """Return False while a move or a node's outage may hide that a worker fails the watch."""
+        for name in list_watched_workers(state, deploy):
+            spec = state.live_spec(name)
+            cleared = sum(
+                self._was_observed(alloc, deploy.watch_period_ms)
+                and self._count_failures(alloc) < MAX_WORKER_FAILURES
+                for alloc in list_replicas(state, name)
+            )
+            if spec and is_most_of_service(state, name, state.desired_replicas(spec) - cleared):
+                return False
+        return True
+
+    def _was_observed(self, alloc: Allocation, period_ms: int) -> bool:
+        """Return True if a worker's replica has had a whole period in which to fail repeatedly."""
+        clock = self._ledger.clock
+        agent = self._agents.get_if_connected(alloc.node)
+        if agent is None or agent.silence_s > self._agents.timings.silence_timeout_s:
+            return False
+        if not alloc.deploy:  # it has replaced a replica, whose failures it does not inherit
+            if not alloc.healthy_ms:
+                return False
+            since_ms = self._first_healthy_ms.setdefault(alloc.id, alloc.healthy_ms)
+            if clock.wall_ms() < since_ms + period_ms:
+                return False
+        if not alloc.restarts and self._get_condition(alloc) == "well":
+            return True
+        # No failure is counted while the agent is disconnected.
+        return clock.monotonic() >= agent.connected_at + period_ms / 1000
 
     def _count_failures(self, alloc: Allocation) -> int:
         count = alloc.failures + self._probes_failed_while_unhealthy[alloc.id]
@@ -87,7 +119,10 @@ class WatchEvidence:
             results = [False if is_pending(a) else get_result(a) for a in replicas[name]]
             if is_most_of_service(state, name, results.count(False)):
                 return False
-            return any(results) or not results or name in workers
+            if not results or name in workers:
+                return True
+            # The only replica that has lasted may be on a node that has just lost power.
+            return any(get_result(a) and self._has_lasted(deploy, a) for a in replicas[name])
 
         specs = filter(None, map(state.live_spec, names))
         timeout_ms = max((spec.health.timeout_ms for spec in specs), default=0)
@@ -99,6 +134,14 @@ class WatchEvidence:
             a.id for a in probed if get_result(a) is False and self._get_condition(a) == "sick"
         )
         return all(map(has_passed, names))
+
+    def _has_lasted(self, deploy: Deploy, alloc: Allocation) -> bool:
+        """Return True if a replica has been healthy for its service's whole period."""
+        change = deploy.find_service_change(alloc.service)
+        since_ms = get_healthy_since_ms(alloc)
+        if change is None or since_ms is None:
+            return False
+        return since_ms + change.watch_ms <= self._ledger.clock.wall_ms()
 
     def _request_probe(self, alloc: Allocation) -> bool:
         """Request a probe. Return False if the replica is not up, or its node is too old."""
