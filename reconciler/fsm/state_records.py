@@ -760,10 +760,12 @@ class WatchedWorker(ImmutableRecord, frozen=True):
     """A service with neither a route nor `watch` that a watched deploy replaces.
 
     `recovered_ms`: when its old version last recovered from repeated failures, or 0.
+    `lacks_pass`: its old version did not pass its own watch, and so excuses no failure.
     """
 
     service: str
     recovered_ms: int = 0
+    lacks_pass: bool = added_in_format(1, False)
 
 
 class CarriedWatchFailure(ImmutableRecord, frozen=True):

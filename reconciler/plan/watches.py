@@ -75,7 +75,7 @@ def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeplo
     )
 
 
-def _carry_watch(state: State, watched: Deploy, reason: str, joins: str = "") -> EndDeployWatch:
+def make_watch_carry(state: State, watched: Deploy, reason: str, joins: str = "") -> EndDeployWatch:
     """Return the command that ends a watch's rollback, and lets the watch go on as evidence."""
     carried = CarriedWatch(until_ms=watched.watch_until_ms, joins=joins)
     return replace(make_early_watch_end(state, watched, reason), carried=carried)
@@ -168,7 +168,7 @@ def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
                 warning = f"the watch of {other.id} continues without {', '.join(leaving)}"
                 commands.append(WarnDeploy(deploy.id, warning, keep=True))
             continue
-        commands.append(_carry_watch(state, other, f"{deploy.id} {reason}", deploy.id))
+        commands.append(make_watch_carry(state, other, f"{deploy.id} {reason}", deploy.id))
         if deploy.origin.kind != "rollback":
             warning = f"this deploy ends the watch of {other.id} early, because it {reason}"
             warning += "; its remaining services are still watched, but not rolled back"
@@ -287,7 +287,7 @@ def make_revert_commands(
     for other in state.deploys_in_post_deploy_watch():
         is_later = deploy_number(other.id) > deploy_number(failed.id)
         if is_later and affected_workloads(other) & affected_workloads(failed):
-            end_watch = _carry_watch if other.origin.kind == "git" else make_early_watch_end
+            end_watch = make_watch_carry if other.origin.kind == "git" else make_early_watch_end
             endings.append(end_watch(state, other, f"{failed.id} is being rolled back"))
             if any(is_hotfix_change(other, change) for change in other.changes):
                 warnings += (

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, ServiceChange, WatchedWorker
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.releases.watch_results import list_interrupted_watches
 
 MAX_WORKER_FAILURES = 3
 OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
@@ -36,9 +37,13 @@ def is_most_of_service(state: State, service: str, count: int) -> bool:
 def select_workers_to_watch(
     state: State, changes: Sequence[ServiceChange], specs: Mapping[str, ServiceSpec | None]
 ) -> tuple[WatchedWorker, ...]:
-    """Return the workers that a deploy's watch will cover. Skip those that are already down."""
+    """Return the workers that a deploy's watch will cover.
+
+    Skip those that are already down, unless that keeps an earlier release from passing.
+    """
     if not any(change.watch_ms for change in changes):
         return ()
+    unproven = {name for watch in list_interrupted_watches(state) for name in watch.services}
     workers = []
     for change in changes:
         name = change.service
@@ -48,9 +53,12 @@ def select_workers_to_watch(
         replicas = list_replicas(state, name)
         down = [alloc for alloc in replicas if is_program_failure(alloc.reason)]
         if is_most_of_service(state, name, len(down)):
+            if name in unproven:
+                workers.append(WatchedWorker(name, state.time_ms, lacks_pass=True))
             continue
         # A replica in a crash loop is healthy for a moment after each start.
         failing = [a for a in replicas if a in down or a.failures > 1 or a.failed_starts]
         is_failing = is_most_of_service(state, name, len(failing))
-        workers.append(WatchedWorker(name, max(a.healthy_ms for a in failing) if is_failing else 0))
+        recovered_ms = max(a.healthy_ms for a in failing) if is_failing else 0
+        workers.append(WatchedWorker(name, recovered_ms, lacks_pass=name in unproven))
     return tuple(workers)

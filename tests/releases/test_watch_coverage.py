@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -201,3 +202,45 @@ def test_drain_keeps_an_old_container_that_no_other_node_could_run(tmp_path: Pat
         assert "stays until its watch has ended" in stack.run("mill drain node-2 --timeout 5s").text
         stack.settle()
         assert stack.list_serving("blog") == {frozenset({"v1"})}
+
+
+@soak
+@pytest.mark.parametrize("fault", [CRASH_LOOP, Fault("sick", 4)], ids=str)
+@pytest.mark.parametrize("gap_s", [0, 8, 16, 40])
+def test_bad_worker_is_not_excused_by_further_merges(
+    tmp_path: Path, fault: Fault, gap_s: int
+) -> None:
+    with running_stack(tmp_path, "--after staging") as stack:
+        stack.faults["worker", "v2"] = fault
+        for change, delay_s in (("v2", 0), ("v3", gap_s), ("v4", gap_s), ("v5", 0)):
+            stack.push(change, "app")
+            stack.wait_until(partial(stack.is_serving, "web-staging", change), "the watch begins")
+            stack.cluster.wait(delay_s)
+        stack.settle()
+        assert not stack.has_container("worker", "v2")
+        stack.faults.clear()
+        stack.push("fix", "app")
+        stack.settle()
+        starts = [start for start in stack.cluster.starts if start.service == "worker"]
+        assert [start.version.tag for start in starts] == ["v1", "fix.v1.v2.v3.v4.v5"]
+
+
+@soak
+@pytest.mark.parametrize("web_crashes", [False, True])
+def test_worker_that_still_fails_neither_causes_nor_prevents_a_rollback(
+    stack: Stack, web_crashes: bool
+) -> None:
+    stack.faults["worker", "v2"] = CRASH_LOOP
+    if web_crashes:
+        stack.faults["web", "v4"] = Fault("crash", WATCH_S)
+    release(stack, "v2", "app")
+    release(stack, "v3", "app")
+    assert wait_for_result(stack) == "interrupted"
+    release(stack, "v4", "app")
+    stack.settle()
+    assert stack.is_serving("web", "v4") != web_crashes
+    if not web_crashes:
+        assert "worker still fails" in stack.run("mill git wait prod --watch").stderr
+        stack.faults.clear()
+        follow_advice(stack)
+        assert wait_for_result(stack) == "passed"

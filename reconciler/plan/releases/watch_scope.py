@@ -74,8 +74,16 @@ def is_covered(deploy: Deploy, change: ServiceChange) -> bool:
     # A build of the same image may have taken away the watch, or the worker's replacement.
     if worker is None or change.batch or not (deploy.watch_period_ms and is_replacement(change)):
         return False
-    recovery_ms = max(deploy.watch_period_ms, MIN_RECOVERY_MS)
-    return not worker.recovered_ms or worker.recovered_ms + recovery_ms < deploy.started_ms
+    return worker.lacks_pass or not was_already_failing(deploy, change.service)
+
+
+def was_already_failing(deploy: Deploy, service: str) -> bool:
+    """Return True if a worker was failing when a deploy began, so that a rollback cannot help."""
+    since_ms = deploy.started_ms - max(deploy.watch_period_ms, MIN_RECOVERY_MS)
+    return any(
+        worker.service == service and worker.recovered_ms and worker.recovered_ms >= since_ms
+        for worker in deploy.watched_workers
+    )
 
 
 def is_replacement(change: ServiceChange) -> bool:

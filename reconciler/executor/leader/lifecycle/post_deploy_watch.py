@@ -42,6 +42,7 @@ from reconciler.plan.releases.watch_scope import (
     list_carried_watches,
     list_watched_services,
     list_watched_workers,
+    was_already_failing,
 )
 from reconciler.plan.rollout_strategy import WATCH_RESULT_FORMAT, old_allocs_kept_for_revert
 from reconciler.plan.watches import (
@@ -52,6 +53,7 @@ from reconciler.plan.watches import (
     make_early_watch_end,
     make_revert_commands,
     make_standby_stop,
+    make_watch_carry,
 )
 
 log = structlog.get_logger()
@@ -339,10 +341,15 @@ class PostDeployWatchController(msgspec.Struct):
         if name in list_watched_services(state, current) or (
             name in list_watched_workers(state, current) and alloc is not None and alloc.live
         ):
-            if not current.carried_watch:
+            reason = f"{name} failed after a later deploy had ended its automatic rollback"
+            if was_already_failing(current, name):
+                reason = f"{name} still fails, as in its previous watch"
+                if not current.carried_watch:  # the next step records the failure
+                    await self._end_watch(make_watch_carry(state, current, reason), errors)
+                    return
+            elif not current.carried_watch:
                 await self._revert(current, failure, errors)
                 return
-            reason = f"{name} failed after a later deploy had ended its automatic rollback"
             await self._record_failures(current, [name], f"{reason}: {failure.reason}")
         if errors is not None:
             errors.resume()

@@ -14,7 +14,11 @@ from reconciler.executor.rpc.messages import ProbeRequest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
+from reconciler.plan.releases.watch_scope import (
+    list_watched_services,
+    list_watched_workers,
+    was_already_failing,
+)
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
 from reconciler.plan.watches import get_healthy_since_ms
@@ -44,6 +48,9 @@ class WatchEvidence:
         if alloc := find_alloc_failed_after_deploy(state, deploy):
             return alloc
         for name in list_watched_workers(state, deploy):
+            is_early = self._ledger.clock.wall_ms() < deploy.watch_until_ms
+            if is_early and was_already_failing(deploy, name):
+                continue  # the other services keep their rollback for the whole period
             replicas = list_replicas(state, name)
             failed = [a for a in replicas if self._count_failures(a) >= MAX_WORKER_FAILURES]
             if is_most_of_service(state, name, len(failed)):
