@@ -34,16 +34,18 @@ WORKER_LIFETIME_S = 3
 class StagedForge(SimForge):
     """Has `web` and `worker` for staging, and `shop` for production."""
 
-    fails_requests = False
+    defect = "none"
 
     async def read_commit(
         self, _: object, branch: str, path: str, commit: str = "", **__: object
     ) -> PollResult:
         version = self.find(commit).version
-        user = FAILING_USER if self.fails_requests and version == "02" else "1"
+        user = FAILING_USER if self.defect == "errors" and version == "02" else "1"
+        # A watch that waits for a new worker would find the defects of `web` only by that delay.
+        worker_version = "01" if self.defect in ("errors", "web-crashes") else version
         specs = [
             web(version, replicas=2, user=user, watch_ms=WATCH_S * 1000, watch_errors=5),
-            service("worker", image=f"{version}/worker:ok"),
+            service("worker", image=f"{worker_version}/worker:ok"),
         ]
         if path == "/prod":
             specs = [service("shop", image=f"{version}/shop:ok")]
@@ -55,7 +57,7 @@ class WatchStory(SickStory):
 
     def __init__(self, recorder: stories.StoryRecorder, role: str, defect: str) -> None:
         self.forge = StagedForge(recorder.world.rng)
-        self.forge.fails_requests = defect == "errors"
+        self.forge.defect = defect
         super().__init__(recorder, role)
         self.defect = defect
         self.forge.push()
