@@ -27,7 +27,9 @@ WATCH_S = 20
 EARLY_S, LATE_S = 2, WATCH_S - 5
 OUTAGE_S = 10
 ONSET_S = WATCH_S - 1.5
-"""A bad `web` fails from this time on, so only all nodes together have seen enough errors."""
+"""A bad `web` fails from this time on."""
+BURST_S, BURST_INTERVAL_S = 1.2, 5
+"""Its requests come in bursts, of which only all nodes together see enough errors."""
 WORKER_LIFETIME_S = 3
 
 
@@ -101,7 +103,8 @@ class WatchStory(SickStory):
         now_s = self.world.now_s
         has_begun = now_s >= self._switched_s + ONSET_S
         if self.defect == "errors":
-            self.world.traffic.clients = 20 if has_begun else 0
+            is_in_burst = (now_s - self._switched_s - ONSET_S) % BURST_INTERVAL_S < BURST_S
+            self.world.traffic.clients = 20 if has_begun and is_in_burst else 0
         for node in self.world.present:
             for container in node.containers.by_alloc.values():
                 age_s = now_s - container.serves_at_s
