@@ -760,7 +760,7 @@ class WatchedWorker(ImmutableRecord, frozen=True):
     """A service with neither a route nor `watch` that a watched deploy replaces.
 
     `recovered_ms`: when its old version last recovered from repeated failures, or 0.
-    `lacks_pass`: its old version did not pass its own watch, and so excuses no failure.
+    `lacks_pass`: its old version did not pass its watch, so the new version's failures count.
     """
 
     service: str

@@ -76,14 +76,14 @@ def make_early_watch_end(state: State, watched: Deploy, reason: str) -> EndDeplo
 
 
 def make_watch_carry(state: State, watched: Deploy, reason: str, joins: str = "") -> EndDeployWatch:
-    """Return the command that ends a watch's rollback, and lets the watch go on as evidence."""
+    """Return the command that turns a watch into a carried watch, which cannot roll back."""
     carried = CarriedWatch(until_ms=watched.watch_until_ms, joins=joins)
     return replace(make_early_watch_end(state, watched, reason), carried=carried)
 
 
 def awaits_later_deploy(state: State, watched: Deploy) -> bool:
-    """Return True if a carried watch must go on: the watch that it joins has not ended, or a
-    rollback may yet bring one of its versions back.
+    """Return True if a carried watch must continue, because the later deploy's watch has not ended
+    or a rollback may still restore a watched version.
     """
     if watched.carried_watch is None:
         return False
@@ -125,7 +125,8 @@ def find_watch_end_ms(
     for change in list_changes_in_watch(state, watched):
         live = state.live_revision(change.service) if watched.carried_watch else None
         if live and (deploy := state.deploys.get(live.deploy)) and deploy.reverts:
-            end_ms = max(end_ms, live.at_ms + watched.watch_period_ms)  # it had no traffic before
+            # A rollback has restored this version, so its watch period starts again.
+            end_ms = max(end_ms, live.at_ms + watched.watch_period_ms)
         spec = state.live_spec(change.service) if change.watch_ms else None
         if spec is None or not state.desired_replicas(spec):
             continue

@@ -1,6 +1,6 @@
 """Count the failures of workers: the services in a watch that have no route and no `watch`. Pure.
 
-Nobody has requested their watch, so only repeated failures of the new version count.
+Workers are watched without opting in, so only repeated failures of the new version count.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ from reconciler.plan.releases.watch_results import list_interrupted_watches
 
 MAX_WORKER_FAILURES = 3
 OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
-"""The prefixes of the reasons from `describe_alloc_failure` which show that the program itself has
-failed.
-"""
+"""The prefixes of the reasons from `describe_alloc_failure` that blame the program itself."""
 
 
 def is_program_failure(reason: str) -> bool:
@@ -39,7 +37,7 @@ def select_workers_to_watch(
 ) -> tuple[WatchedWorker, ...]:
     """Return the workers that a deploy's watch will cover.
 
-    Skip those that are already down, unless that keeps an earlier release from passing.
+    A worker that is already down is skipped, unless its previous watch was interrupted.
     """
     if not any(change.watch_ms for change in changes):
         return ()

@@ -1,4 +1,4 @@
-"""A rollback or a hotfix acts on the release that its user saw, or refuses with a way on."""
+"""A rollback or a hotfix acts on the release that its user saw, or is refused with advice."""
 
 from __future__ import annotations
 

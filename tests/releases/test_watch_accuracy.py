@@ -1,4 +1,4 @@
-"""Both errors of a watch: a good commit that does not reach production, and a bad one that does.
+"""A watch lets good commits reach production, and keeps bad commits out.
 
 `make soak PARTS=watches` runs all cases.
 """

@@ -1,4 +1,4 @@
-"""Which services a watch judges, on what evidence, and what a later deploy does to it."""
+"""The services that a watch covers, the failures that count, and the effect of a later deploy."""
 
 from __future__ import annotations
 

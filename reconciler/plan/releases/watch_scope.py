@@ -4,8 +4,8 @@ A hotfix takes its services out of a running watch: the watch neither judges nor
 keeps a service's watched containers, the watch still judges that service, and reverts it only for
 its own failure. This follows from the deploy records, so `apply` needs to know nothing of it.
 
-If a later deploy interrupts a watch, the watch is carried on without its rollback, for the services
-that still run the watched version.
+If a later deploy interrupts a watch, it continues as a "carried watch", which cannot roll back, for
+the services that still run the watched version.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PARTIAL_WATCH_FORMAT = 14
 but an older node could become the leader during the watch.
 """
 MIN_RECOVERY_MS = 60_000
-"""A worker counts as failing until it has been healthy for this long, and for a watch's period."""
+"""A worker has recovered once it has been healthy for this long, or the watch period if longer."""
 
 
 def list_changes_in_watch(state: State, watched: Deploy) -> list[ServiceChange]:
@@ -65,13 +65,13 @@ def list_watched_workers(state: State, watched: Deploy) -> tuple[str, ...]:
 
 
 def is_covered(deploy: Deploy, change: ServiceChange) -> bool:
-    """Return True if a deploy's watch judges a service from the switch on."""
+    """Return True if a deploy's watch covered a service at the time of the switch."""
     if change.action != "update":
         return False
     if change.watch_ms:
         return True
     worker = next((item for item in deploy.watched_workers if item.service == change.service), None)
-    # A build of the same image may have taken away the watch, or the worker's replacement.
+    # If a build produced the running image, the deploy may no longer watch or replace the worker.
     if worker is None or change.batch or not (deploy.watch_period_ms and is_replacement(change)):
         return False
     return worker.lacks_pass or not was_already_failing(deploy, change.service)
@@ -94,8 +94,8 @@ def is_replacement(change: ServiceChange) -> bool:
 def find_successor(state: State, watched: Deploy, change: ServiceChange) -> Deploy | None:
     """Return the first deploy that took a service out of a watch, and was not reverted.
 
-    A commit contains the watched one, so it takes a worker out only by watching it. Otherwise a
-    second merge would excuse a broken worker as already failing.
+    A later commit includes the watched changes, so it takes a worker out only if its own watch
+    covers that worker. Otherwise a second merge would excuse a broken worker as already failing.
     """
     live = state.live_revision(change.service)
     if live is not None and live.deploy == watched.id:
@@ -119,7 +119,6 @@ def find_successor(state: State, watched: Deploy, change: ServiceChange) -> Depl
 
 
 def list_carried_watches(state: State) -> tuple[Deploy, ...]:
-    """Return the deploys whose carried watch is running."""
     return tuple(deploy for deploy in state.deploys.values() if deploy.carried_until_ms)
 
 

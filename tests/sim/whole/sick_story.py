@@ -1,4 +1,4 @@
-"""A cluster that follows a git source, and has one machine that is about to fall sick."""
+"""A cluster that follows a git source, with one machine on which a test injects a fault."""
 
 from __future__ import annotations
 

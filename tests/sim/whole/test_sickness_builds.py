@@ -1,4 +1,4 @@
-"""The column "push with build" of the table of sicknesses. The sick node is the last builder."""
+"""A push that needs a build succeeds while the node that built last has a fault."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Every operation succeeds without a person while one of three machines is sick.
+"""Every operation succeeds unattended while one of three machines has a fault.
 
-Each begins with the sickness, and again once mill has had the time to diagnose it.
+Each operation is tested as the fault begins, and again after mill has had time to diagnose it.
 """
 
 from __future__ import annotations

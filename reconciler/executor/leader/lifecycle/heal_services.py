@@ -1,8 +1,8 @@
 """Keep live services running: restart failed allocations and replace lost ones.
 
 The loop is level-triggered. An allocation that exits or fails its probe leaves the routes at once
-and is restarted with backoff. A slot whose allocation is lost is filled on another node, and so
-is one whose allocation is down on a suspect node.
+and is restarted with backoff. An allocation that is lost, or is down on a suspect node, is replaced
+on another node.
 """
 
 from __future__ import annotations
@@ -381,7 +381,7 @@ class AllocHealingController(msgspec.Struct):
                 reason=reason,
                 exit_code=report.exit_code,
                 restarts=alloc.restarts + 1,
-                # A container that had served was counted when it left the routes.
+                # If the container had served, its failure was counted when it left the routes.
                 is_failure=is_program_failure(reason) and not has_served_since_start(alloc),
                 failed_starts=count_failed_starts(
                     self.ledger.state, alloc, reason, report.since_start_s

@@ -71,7 +71,7 @@ REJECTION_RETRY_DELAY_S = 0.05
 EVIDENCE_POLL_INTERVAL_S = 1.0
 """How often the agents' reports are read while they do not confirm what the state says."""
 WORKER_POLL_INTERVAL_S = 5.0
-"""How often the reports of workers are read, because a failed start changes no state at first."""
+"""How often workers' reports are polled. A failed start reaches the log only after its backoff."""
 MAX_OVERTIME_MS = 15 * 60_000
 """One leader continues a watch for at most this long beyond three periods. That leaves time for a
 machine to come back, and ends the watch of replicas that never stay healthy.
@@ -135,8 +135,10 @@ class PostDeployWatchController(msgspec.Struct):
         started_s: float,
         overtime_from_s: float,
     ) -> None:
-        """Take the watch's next step, or wait for a reason to. By the monotonic clock, this leader
-        has been watching since `started_s`, and its time limit counts from `overtime_from_s`.
+        """Take the watch's next step, or wait for a relevant change.
+
+        This leader began watching at `started_s`, and the watch's time limit counts from
+        `overtime_from_s`. Both are monotonic times.
         """
         state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
         now_s = self.ledger.clock.monotonic()
@@ -214,7 +216,7 @@ class PostDeployWatchController(msgspec.Struct):
             await self._end_watch(command, errors)
 
     async def _record_failures(self, deploy: Deploy, services: Iterable[str], reason: str) -> None:
-        """Record that services have not passed a carried watch, which goes on for the others."""
+        """Record that `services` failed a carried watch. Other services stay watched."""
         assert deploy.carried_watch is not None
         now_ms = self.ledger.clock.wall_ms()
         added = tuple(CarriedWatchFailure(name, reason, now_ms) for name in services)

@@ -76,7 +76,7 @@ class WatchEvidence:
         agent = self._agents.get_if_connected(alloc.node)
         if agent is None or agent.silence_s > self._agents.timings.silence_timeout_s:
             return False
-        if not alloc.deploy:  # it has replaced a replica, whose failures it does not inherit
+        if not alloc.deploy:  # a replacement replica starts with no recorded failures
             if not alloc.healthy_ms:
                 return False
             since_ms = self._first_healthy_ms.setdefault(alloc.id, alloc.healthy_ms)
@@ -100,7 +100,7 @@ class WatchEvidence:
         return alloc_condition_from_report(alloc, agent.allocs.get(alloc.id) if agent else None)
 
     async def probe_replicas(self, deploy: Deploy) -> bool:
-        """Probe the running replicas of a watch now, and return True if it may pass."""
+        """Probe the watched replicas now, and return True if the results let the watch pass."""
         state = self._ledger.state
         workers = list_watched_workers(state, deploy)
         names = (*list_watched_services(state, deploy), *workers)
@@ -128,7 +128,7 @@ class WatchEvidence:
                 return False
             if not results or name in workers:
                 return True
-            # The only replica that has lasted may be on a node that has just lost power.
+            # The only replica that was healthy throughout may have just lost its node.
             return any(get_result(a) and self._has_lasted(deploy, a) for a in replicas[name])
 
         specs = filter(None, map(state.live_spec, names))
