@@ -8,8 +8,10 @@ import msgspec
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
-from reconciler.plan.capacity import find_node_for_replica, find_other_node_for_replica
+from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import CapacityShortage
+
+WATCH_ENDED_BY_DRAIN = "a node with old containers is draining"
 
 # These functions depend only on the state, so every leader reaches the same result.
 #
@@ -98,13 +100,9 @@ def find_replacement_node(
     )
 
 
-def can_drain_standby(state: State, standby: Allocation) -> bool:
-    """Return True if a standby's node is draining, and a rollback could use another node."""
-    node = state.nodes.get(standby.node)
-    spec = state.spec_of_alloc(standby)
-    if node is None or spec is None or not node.draining:
-        return False
-    return find_other_node_for_replica(state, spec, standby.digest, node.name) is not None
+def list_open_deploys(state: State) -> set[str]:
+    """Return the ids of the running and watched deploys, whose watches a drain could end."""
+    return {d.id for d in (*state.running_deploys(), *state.deploys_in_post_deploy_watch())}
 
 
 def is_drain_move_overdue(state: State, move: DrainMove, now_ms: int) -> bool:

@@ -36,7 +36,7 @@ from reconciler.fsm.state_records import (
     DeployFailure,
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.drain import can_drain_standby
+from reconciler.plan.drain import WATCH_ENDED_BY_DRAIN
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.releases.watch_scope import (
     list_carried_watches,
@@ -152,7 +152,7 @@ class PostDeployWatchController(msgspec.Struct):
             return (
                 self._find_watched_deploy(state, deploy.id) != deploy
                 or evidence.find_failed_alloc(state, deploy) is not None
-                or self._find_standby_to_stop(state, deploy) is not None
+                or _has_draining_standby(state, deploy)
                 or find_watch_end_ms(state, deploy) != recorded_end_ms
                 or awaits_later_deploy(state, deploy) != is_waiting
             )
@@ -165,7 +165,11 @@ class PostDeployWatchController(msgspec.Struct):
 
         if failed_alloc := evidence.find_failed_alloc(state, deploy):
             await self._fail(deploy, failed_alloc, errors)
-        elif standby := self._find_standby_to_stop(state, deploy):
+        elif _has_draining_standby(state, deploy):
+            await self._interrupt(deploy, WATCH_ENDED_BY_DRAIN, errors)
+        elif standby := next(
+            filter(self._is_gone, old_allocs_kept_for_revert(state, deploy)), None
+        ):
             await self.ledger.propose_command(make_standby_stop(standby))
         elif is_waiting:
             await wait(MAX_OVERTIME_MS / 1000)
@@ -388,10 +392,6 @@ class PostDeployWatchController(msgspec.Struct):
             node=failure.node,
         )
 
-    def _find_standby_to_stop(self, state: State, deploy: Deploy) -> Allocation | None:
-        standbys = old_allocs_kept_for_revert(state, deploy)
-        return next((a for a in standbys if self._is_gone(a) or can_drain_standby(state, a)), None)
-
     def _is_healthy(self, alloc: Allocation) -> bool:
         """Return True if the agent reports the allocation as healthy, or is not connected."""
         agent = self.agents.get_if_connected(alloc.node)
@@ -429,3 +429,11 @@ class PostDeployWatchController(msgspec.Struct):
 
 def _list_judged_services(state: State, deploy: Deploy) -> tuple[str, ...]:
     return list_watched_services(state, deploy) + list_watched_workers(state, deploy)
+
+
+def _has_draining_standby(state: State, deploy: Deploy) -> bool:
+    return any(
+        state.nodes[alloc.node].draining
+        for alloc in old_allocs_kept_for_revert(state, deploy)
+        if alloc.node in state.nodes
+    )

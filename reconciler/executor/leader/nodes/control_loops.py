@@ -28,11 +28,12 @@ from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups import unhealthy_services_using_volume
 from reconciler.plan.drain import (
-    can_drain_standby,
+    WATCH_ENDED_BY_DRAIN,
     drain_moves_in_progress,
     draining_nodes,
     find_replacement_node,
     is_drain_move_overdue,
+    list_open_deploys,
     next_allocs_to_move,
     services_being_deployed,
 )
@@ -59,6 +60,8 @@ class _DrainReporter(msgspec.Struct):
     name: str
     timeout_s: float
     blocked_volumes: Callable[[], Mapping[str, str]] = dict
+    open_deploys: set[str] = msgspec.field(default_factory=set)
+    """The deploys that were running or watched just before the drain, or at any time since."""
     _volumes: dict[str, str] = msgspec.field(default_factory=dict)
     """Maps each volume on the node to its destination, or "" if that is not known yet."""
     _moved_at: dict[str, float] = msgspec.field(default_factory=dict)
@@ -129,7 +132,7 @@ class _DrainReporter(msgspec.Struct):
                 left=len(on_node),
             )
         self._remaining = on_node
-        for text in self._warnings(state):
+        for text in (*self._describe_ended_watches(state), *self._warnings(state)):
             if text not in self._warned:
                 self._warned.add(text)
                 yield NodeDrainProgress(phase="warning", reason=text)
@@ -157,6 +160,15 @@ class _DrainReporter(msgspec.Struct):
                 node=record_now.node if record_now else "",
             )
 
+    def _describe_ended_watches(self, state: State) -> Iterator[str]:
+        self.open_deploys |= list_open_deploys(state)
+        for deploy in filter(None, map(state.deploys.get, sorted(self.open_deploys))):
+            if deploy.watch_interruption == WATCH_ENDED_BY_DRAIN:
+                yield (
+                    f"a drain has ended the watch of {deploy.id} and its automatic rollback; "
+                    "see: mill status"
+                )
+
     def _warnings(self, state: State) -> Iterator[str]:
         """Yield a message for everything that currently delays the drain."""
         node = state.nodes.get(self.name)
@@ -175,12 +187,6 @@ class _DrainReporter(msgspec.Struct):
                     f"{alloc.service}: no other node has capacity for {alloc.id}: {missing}. It "
                     "will move when capacity is available: scale a service down, add a node, "
                     f"or cancel the drain: mill undrain {self.name}"
-                )
-        for alloc in state.active_allocs_on_node(self.name) if node and node.draining else ():
-            if alloc.standby and alloc.status != "stopping" and not can_drain_standby(state, alloc):
-                yield (
-                    f"{alloc.service}: the old container {alloc.id} stays until its watch has "
-                    "ended, because a rollback could start that version on no other node"
                 )
         for volume, reason in self.blocked_volumes().items():
             if volume in self._volumes and reason:
