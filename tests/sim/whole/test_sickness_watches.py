@@ -202,3 +202,23 @@ def test_watch_goes_on_if_healing_needs_the_room_of_an_old_container(crashes: bo
         story.recorder.until(lambda: story.list_versions() == ["v1" if crashes else "v2"] * 2)
 
     run_sick_story(tell)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("outage_s", "result"), [(60, "passed"), (1_000, "interrupted")])
+def test_watch_passes_only_if_a_worker_could_be_observed(outage_s: int, result: str) -> None:
+    def tell(story: SickStory) -> None:
+        for version in ("v1", "v2"):
+            deploy = story.deploy(
+                web(version, replicas=2, watch_ms=WATCH_S * 1000),
+                service("worker", image=f"{version}/worker:ok", nodes=(story.victim.name,)),
+            )
+        story.world.crash(story.victim)
+        start_s = story.world.now_s
+        for elapsed_s in range(20, outage_s + 1, 20):
+            story.recorder.until(lambda s=elapsed_s: story.world.now_s >= start_s + s)
+        story.world.restart(story.victim)
+        story.recorder.until(lambda: not story.state.oldest_watched_deploy_id)
+        assert story.state.deploys[deploy.id].watch_result == result
+
+    run_sick_story(tell)

@@ -177,9 +177,10 @@ class PostDeployWatchController(msgspec.Struct):
             has_passed = await evidence.probe_replicas(deploy)
             if needs_action(self.ledger.state):
                 return
-            is_observed = evidence.has_observed_workers(self.ledger.state, deploy)
-            if has_passed and (is_observed or left_s <= 0):
+            if has_passed and evidence.has_observed_workers(self.ledger.state, deploy):
                 await self._conclude(deploy, errors, can_wait=left_s > 0)
+            elif has_passed and left_s <= 0:
+                await self._interrupt(deploy, "a worker could not be observed", errors)
             elif left_s <= 0:
                 await self._interrupt(deploy, "its last health checks did not pass", errors)
             else:
