@@ -564,6 +564,8 @@ class DeployFailure(
     """A build or pull failed before anything ran, so the source may retry the commit once."""
     is_repeat: bool = added_in_format(1, False)
     """The automatic retry also failed to build or pull, so no second notification is sent."""
+    awaited: tuple[str, ...] = added_in_format(1, ())
+    """The tasks or services that the deploy was waiting for when a user cancelled it."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import Stack, running_stack
+from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.user import CommandResult
 from tests.releases.world import find_commands
 
@@ -19,8 +19,8 @@ def approve_if_gated(stack: Stack) -> None:
         stack.run("mill git approve prod")
 
 
-def cancel_migration(stack: Stack) -> CommandResult:
-    stack.push("v2", "app")
+def cancel_migration(stack: Stack, *other_parts: str) -> CommandResult:
+    stack.push("v2", "app", *other_parts)
     approve_if_gated(stack)
     stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
     (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
@@ -66,3 +66,42 @@ def test_discard_does_not_deploy_the_cancelled_changes(tmp_path: Path) -> None:
         assert stack.run("mill hotfix discard db").code == 0
         stack.settle()
         assert stack.list_serving("web") == stack.list_serving("db") == {frozenset({"v1"})}
+
+
+def test_commit_to_another_cancelled_service_does_not_repeat_the_migration(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        cancel_migration(stack, "blog")
+        stack.push("post", "blog")
+        stack.settle()
+        assert not stack.is_serving("web", "v2")
+        stack.push("fix", "app")
+        plan = stack.run("mill plan --source prod").text
+        stack.settle()
+        assert stack.is_serving("web", "fix")
+        assert "cancelled" not in plan
+
+
+@pytest.mark.parametrize("is_fix_queued", [False, True])
+def test_fix_of_the_hanging_service_is_deployed_and_names_the_other_changes(
+    tmp_path: Path, is_fix_queued: bool
+) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.faults["db", "v2"] = Fault("hang")
+        stack.push("v2", "db", "blog")
+        stack.wait_until(lambda: stack.has_container("db", "v2"), "v2 starts")
+        stack.cluster.wait(8)
+        (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
+        stack.faults.clear()
+        if is_fix_queued:
+            stack.push("fix", "db")
+        assert stack.run(f"mill cancel {deploy['id']}").code == 0
+        if not is_fix_queued:
+            stack.push("post", "blog")
+            stack.settle()
+            assert not stack.is_serving("db", "v2")
+            stack.git("revert", "--no-commit", "HEAD")
+            stack.push("fix", "db")
+        stack.settle()
+        assert stack.is_serving("db", "fix")
+        (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
+        assert "cancelled changes to blog" in stack.run(f"mill deploy-show {deploy['id']}").text

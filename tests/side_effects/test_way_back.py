@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from tests.upgrade.versions import (
 )
 
 IGNORED_FACTS = (
+    "awaited",
     "carried_watch",
     "watched_workers",
     "failures",
@@ -109,6 +111,26 @@ def merge_quickly(world: World) -> State:
     return state
 
 
+def cancel_a_commit(world: World) -> State:
+    """Cancel a commit while its containers are starting."""
+    cluster = world.cluster
+    ledger = cluster.processes[cluster.log.leader].node.ledger
+
+    async def start_slowly(operation: str, *_: object) -> None:
+        await asyncio.sleep(10 if operation == "start" else 0)
+
+    for runtime in cluster.runtimes.values():
+        runtime.simulate_operation = start_slowly
+    world.write({"slow/app.mill": 'service "slow" { image = "registry.test/slow:1"; QUICK }\n'})
+    world.push("Add a service")
+    world.admin.read(f"mill git add slow {REPOSITORY} --path slow")
+    cluster.wait(5.0)
+    (deploy,) = ledger.state.running_deploys()
+    world.run(f"mill cancel {deploy.id}")
+    assert ledger.state.deploys[deploy.id].failure.awaited == ("slow",)
+    return ledger.state
+
+
 def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
     if isinstance(first, dict) and isinstance(second, dict):
         for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
@@ -136,7 +158,9 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("work", [do_ordinary_work, merge_quickly, work_beside_a_suspect])
+@pytest.mark.parametrize(
+    "work", [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit]
+)
 @pytest.mark.parametrize("version", WAY_BACK_COMMITS)
 def test_earlier_release_computes_the_same_state(
     world: World, tmp_path: Path, version: str, work: Callable[[World], State]

@@ -111,8 +111,8 @@ def show_deploy(settings: CliSettings, deploy: str | None, follow: bool) -> int:
 def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     """Cancel a running deploy or build.
 
-    A cancelled deploy is rolled back. Its source then deploys no commit that repeats all the
-    cancelled changes: push a revert or a fix, or run `mill git sync SOURCE --retry`.
+    A cancelled deploy is rolled back. A later commit that changes the same services counts as a
+    fix and is deployed. Any other commit needs `mill git sync SOURCE --retry`.
 
     Arguments:
       ID: Deploy ID, from `mill deploys`
@@ -133,7 +133,8 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     origin = result.origin
     if origin.kind == "git" and origin.commit and not settings.json:
         print_hint(
-            f"push a revert or a fix; to deploy {origin.commit[:SHORT_COMMIT_CHARS]} after all, "
+            "push a revert or a fix: a later commit to the same services, even a waiting one, is "
+            f"deployed; to deploy {origin.commit[:SHORT_COMMIT_CHARS]} after all, "
             f"run: mill git sync {origin.source} --retry",
             settings,
         )

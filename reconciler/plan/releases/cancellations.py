@@ -1,13 +1,21 @@
 """Keep a later commit from deploying the changes of a commit that a user has cancelled.
 
-A cancel does not say which change was wrong. A commit that alters any of them is therefore a new
-release, and only a commit that repeats all of them needs a retry.
+Like a timeout, a cancel counts against the tasks or services that the deploy was waiting for. If
+none had started, it counts against all changes. A commit that alters none of them needs a retry.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    Deploy,
+    DeployFailure,
+    ServiceChange,
+    TaskChange,
+)
 from reconciler.plan.releases.history import (
     has_taken_effect,
     is_commit_deploy,
@@ -15,8 +23,25 @@ from reconciler.plan.releases.history import (
 )
 from reconciler.plan.releases.versions import ChangeSet, get_version, list_changes
 
-CANCELLED_BY_USER = DeployFailure(reason="cancelled", cancelled=True)
-"""The failure that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
+_USER_REASON = "cancelled"
+"""The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
+
+
+def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
+    tasks = {
+        run.name
+        for run in state.runs.values()
+        if run.deploy == deploy.id and run.status not in ENDED_STATUSES
+    }
+    services = {
+        alloc.service for alloc in state.allocs_of_deploy(deploy.id) if alloc.status != "healthy"
+    }
+    awaited = sorted(tasks or services) if deploy.pulls_done else []
+    return DeployFailure(reason=_USER_REASON, cancelled=True, awaited=tuple(awaited))
+
+
+def is_cancelled_by_user(deploy: Deploy) -> bool:
+    return deploy.failure is not None and deploy.failure.reason == _USER_REASON
 
 
 def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
@@ -32,7 +57,7 @@ def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
             live = deploy.hold.commit  # the target of a rollback
         if not is_commit_deploy(deploy, source) or deploy.origin.commit == live:
             continue
-        if deploy.failure == CANCELLED_BY_USER:
+        if is_cancelled_by_user(deploy):
             cancelled.append(deploy)
         elif is_in_effect:
             live = deploy.origin.commit
@@ -41,29 +66,59 @@ def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
 
 
 def list_repeated_workloads(state: State, cancelled: Deploy, plan: ChangeSet) -> list[str] | None:
-    """Return the workloads that `plan` would change in the same way as a cancelled deploy.
+    """Return the workloads for which `plan` needs a retry, or None if it may be a fix.
 
-    Returns None if `plan` differs from that deploy in any workload that the deploy changed.
+    The list is empty if the cancelled versions already run, so that only secrets could differ.
     """
+    repeated, altered = _compare_workloads(state, cancelled, plan)
+    if not altered:
+        return repeated
+    awaited = cancelled.failure.awaited if cancelled.failure else ()
+    if not altered.isdisjoint(awaited):
+        return None
+    return [name for name in repeated if name in awaited] or None
+
+
+def describe_returning_changes(state: State, source: str, plan: ChangeSet) -> Iterator[str]:
+    """Yield a warning for each cancelled commit whose changes `plan` deploys without a retry."""
+    for cancelled in list_cancelled_commits(state, source):
+        repeated, _ = _compare_workloads(state, cancelled, plan)
+        if repeated and list_repeated_workloads(state, cancelled, plan) is None:
+            yield (
+                f"this commit includes the cancelled changes to {', '.join(repeated)} "
+                f"({cancelled.origin.commit[:7]}, deploy {cancelled.id})"
+            )
+
+
+def _compare_workloads(
+    state: State, cancelled: Deploy, plan: ChangeSet
+) -> tuple[list[str], set[str]]:
+    """Return the workloads whose cancelled change `plan` repeats, and those that it alters."""
     planned = list_changes(plan)
-    names = []
+    repeated = []
+    altered = set()
     for name, old in list_changes(cancelled).items():
         if old.action == "unchanged":
             continue
         new = planned.get(name)
-        if new is None or (old.action == "remove") != (new.action == "remove"):
-            return None
-        if new.action == "remove":
-            names.append(name)
-            continue
-        version = get_version(state, new)
-        if old.digest and new.digest:
-            is_same = version.has_same_settings(get_version(state, old))
-        else:  # an image is not built yet, so only the inputs of the builds can be compared
-            is_same = old.spec_hash == new.spec_hash
-        if not is_same:
-            return None
         running = state.live_revision(name) or state.tasks.get(name)
-        if running is None or not version.has_same_settings(get_version(state, running)):
-            names.append(name)
-    return names
+        if new is None or not _is_same_change(state, old, new):
+            altered.add(name)
+        elif (
+            new.action == "remove"
+            or running is None
+            or not get_version(state, new).has_same_settings(get_version(state, running))
+        ):
+            repeated.append(name)
+    return repeated, altered
+
+
+def _is_same_change(
+    state: State, old: ServiceChange | TaskChange, new: ServiceChange | TaskChange
+) -> bool:
+    if "remove" in (old.action, new.action):
+        return old.action == new.action
+    if old.digest and new.digest:
+        return get_version(state, new).has_same_settings(get_version(state, old))
+    # An image is not built yet, so only the inputs of the builds can be compared.
+    return old.spec_hash == new.spec_hash

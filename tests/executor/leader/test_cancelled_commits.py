@@ -1,4 +1,4 @@
-"""After a user's cancel, only a commit that repeats all the cancelled changes needs a retry."""
+"""After a cancel before any start, a commit that repeats all its changes needs a retry."""
 
 from __future__ import annotations
 

@@ -46,6 +46,7 @@ from reconciler.fsm.state import State
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import describe_evictions, state_without_previews
+from reconciler.plan.releases.cancellations import describe_returning_changes
 from reconciler.plan.releases.changes import add_release_to_plan
 
 NO_BUILT_IMAGES: Mapping[str, str] = MappingProxyType({})
@@ -83,6 +84,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         if not isinstance(request, DeployRequest) or purpose == "rehearsal":
             return planned
         if request.origin.kind == "git":
+            planned = _warn_of_cancelled_changes(planned, request.origin.source)
             return await protect_hotfixes(planned, request, self, resolved.looked_up)
         return await record_hotfix(planned, request, self)
 
@@ -125,6 +127,13 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         ends_hold = can_commit_end_hold(deploy_plan, state, source)
         view = replace(view, ends_hold=ends_hold or UNSET)
         return add_release_to_plan(view, state, source, parts, request.origin.commit)
+
+
+def _warn_of_cancelled_changes(planned: PlannedDeploy, source: str) -> PlannedDeploy:
+    old = planned.plan
+    warnings = tuple(describe_returning_changes(planned.state, source, old))
+    view = replace(old.view, warnings=(*warnings, *old.view.warnings))
+    return replace(planned, plan=replace(old, warnings=(*warnings, *old.warnings), view=view))
 
 
 def _list_preconditions(state: State, request: AnyDeployRequest) -> tuple[object, ...]:

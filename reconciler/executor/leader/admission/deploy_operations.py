@@ -53,7 +53,7 @@ from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import state_without_previews
-from reconciler.plan.releases.cancellations import CANCELLED_BY_USER
+from reconciler.plan.releases.cancellations import make_user_cancellation
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
@@ -299,11 +299,17 @@ class DeployOperations(msgspec.Struct, frozen=True):
         deploy = self.ledger.state.deploys.get(deploy_id)
         if deploy is None:
             raise NotFound(f"deploy {deploy_id} not found", hint="list them with: mill deploys")
+        if deploy.outcome == "rolling_back":
+            raise Conflict(
+                f"cannot cancel deploy {deploy_id}: it is already rolling back",
+                hint=f"follow it with: mill deploy-show {deploy_id} -f",
+            )
         if deploy.outcome != "running":
             raise Conflict(
                 f"cannot cancel deploy {deploy_id}: it has already finished ({deploy.outcome})"
             )
-        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, CANCELLED_BY_USER))
+        failure = make_user_cancellation(self.ledger.state, deploy)
+        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, failure))
 
     async def stream_image_pull_progress(
         self, deploy_id: str
