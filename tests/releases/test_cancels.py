@@ -105,3 +105,17 @@ def test_fix_of_the_hanging_service_is_deployed_and_names_the_other_changes(
         assert stack.is_serving("db", "fix")
         (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
         assert "cancelled changes to blog" in stack.run(f"mill deploy-show {deploy['id']}").text
+
+
+def test_suspension_before_the_cancel_keeps_a_waiting_commit_out(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.faults["migrate", "v2"] = Fault("hang")
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
+        stack.push("v3", "app")
+        (deploy,) = stack.reader.get_json("/v1/deploys?limit=1")["deploys"]
+        assert stack.run("mill git suspend prod").code == 0
+        assert stack.run(f"mill cancel {deploy['id']}").code == 0
+        stack.faults.clear()
+        stack.settle()
+        assert stack.list_serving("web") == {frozenset({"v1"})}
