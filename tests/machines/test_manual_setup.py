@@ -6,6 +6,8 @@ the removal of an offline node.
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from tests.end_to_end.seed import THREE_REPLICA_MANIFEST
@@ -100,16 +102,15 @@ def _check_invalid_join_tokens(machines: LabCluster, spent: str) -> str:
         ("--data", str(machines.data_dir(3)), "--name", "node-3"),
     )
     brief = machines.mill_json(1, "token", "create", "--join", "--expires", "1s")["token"]
+    expired_at = time.time() + 1
     revoked = machines.mill_json(1, "token", "create", "--join")
     machines.mill(1, "token", "revoke", revoked["id"])
     assert "revoked" in assert_mill_fails(
         machines, 3, 4, "join", first_address, "--token", revoked["token"], *join_args
     )
-    machines.wait_until(
-        lambda: (
-            "expired"
-            in machines.run_mill(3, "join", first_address, "--token", brief, *join_args).stderr
-        )
+    machines.wait_until(lambda: time.time() > expired_at)  # an earlier attempt would join
+    assert "expired" in assert_mill_fails(
+        machines, 3, 4, "join", first_address, "--token", brief, *join_args
     )
     changed = spent[:30] + ("A" if spent[30] != "A" else "B") + spent[31:]
     assert_mill_fails(machines, 3, 2, "join", first_address, "--token", changed, *join_args)
