@@ -133,8 +133,10 @@ async def count_resources(cluster: EndToEndCluster) -> Counter[str]:
         dev.resource_name_tag in line or str(dev.data_dir) in line for line in mounts
     )
     # Unlike `Path.glob`, this skips the cgroups that other tests remove meanwhile.
+    # After a build in an earlier test, a node's BuildKit runs on for three minutes.
+    builders = {f"build-{number + 1}" for number in range(len(dev.node_names))}
     counts["cgroups"] = sum(
-        len(children)
+        len(set(children) - builders)
         for parent, children, _ in os.walk("/sys/fs/cgroup")
         if Path(parent).name.startswith(f"mill-{dev.resource_name_tag}")
     )
