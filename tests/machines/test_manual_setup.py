@@ -82,6 +82,7 @@ def _form_cluster_with_mistakes(machines: LabCluster) -> None:
     assert_mill_fails(machines, 2, 6, "init", *data[2])
     machines.start_agent(2)
     other = _check_invalid_join_tokens(machines, token)
+    machines.wait_until(lambda: machines.is_ready({1, 2}, voters=1))
     machines.mill(3, "join", second_address, "--token", other, *data[3], "--name", "node-3")
     machines.start_agent(3)
     machines.wait_until(lambda: machines.is_ready({1, 2, 3}, voters=3))
