@@ -248,6 +248,7 @@ SERVICE_SCHEMA = BlockSchema(
             "5",
             lambda percent: str(percent) if percent else "",
         ),
+        "standby": AttributeSchema("standby", read_bool, "false", value_formatting.format_bool),
         "stop_timeout": AttributeSchema(
             "stop_timeout_ms", read_duration_ms, '"30s"', value_formatting.format_duration
         ),

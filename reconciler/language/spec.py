@@ -533,6 +533,7 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     watch_ms: int = added_in_format(3, 0)
     watch_errors: int = added_in_format(6, 0)
     aliases: tuple[str, ...] = added_in_format(8, ())
+    standby: bool = added_in_format(16, True)
 
     @property
     def dns_names(self) -> tuple[str, ...]:
@@ -830,6 +831,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         network="",
         watch_ms=0,
         watch_errors=0,
+        standby=True,
         follow="",
         aliases=(),
         # The size is a warning threshold, not a quota.

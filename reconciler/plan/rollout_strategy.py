@@ -164,10 +164,10 @@ def plan_post_deploy_watches(
     no effect.
 
     A deploy's services are reverted together, so the longest `watch` applies to all that have one
-    or have routes. Only those with routes keep their old containers on standby.
+    or have routes. Only those with routes and `standby` keep their old containers on standby.
     """
     periods_ms: dict[str, int] = {}
-    unrouted: set[str] = set()
+    without_standby: set[str] = set()
     warnings = []
     for diff in diffs:
         if diff.old is None or diff.action == "unchanged" or _continues_watch(state, diff):
@@ -187,9 +187,10 @@ def plan_post_deploy_watches(
             warnings.append(f"`watch` has no effect for {name}: {problem}")
         elif not problem and (period_ms or diff.old.routes):
             periods_ms[name] = period_ms
-            unrouted |= set() if diff.old.routes else {name}
+            if not diff.old.routes or not (diff.spec or diff.old).standby:
+                without_standby.add(name)
     longest_ms = max(periods_ms.values(), default=0)
-    watches = {name: PlannedWatch(longest_ms, name in unrouted) for name in periods_ms}
+    watches = {name: PlannedWatch(longest_ms, name in without_standby) for name in periods_ms}
     return watches if longest_ms else {}, tuple(warnings)
 
 

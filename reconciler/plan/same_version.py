@@ -49,6 +49,7 @@ def normalize_spec(spec: Workload) -> Workload:
         stop_timeout_ms=0,
         watch_ms=0,
         watch_errors=0,
+        standby=True,
         volumes=tuple(
             replace(volume, backup=None, needs_backup=True, size_bytes=0) for volume in spec.volumes
         ),

@@ -83,6 +83,7 @@ ROWS = {
         **repeat_row("replicas per_node", Row(effect=SCALED)),
         **repeat_row("aliases strategy max_parallel singleton bake watch stop_timeout", Row()),
         "depends_on": Row(new='depends_on = ["api"]'),
+        "standby": Row(),
         "watch_errors": Row(beside='watch = "1s"; route "NAME.example.com" { }'),
     },
     "task": {
