@@ -25,7 +25,8 @@ from reconciler.importers.project.databases import (
     describe_service,
     find_database_servers,
 )
-from reconciler.importers.project.detection import DetectedApp, detect_app
+from reconciler.importers.project.detected_app import DetectedApp
+from reconciler.importers.project.detection import detect_app
 from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,

@@ -1,0 +1,1 @@
+"""What `mill new` knows about each language and its frameworks."""
