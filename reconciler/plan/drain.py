@@ -11,8 +11,6 @@ from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import CapacityShortage
 
-WATCH_ENDED_BY_DRAIN = "a node with old containers is draining"
-
 # These functions depend only on the state, so every leader reaches the same result.
 #
 # A slot with two live allocations is in the middle of a move: `drain_moves_in_progress` decides
@@ -98,11 +96,6 @@ def find_replacement_node(
         ready,
         suspects=suspects,
     )
-
-
-def list_open_deploys(state: State) -> set[str]:
-    """Return the ids of the running and watched deploys, whose watches a drain could end."""
-    return {d.id for d in (*state.running_deploys(), *state.deploys_in_post_deploy_watch())}
 
 
 def is_drain_move_overdue(state: State, move: DrainMove, now_ms: int) -> bool:

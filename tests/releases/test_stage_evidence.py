@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.hotfix_commands import run
-from tests.releases.watched_world import WATCH_S, list_containers, stage, world
+from tests.releases.watched_world import WATCH_S, interrupt_watch, stage, world
 from tests.releases.world import StoryWorld, find_commands
 
 __all__ = ["world"]
@@ -24,13 +24,6 @@ def deploy_worker(world: StoryWorld, tag: str) -> None:
 
 def push(world: StoryWorld, **tags: str) -> None:
     world.forge.push("Change the shop", replace(world.forge.head.files, **tags)).check = "success"
-    world.settle()
-
-
-def interrupt_watch(world: StoryWorld) -> None:
-    for node, alloc in list_containers(world, "web-staging"):
-        if world.cluster.runtimes[node].versions[alloc].tag == "v1":
-            world.admin.read(f"mill drain {node}")
     world.settle()
 
 
@@ -57,7 +50,8 @@ def test_watch_beside_a_hotfix_opens_no_gate_until_it_is_repeated(
     else:
         stage(world, "v2")
     if watch == "repeated":
-        interrupt_watch(world)
+        interrupt_watch(world.cluster)
+        world.settle()
         world.ada.read("mill restart web-staging")
     elif watch == "extended":
         world.cluster.wait(WATCH_S - 5)

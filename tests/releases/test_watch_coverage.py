@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.ordinary_stack import FILES, WATCH_S, Fault, Stack, running_stack
+from tests.releases.watched_world import interrupt_watch
 
 SLOW_CHECKS = {"app.mill": FILES["app.mill"].replace('"5s"', '"30s"')}
 CRASH_LOOP = Fault("crash", 4)
@@ -162,20 +163,52 @@ def test_committed_hotfix_strands_no_other_service(stack: Stack) -> None:
 
 
 def test_restart_repeats_the_watch_of_a_service_without_its_own(stack: Stack) -> None:
-    """The drain leaves the same record as a second merge did under 0.14.0."""
+    """The interruption leaves the same record as a second merge did under 0.14.0."""
     release(stack, "v2", "app", "blog")
-    (node,) = (
-        node
-        for node, runtime in stack.cluster.runtimes.items()
-        for request in runtime.list_running()
-        if request.image.endswith("blog:v1")
-    )
-    assert "a drain has ended the watch of d-" in stack.run(f"mill drain {node}").text
+    interrupt_watch(stack.cluster)
     release(stack, "v3", "app")
     assert wait_for_result(stack) == "interrupted"
     assert stack.show()["watch"]["services"] == ["blog"]
     follow_advice(stack)
     assert wait_for_result(stack) == "passed"
+
+
+def find_node(stack: Stack, image: str) -> str:
+    (node,) = (
+        node
+        for node, runtime in stack.cluster.runtimes.items()
+        for request in runtime.list_running()
+        if request.image.endswith(image)
+    )
+    return node
+
+
+def test_watch_keeps_its_rollback_after_a_drain_of_the_old_container(stack: Stack) -> None:
+    stack.faults["blog", "v2"] = Fault("crash", WATCH_S)
+    release(stack, "v2", "app", "blog")
+    stack.run(f"mill drain {find_node(stack, 'blog:v1')} --timeout 5s")
+    assert stack.show()["watch"]["result"] == "running"
+    stack.settle()
+    assert stack.list_serving("blog") == {frozenset({"v1"})}
+
+
+@pytest.mark.parametrize("is_back", [False, pytest.param(True, marks=soak)])
+def test_failure_reverts_only_if_a_node_could_run_the_old_version(
+    tmp_path: Path, is_back: bool
+) -> None:
+    pinned = FILES["blog.mill"].replace("port  = 80", 'port = 80; nodes = ["node-2"]')
+    with running_stack(tmp_path, files={"blog.mill": pinned}) as stack:
+        stack.faults["blog", "v2"] = Fault("crash", WATCH_S)
+        (stack.checkout / "blog.mill").write_text(FILES["blog.mill"])
+        release(stack, "v2", "app", "blog")
+        assert not stack.run("mill drain node-2 --timeout 10s").code
+        assert stack.show()["watch"]["result"] == "running"
+        if is_back:
+            stack.run("mill undrain node-2")
+        stack.settle()
+        assert stack.is_serving("web", "v2") != is_back
+        alarms = stack.run("mill alarms").text
+        assert ("no node can run the old version of blog" in alarms) != is_back
 
 
 @soak

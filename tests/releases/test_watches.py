@@ -9,7 +9,7 @@ import pytest
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from tests.releases import forge
-from tests.releases.watched_world import WATCH_S, list_containers, stage, world
+from tests.releases.watched_world import WATCH_S, interrupt_watch, list_containers, stage, world
 from tests.releases.world import StoryWorld
 
 __all__ = ["world"]
@@ -73,12 +73,7 @@ def test_interrupted_watch_is_announced_and_passes_nothing_until_it_is_repeated(
     world: StoryWorld,
 ) -> None:
     commit = stage(world, "v2")
-    (node,) = (
-        node
-        for node, alloc in list_containers(world, "web-staging")
-        if world.cluster.runtimes[node].versions[alloc].tag == "v1"
-    )
-    world.admin.read(f"mill drain {node}")
+    interrupt_watch(world.cluster)
     world.cluster.wait(2 * WATCH_S)
     waited = world.ada.run("mill git wait staging --watch")
     assert waited.code

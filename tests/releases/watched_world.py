@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.plan.watches import make_early_watch_end
 from tests.releases import forge
-from tests.releases.cluster import running_cluster
+from tests.releases.cluster import StoryCluster, running_cluster
 from tests.releases.forge import Files
 from tests.releases.world import StoryWorld
 
@@ -43,3 +44,12 @@ def list_containers(world: StoryWorld, service: str) -> list[tuple[str, str]]:
         for request in runtime.list_running()
         if request.service == service
     ]
+
+
+def interrupt_watch(cluster: StoryCluster) -> None:
+    """End the running watch without a result, as a leader of 0.14.0 does for a drain."""
+    ledgers = (process.node.ledger for process in cluster.processes.values())
+    ledger = next(ledger for ledger in ledgers if ledger.is_leader)
+    (deploy,) = ledger.state.deploys_in_post_deploy_watch()
+    command = make_early_watch_end(ledger.state, deploy, "a node with old containers is draining")
+    cluster.loop.run(ledger.propose_command(command))

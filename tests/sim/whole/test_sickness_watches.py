@@ -1,6 +1,5 @@
 """The rows "during a watch" of the table of sicknesses: something happens to a node while staging
-watches a release. A bad release never passes, and a good one reaches production without a person,
-unless a person has interrupted the watch with a drain.
+watches a release. A bad release never passes, and a good one reaches production without a person.
 """
 
 from __future__ import annotations
@@ -165,11 +164,6 @@ def test_only_a_good_release_passes_its_watch(
         story.run_for(delay_s)
         event(story)
         story.run_until(lambda: story.watched.watch_result != "running")
-        if event is drain:
-            story.run_for(2 * WATCH_S)
-            assert story.watched.watch_result == "interrupted"
-            assert story.list_running("shop") == ["01"]
-            return
         result, version = ("passed", "02") if defect == "none" else ("failed", "01")
         assert story.watched.watch_result == result, recorder.text()
         story.run_for(5)  # production polls

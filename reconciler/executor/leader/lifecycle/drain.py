@@ -18,6 +18,7 @@ from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_deploys import is_standby_allocation
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -31,6 +32,7 @@ from reconciler.plan.drain import (
     next_allocs_to_move,
     services_being_deployed,
 )
+from reconciler.plan.watches import make_standby_stop
 from reconciler.util.containment import contain
 
 log = structlog.get_logger()
@@ -116,6 +118,9 @@ class DrainController(msgspec.Struct):
             return
         if await self._try_transfer_leadership(state, nodes_to_drain):
             return
+        for node in sorted(nodes_to_drain):
+            for standby in filter(is_standby_allocation, state.active_allocs_on_node(node)):
+                await self.ledger.propose_command(make_standby_stop(standby))
         moves = drain_moves_in_progress(state)
         self._may_have_moves = bool(nodes_to_drain or moves)
         replacement_ids = {pair.survivor.id for pair in moves}

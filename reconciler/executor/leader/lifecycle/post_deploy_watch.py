@@ -36,7 +36,6 @@ from reconciler.fsm.state_records import (
     DeployFailure,
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.drain import WATCH_ENDED_BY_DRAIN
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.releases.watch_scope import (
     list_carried_watches,
@@ -44,7 +43,12 @@ from reconciler.plan.releases.watch_scope import (
     list_watched_workers,
     was_already_failing,
 )
-from reconciler.plan.rollout_strategy import WATCH_RESULT_FORMAT, old_allocs_kept_for_revert
+from reconciler.plan.revert_preparation import find_service_without_node
+from reconciler.plan.rollout_strategy import (
+    WATCH_RESULT_FORMAT,
+    old_allocs_kept_for_revert,
+    plan_deploy_revert,
+)
 from reconciler.plan.watches import (
     awaits_later_deploy,
     find_conflict_with_watch,
@@ -152,7 +156,6 @@ class PostDeployWatchController(msgspec.Struct):
             return (
                 self._find_watched_deploy(state, deploy.id) != deploy
                 or evidence.find_failed_alloc(state, deploy) is not None
-                or _has_draining_standby(state, deploy)
                 or find_watch_end_ms(state, deploy) != recorded_end_ms
                 or awaits_later_deploy(state, deploy) != is_waiting
             )
@@ -165,8 +168,6 @@ class PostDeployWatchController(msgspec.Struct):
 
         if failed_alloc := evidence.find_failed_alloc(state, deploy):
             await self._fail(deploy, failed_alloc, errors)
-        elif _has_draining_standby(state, deploy):
-            await self._interrupt(deploy, WATCH_ENDED_BY_DRAIN, errors)
         elif standby := next(
             filter(self._is_gone, old_allocs_kept_for_revert(state, deploy)), None
         ):
@@ -370,6 +371,11 @@ class PostDeployWatchController(msgspec.Struct):
         if standbys and not healthy_ids:  # the cause is not the version, so a revert cannot help
             await self._interrupt(deploy, "the old version fails its health check too", errors)
             return
+        changes = plan_deploy_revert(state, deploy, healthy_ids, failure.service)
+        if name := find_service_without_node(state, deploy, changes, failure.service):
+            reason = f"no node can run the old version of {name}, so the new version stays"
+            await self._interrupt(deploy, f"{reason} although it failed: {failure.reason}", errors)
+            return
         if not state.deploys[
             deploy.id
         ].is_finished:  # it is only waiting for the old allocations to stop
@@ -430,11 +436,3 @@ class PostDeployWatchController(msgspec.Struct):
 
 def _list_judged_services(state: State, deploy: Deploy) -> tuple[str, ...]:
     return list_watched_services(state, deploy) + list_watched_workers(state, deploy)
-
-
-def _has_draining_standby(state: State, deploy: Deploy) -> bool:
-    return any(
-        state.nodes[alloc.node].draining
-        for alloc in old_allocs_kept_for_revert(state, deploy)
-        if alloc.node in state.nodes
-    )

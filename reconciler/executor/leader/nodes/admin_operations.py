@@ -16,7 +16,6 @@ from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.drain import list_open_deploys
 from reconciler.util.asyncio_helpers import completes_within
 
 RAFT_REMOVAL_TIMEOUT_S = 10.0
@@ -61,9 +60,7 @@ class NodeOperations(msgspec.Struct, frozen=True):
             except ProposalRejectedError:
                 if not self._require_node(name).nodes[name].draining:
                     raise  # otherwise a concurrent request started the drain
-        reporter = _DrainReporter(
-            self.ledger, name, timeout_ms / 1000, self.blocked_volumes, list_open_deploys(state)
-        )
+        reporter = _DrainReporter(self.ledger, name, timeout_ms / 1000, self.blocked_volumes)
         async for step in reporter.steps():
             yield step
 

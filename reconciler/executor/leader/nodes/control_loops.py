@@ -28,12 +28,10 @@ from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups import unhealthy_services_using_volume
 from reconciler.plan.drain import (
-    WATCH_ENDED_BY_DRAIN,
     drain_moves_in_progress,
     draining_nodes,
     find_replacement_node,
     is_drain_move_overdue,
-    list_open_deploys,
     next_allocs_to_move,
     services_being_deployed,
 )
@@ -60,8 +58,6 @@ class _DrainReporter(msgspec.Struct):
     name: str
     timeout_s: float
     blocked_volumes: Callable[[], Mapping[str, str]] = dict
-    open_deploys: set[str] = msgspec.field(default_factory=set)
-    """The deploys that were running or watched just before the drain, or at any time since."""
     _volumes: dict[str, str] = msgspec.field(default_factory=dict)
     """Maps each volume on the node to its destination, or "" if that is not known yet."""
     _moved_at: dict[str, float] = msgspec.field(default_factory=dict)
@@ -132,7 +128,7 @@ class _DrainReporter(msgspec.Struct):
                 left=len(on_node),
             )
         self._remaining = on_node
-        for text in (*self._describe_ended_watches(state), *self._warnings(state)):
+        for text in self._warnings(state):
             if text not in self._warned:
                 self._warned.add(text)
                 yield NodeDrainProgress(phase="warning", reason=text)
@@ -159,15 +155,6 @@ class _DrainReporter(msgspec.Struct):
                 left=len(self._workloads_on_node(state)),
                 node=record_now.node if record_now else "",
             )
-
-    def _describe_ended_watches(self, state: State) -> Iterator[str]:
-        self.open_deploys |= list_open_deploys(state)
-        for deploy in filter(None, map(state.deploys.get, sorted(self.open_deploys))):
-            if deploy.watch_interruption == WATCH_ENDED_BY_DRAIN:
-                yield (
-                    f"a drain has ended the watch of {deploy.id} and its automatic rollback; "
-                    "see: mill status"
-                )
 
     def _warnings(self, state: State) -> Iterator[str]:
         """Yield a message for everything that currently delays the drain."""
