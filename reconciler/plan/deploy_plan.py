@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from operator import attrgetter
-from typing import Literal
+from typing import Literal, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -348,6 +348,32 @@ def live_allocations(state: State, services: Set[str]) -> dict[str, tuple[Alloca
         name: tuple(sorted(allocs, key=lambda a: (a.slot, a.id)))
         for name, allocs in by_service.items()
     }
+
+
+def place_change_again(
+    state: State, change: ServiceChange, suspects: Collection[str]
+) -> ServiceChange:
+    """Return a planned change with new slots. Raises InsufficientCapacityError.
+
+    It does not fall back to another strategy, which could cost the service its watch.
+    """
+    name = change.service
+    diff = ServiceDiff(
+        service=name,
+        action=change.action,
+        spec=state.specs[change.spec_hash],
+        old=state.live_spec(name),
+        digest=change.digest,
+        keeps_containers=any(slot.keep for slot in change.slots),
+    )
+    live = live_allocations(state, {name})
+    strategy = cast(Strategy, change.strategy)
+    placement = _place_services((diff,), live, state, strategy, (), change.owner, suspects)
+    slots = placement.slots.get(name, ())
+    choice = finalize_rollout_strategy(
+        diff, placement.strategies.get(name, "surge"), slots, live.get(name, ())
+    )
+    return replace(change, slots=slots, strategy=choice.strategy, batch=choice.batch)
 
 
 def _place_services(
