@@ -34,6 +34,13 @@ from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.metrics import METRICS_RPC
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.agent.server import UNLEASED_HEARTBEAT_INTERVAL_S
+from reconciler.executor.agent.volumes import (
+    CHECK_VOLUME_SOURCE_RPC,
+    FETCH_VOLUME_RPC,
+    FetchVolumeProgress,
+    FetchVolumeRequest,
+    VolumeChunk,
+)
 from reconciler.executor.builds.builder import (
     BUILD_IMAGE_RPC,
     KEPT_FILES_RPC,
@@ -135,6 +142,10 @@ async def _copy_image(_request: object) -> AsyncIterator[ReplicationProgress]:
     yield ReplicationProgress(done=True)
 
 
+async def _check_volume_source(_request: object) -> VolumeChunk:
+    return VolumeChunk()
+
+
 class ContainerStart(NamedTuple):
     """A new container. `replaces` has the versions that its service ran at that time."""
 
@@ -162,6 +173,8 @@ class NodeProcess:
             KEPT_FILES_RPC: self._list_kept_files,
             BUILD_IMAGE_RPC: self._build_image,
             REPLICATE_IMAGE_RPC: _copy_image,
+            CHECK_VOLUME_SOURCE_RPC: _check_volume_source,
+            FETCH_VOLUME_RPC: self._fetch_volume,
             START_BUILDKIT_RPC: _start_buildkit,
             PROBE_OUTSIDE_RPC: lambda targets: cluster.loop.start_in(
                 self, self.node.outside.probe(targets)
@@ -176,6 +189,14 @@ class NodeProcess:
 
     async def _read_build_context(self, origin: DeployTrigger, *_: object) -> AsyncIterator[bytes]:
         yield self.cluster.forge.find(origin.commit).files.web.encode()
+
+    async def _fetch_volume(
+        self, request: FetchVolumeRequest
+    ) -> AsyncIterator[FetchVolumeProgress]:
+        await asyncio.sleep(1)
+        self.cluster.find_dispatcher(request.node, FETCH_VOLUME_RPC)  # raises if it is off
+        self.runtime.volumes.add(request.into)
+        yield FetchVolumeProgress(done=True)
 
     async def _list_kept_files(self, _request: object) -> bytes:
         return b""
@@ -216,6 +237,7 @@ class NodeProcess:
         async with asyncio.TaskGroup() as group:
             await supervisor.adopt_existing_containers(group)
             self.agent = agent
+            self.supervisor = supervisor
             cluster.network.servers[self.peer.api_port] = partial(
                 call_asgi_app, app, cluster.loop, self
             )
@@ -285,7 +307,8 @@ class StoryCluster:
 
     @property
     def follower_url(self) -> str:
-        peer = next(peer for peer in PEERS if peer.name != self.log.leader)
+        followers = self.processes.keys() - {self.log.leader}
+        peer = next(peer for peer in PEERS if peer.name in followers)
         return f"http://{peer.api_address}"
 
     @property
@@ -357,6 +380,15 @@ class StoryCluster:
         follower = min(self.processes)
         self._start_process(process.peer)
         self.log.elect(follower)
+
+    def power_off(self, name: str) -> None:
+        """End a machine's process and containers. A leader hands over at once."""
+        process = self.processes.pop(name)
+        del self.log.replicas[name], self.network.servers[process.peer.api_port]
+        self.loop.cancel_tasks_of(process)
+        self.runtimes[name].by_alloc.clear()
+        if self.log.leader == name:
+            self.log.elect(min(self.processes))
 
     async def reboot(self, *, loses_disks: bool = False) -> None:
         """Cut the power of all machines, and start them again, or new ones with empty disks."""

@@ -84,6 +84,9 @@ class LogReplica:
         self.on_leadership_changed(False, self.term)
         self._log.elect(to)
 
+    async def change_membership(self, _change: object) -> None:
+        raise Unavailable("this log cannot change its members")
+
     def follower_progress(self) -> dict[str, object]:
         return {}
 
