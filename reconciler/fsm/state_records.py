@@ -18,6 +18,7 @@ from reconciler.fsm.statuses import OriginKind as OriginKind  # noqa: PLC0414
 from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
 from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
 from reconciler.fsm.statuses import WatchResult
+from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import AlarmSpec, LogExportSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,
@@ -307,6 +308,7 @@ class Allocation(
     vacated_ms: int = added_in_format(1, 0)
     """When an uncommitted deploy began to stop this allocation, or 0. Older versions leave it 0."""
     failures: int = added_in_format(1, 0)
+    stop_verdict: StopVerdict | None = added_in_format(1, None)
 
     @property
     def is_unknown(self) -> bool:

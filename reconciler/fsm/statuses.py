@@ -10,6 +10,10 @@ from typing import Literal
 import msgspec
 
 NodeStatus = Literal["ready", "draining", "down"]
+StopCause = Literal["exit", "signal", "timeout", "kill"]
+"""What ended a stopped container: its own exit, the unhandled stop signal, SIGKILL after its stop
+timeout, or an earlier SIGKILL from elsewhere.
+"""
 AllocStatus = Literal[
     "pending", "pulling", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost"
 ]

@@ -31,6 +31,7 @@ IGNORED_FACTS = (
     "failures",
     "watch_passed_ms",
     "vacated_ms",
+    "stop_verdict",
     "kept_tasks",
     "task_specs",
 )

@@ -86,4 +86,5 @@ def test_unit_keeps_containers_across_restart_and_stops_them_in_order_on_reboot(
     assert stop_order == ["deaf", "web-"]
     assert "event=not_stopped" not in box.run("journalctl -u mill --no-pager")
     assert "RESTARTS" in box.run("mill ps")
-    assert {line.split()[8] for line in box.run("mill ps").splitlines()[1:]} == {"0"}
+    running = box.run("mill ps").partition("\n\n")[0]
+    assert {line.split()[8] for line in running.splitlines()[1:]} == {"0"}

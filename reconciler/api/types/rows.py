@@ -22,6 +22,7 @@ from reconciler.fsm.statuses import (
     NodeStatus,
     OriginKind,
     RunCause,
+    StopCause,
 )
 
 # Manifests, plans and deploys.
@@ -227,6 +228,10 @@ class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool | UnsetType = UNSET
     """Its node has frozen it, as for a backup. `status` is still the one from before."""
     unknown: bool | UnsetType = UNSET
+    ended_by: StopCause | UnsetType = UNSET
+    """How a stop ended, if known. `reason` then describes it."""
+    ended_at: str | UnsetType = UNSET
+    exit_code: int | UnsetType = UNSET
 
 
 class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -240,6 +245,8 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     owner: str
     diverged: bool
     allocations: tuple[AllocationRow, ...]
+    stopped: tuple[AllocationRow, ...] | UnsetType = UNSET
+    """The last container of each replica that mill has recently stopped, if its end is known."""
     commit: str | UnsetType = UNSET
     subject: str | UnsetType = UNSET
     release: str | UnsetType = UNSET

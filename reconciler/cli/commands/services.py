@@ -11,7 +11,7 @@ from reconciler.api.calls.deploys import ListDeploys
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices, ShowService
 from reconciler.api.deploy_progress_text import format_port_address, format_route_address
-from reconciler.cli.api_requests import send_call, send_read_or_stale, split_raw_list
+from reconciler.cli.api_requests import send_call, send_read_or_stale
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.status import build_service_table, format_commit_and_subject
 from reconciler.cli.deploy_formatting import format_deploy_origin
@@ -58,6 +58,7 @@ ALLOC_HEADERS = (
     "AGE",
     "REASON",
 )
+STOPPED_HEADERS = ("STOPPED", "AGO", "VERDICT")
 ROUTE_HEADERS = ("HOST", "PATH", "SERVICE", "ADDRESS")
 PORT_HEADERS = ("PORT", "SERVICE", "ADDRESS")
 REVISION_HEADERS = ("REVISION", "IMAGE", "DIGEST", "AGE", "DEPLOY")
@@ -111,38 +112,34 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...], project: str
         raise NotFound(
             f"service {', '.join(sorted(unknown))} not found", hint="list them with: mill services"
         )
-    pairs = [
-        (service, alloc)
-        for service in response.services
-        for alloc in service.allocations
-        if not names or service.name in names
-    ]
     if settings.json:
-        print_json(
-            {
-                "index": response.index,
-                **({"stale": True} if response.stale is True else {}),
-                "allocations": [
-                    {"service": service.name, **json.loads(raw_alloc)}
-                    for service, raw_service in zip(
-                        response.services, split_raw_list(raw, "services"), strict=True
-                    )
-                    if not names or service.name in names
-                    for raw_alloc in split_raw_list(raw_service, "allocations")
-                ],
-            }
-        )
-    else:
-        print_lines(
-            format_table(
-                ALLOC_HEADERS,
-                [_alloc_row(service, alloc) for service, alloc in pairs],
-                quiet=settings.quiet,
-                width=settings.terminal_width,
-                optional_columns=("CPU", "MEMORY", "REVISION", "ADDRESS"),
-                empty=NO_SERVICES_MESSAGE if not response.services else "no allocations",
-            )
-        )
+        raw_services = [s for s in json.loads(raw)["services"] if not names or s["name"] in names]
+        lists = {
+            key: [{"service": s["name"], **alloc} for s in raw_services for alloc in s.get(key, ())]
+            for key in ("allocations", "stopped")
+        }
+        if not lists["stopped"]:
+            del lists["stopped"]
+        stale = {"stale": True} if response.stale is True else {}
+        print_json({"index": response.index, **stale, **lists})
+        return
+    services = [service for service in response.services if not names or service.name in names]
+    lines = format_table(
+        ALLOC_HEADERS,
+        [_alloc_row(service, alloc) for service in services for alloc in service.allocations],
+        quiet=settings.quiet,
+        width=settings.terminal_width,
+        optional_columns=("CPU", "MEMORY", "REVISION", "ADDRESS"),
+        empty=NO_SERVICES_MESSAGE if not response.services else "no allocations",
+    )
+    stopped = [
+        (alloc.id, format_age(alloc.ended_at or None), alloc.reason)
+        for service in services
+        for alloc in service.stopped or ()
+    ]
+    if stopped and not settings.quiet:
+        lines += ["", *format_table(STOPPED_HEADERS, stopped, width=settings.terminal_width)]
+    print_lines(lines)
 
 
 @click.command("routes", cls=MillCommand)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from itertools import count
@@ -45,6 +44,7 @@ from reconciler.executor.agent.start_request_store import (
 )
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
+from reconciler.fsm.stop_verdict import EXIT_KILLED
 from reconciler.util.aligned_timers import (
     shorten_to_any_tick,
     sleep_sharing_ticks,
@@ -99,7 +99,6 @@ class AllocSupervisor:
         self._now = now
         self._actors: dict[str, AllocRunner] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._grace_s_by_alloc: dict[str, float] = {}
         self._group: asyncio.TaskGroup | None = None
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
         self._is_shutting_down = False
@@ -224,8 +223,11 @@ class AllocSupervisor:
             return actor.request.local_restarts
         return self._missing.get(alloc, 0)
 
-    def stop(self, alloc: str, *, kill: bool) -> None:
-        """Stop and remove an allocation. An unknown allocation is reported as absent."""
+    def stop(self, alloc: str, *, kill: bool, timeout_ms: int = 0) -> None:
+        """Stop and remove an allocation. An unknown allocation is reported as absent.
+
+        `timeout_ms` applies if it is longer than the container's own stop timeout.
+        """
         if self._is_shutting_down:
             return
         if alloc in self._missing:
@@ -236,15 +238,14 @@ class AllocSupervisor:
             return
         self._restartable.discard(alloc)
         mark_as_stopped(self._requests_dir, alloc)
-        if actor.request is not None:
-            self._grace_s_by_alloc[alloc] = 0.0 if kill else actor.request.stop_timeout_ms / 1000
+        actor.stop_timeout_ms = 0 if kill else max(actor.stop_timeout_ms, timeout_ms)
         actor.set_desired_state(None)
 
     def next_heartbeat_number(self) -> int:
         """Return the sequence number for a heartbeat that is sent now, or 0 if it needs no
         acknowledgement.
         """
-        leased = any(a.request is not None and a.request.leased for a in self._actors.values())
+        leased = any(actor.needs_lease for actor in self._actors.values())
         return self._lease.record_heartbeat() if leased or self._are_acks_required else 0
 
     def request_heartbeat_acks(self, *, required: bool) -> bool:
@@ -377,7 +378,6 @@ class AllocSupervisor:
             # Without its start request, a container cannot be probed or restarted. Stop it; the
             # leader requests it again if it is still needed.
             actor.request = None
-            self._grace_s_by_alloc[alloc] = 10.0
         elif existing.running:
             actor.running_incarnation = request.restarts
             actor.started_at = self._now() - existing.age_s
@@ -423,6 +423,8 @@ class AllocSupervisor:
             None if request is not None and request.once else self._sync_stop_mark,
             self._dependencies,
         )
+        if request is not None:
+            actor.record_container_settings(request)
         self._actors[alloc] = actor
         return actor
 
@@ -443,7 +445,7 @@ class AllocSupervisor:
         alloc = actor.alloc
         while True:
             try:
-                await actor.run(lambda: self._grace_s_by_alloc.get(alloc, 10.0))
+                await actor.run()
                 break
             except Exception as error:
                 # One actor's failure must not take down the node and all other actors.
@@ -456,7 +458,6 @@ class AllocSupervisor:
                 (self._requests_dir / alloc).unlink()
         self._actors.pop(alloc, None)
         self._tasks.pop(alloc, None)
-        self._grace_s_by_alloc.pop(alloc, None)
 
 
 # -- allocation actors -----------------------------------------------------------------------------
@@ -472,7 +473,6 @@ logged after the first failed probe.
 LIMITS_POLL_INTERVAL_S = 6.0
 """The kernel's counters are polled because containerd's events miss the process limit, and
 everything that happens while the agent is down."""
-EXIT_KILLED = 128 + signal.SIGKILL
 STOP_RETRY_DELAY_S = 2.0
 EXCLUSIVE_POLL_INTERVAL_S = 0.05
 
@@ -509,7 +509,19 @@ class AllocRunner(msgspec.Struct):
     reported_tail: tuple[str, ...] = ()
     """The last log lines that were reported to the leader."""
     limit_hits: ResourceLimitViolationCounts = ResourceLimitViolationCounts()
+    stop_timeout_ms: int = 10_000
+    is_container_leased: bool = False
     _changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+
+    def record_container_settings(self, request: StartRequest) -> None:
+        """Keep the settings that a container's stop needs, after its request has been replaced."""
+        self.stop_timeout_ms = request.stop_timeout_ms
+        self.is_container_leased = request.leased
+
+    @property
+    def needs_lease(self) -> bool:
+        """Whether this is a singleton. One that is stopping is killed too if the lease expires."""
+        return self.is_container_leased or (self.request is not None and self.request.leased)
 
     def set_desired_state(self, request: StartRequest | None) -> None:
         """Accept the leader's newer request to start or remove this allocation. A repeated request
@@ -540,7 +552,7 @@ class AllocRunner(msgspec.Struct):
             local_restart_reason=self.local_restart_reason,
         )
 
-    async def run(self, grace_s: Callable[[], float]) -> None:
+    async def run(self) -> None:
         """Reconcile the allocation until it has been removed."""
         while True:
             self._changed.clear()
@@ -552,7 +564,7 @@ class AllocRunner(msgspec.Struct):
                     -1,
                 )
             if request is None:
-                await self._stop(grace_s())
+                await self._stop(self.stop_timeout_ms / 1000)
                 if self.request is None:
                     return
                 self.running_incarnation = (
@@ -620,7 +632,8 @@ class AllocRunner(msgspec.Struct):
             with contain("allocation", self.alloc):
                 if request.leased and self.running_incarnation >= 0:
                     # Nothing would stop the unhealthy container if the lease expired meanwhile.
-                    await self.runtime.terminate(self.alloc, request.stop_timeout_ms / 1000)
+                    timeout_ms = max(self.stop_timeout_ms, request.stop_timeout_ms)
+                    await self.runtime.terminate(self.alloc, timeout_ms / 1000)
                 await self.dependencies.wait(request, report_wait)
 
     async def _wait_until_exclusive(self, request: StartRequest) -> bool:
@@ -670,6 +683,8 @@ class AllocRunner(msgspec.Struct):
             log.exception("start_broke", alloc=self.alloc)
             self._report_start_failure(request, str(error), node_fault=True)
             return
+        if self.request is not None:  # otherwise a stop has already set its timeout
+            self.record_container_settings(request)
         self.running_incarnation = request.restarts
         self.started_at = self.now()
         self._publish_report(
@@ -677,6 +692,8 @@ class AllocRunner(msgspec.Struct):
         )
 
     async def _start_container(self, request: StartRequest) -> tuple[str, ...]:
+        if self.stop_timeout_ms > request.stop_timeout_ms:  # the start stops the earlier container
+            request = msgspec.structs.replace(request, stop_timeout_ms=self.stop_timeout_ms)
         attempt = 0
         while True:
             attempt += 1
@@ -888,7 +905,10 @@ class AllocRunner(msgspec.Struct):
             and exit_status is not None
             and exit_status.code == EXIT_KILLED
         )
-        self._publish_report(AllocReport(alloc=self.alloc, phase="absent", timed_out=killed))
+        verdict = exit_status.stop_verdict if exit_status else None
+        self._publish_report(
+            AllocReport(alloc=self.alloc, phase="absent", timed_out=killed, stop_verdict=verdict)
+        )
 
     async def _remove_container(self, grace_s: float) -> ContainerExit | None:
         while True:

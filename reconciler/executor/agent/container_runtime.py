@@ -448,7 +448,9 @@ class NodeContainerRuntime:
         self._oom_killed.discard(alloc)
         self._exited.discard(alloc)
         self._secrets.remove_container(alloc)
-        return None if exit_status is None else ContainerExit(exit_status.code, oom=False)
+        if exit_status is None:
+            return None
+        return ContainerExit(exit_status.code, oom=False, stop_verdict=exit_status.stop_verdict)
 
     async def recover_containers(self) -> list[ExistingContainer]:
         """Return the existing containers, after removing half-created ones and reattaching logs."""

@@ -9,6 +9,7 @@ import msgspec
 from reconciler.errors import MillError
 from reconciler.executor.agent.health_probes import ProbeTarget
 from reconciler.executor.rpc.messages import StartRequest
+from reconciler.fsm.stop_verdict import StopVerdict
 
 
 class ContainerStartError(MillError):
@@ -36,6 +37,7 @@ class ContainerExit(msgspec.Struct, frozen=True):
     code: int
     oom: bool
     time_left_s: float | None = None
+    stop_verdict: StopVerdict | None = None
 
 
 class ExistingContainer(msgspec.Struct, frozen=True):

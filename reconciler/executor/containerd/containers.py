@@ -14,6 +14,7 @@ import os
 import re
 import signal
 import stat
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
@@ -59,6 +60,14 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     list_recorded_mounts,
 )
+from reconciler.executor.containerd.sent_signals import (
+    SentSignal,
+    get_sent_signal_path,
+    judge_stop,
+    load_sent_signal,
+    save_sent_signal,
+)
+from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.util.processes import process_age_s
 
 _KILL_TIMEOUT_S = 15.0
@@ -127,6 +136,7 @@ async def stop_container(
     """Send the container its stop signal, then SIGKILL after `grace_s`. Return its exit, or None if
     it had no task.
 
+    A repeated stop sends no second signal, and counts `grace_s` from the first.
     The record and exit code are kept, for `list_containers` and a later `start_container`.
     """
     return await _retry_on_dead_shim(lambda: _stop_task(client, container_id, grace_s))
@@ -311,14 +321,18 @@ async def _stop_task(
         grace_s = 0.0
     exit_future = asyncio.ensure_future(wait_for_container(client, container_id))
     try:
-        if grace_s > 0 and process.status != task_pb2.STOPPED:
-            signum = await _get_stop_signal(client, container_id)
-            await resend_signal_until_handled(
-                client, container_id, process.pid, signum, exit_future, grace_s
-            )
+        sent = load_sent_signal(get_sent_signal_path(client, container_id))
+        is_running = process.status != task_pb2.STOPPED
+        if grace_s > 0 and is_running:
+            sent = await _send_stop_signal(client, container_id, process.pid, exit_future, grace_s)
+            if sent is not None:
+                await asyncio.wait({exit_future}, timeout=sent.at_s + grace_s - time.monotonic())
+        has_sent_kill = is_running and not exit_future.done()
         if not exit_future.done():
             await signal_container(client, container_id, signal.SIGKILL, all_processes=True)
-        return await asyncio.wait_for(exit_future, _KILL_TIMEOUT_S)
+        end = await asyncio.wait_for(exit_future, _KILL_TIMEOUT_S)
+        verdict = judge_stop(sent, end.code, end.at_ms, grace_s, has_sent_kill=has_sent_kill)
+        return ProcessExit(end.code, end.at_ms, verdict if grace_s > 0 else None)
     except TimeoutError as error:
         hint = (
             "check the node's disks: a process that is blocked on I/O in the kernel cannot be "
@@ -486,11 +500,12 @@ _WAIT_RETRY_DELAY_S = 0.2
 
 class ProcessExit(msgspec.Struct, frozen=True):
     """A process's exit: its exit code, or 128 + the signal number, and the time in milliseconds
-    since the epoch.
+    since the epoch. Only a stop with a grace period has a verdict.
     """
 
     code: int
     at_ms: int
+    stop_verdict: StopVerdict | None = None
 
 
 class ContainerExitEvent(msgspec.Struct, frozen=True):
@@ -654,34 +669,68 @@ def parse_signal(name: str) -> int:
     return signum if 1 <= signum <= signal.SIGRTMAX else signal.SIGTERM
 
 
-async def resend_signal_until_handled(
+async def _send_stop_signal(
     client: ContainerdClient,
     container_id: str,
     pid: int,
-    signum: int,
     exit_future: asyncio.Future[ProcessExit],
     grace_s: float,
-) -> None:
-    """Send the signal until the process has a handler for it, then wait up to `grace_s` for the
-    exit.
+) -> SentSignal | None:
+    """Send the stop signal once the process has a handler for it, unless it was sent before.
 
     The kernel drops signals to a PID 1 that has no handler, as in its first milliseconds. A handled
-    signal must not be repeated, because many programs quit immediately on the second one. If there
-    is still no handler after SIGNAL_HANDLER_TIMEOUT_S, return without waiting.
+    signal must not be repeated, because many programs quit immediately on the second one. Returns
+    None if there is still no handler after SIGNAL_HANDLER_TIMEOUT_S or `grace_s`.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + grace_s
-    awake_at = loop.time() + _WAKE_UP_TIMEOUT_S
-    handled = False
-    while not exit_future.done() and (remaining_s := deadline - loop.time()) > 0:
-        may_be_waking = loop.time() < awake_at
-        if not handled and (has_handler := _handles_signal(pid, signum, may_be_waking)) is not None:
-            handled = has_handler
-            if not handled and process_age_s(pid) >= SIGNAL_HANDLER_TIMEOUT_S:
-                return
-            await signal_container(client, container_id, signum, all_processes=False)
-        wait_s = remaining_s if handled else min(remaining_s, _HANDLER_POLL_INTERVAL_S)
-        await asyncio.wait({exit_future}, timeout=wait_s)
+    signum = await _get_stop_signal(client, container_id)
+    path = get_sent_signal_path(client, container_id)
+    started_at = time.monotonic()
+    while (sent := load_sent_signal(path)) is None:
+        waited_s = time.monotonic() - started_at
+        has_handler = _handles_signal(pid, signum, may_be_waking=waited_s < _WAKE_UP_TIMEOUT_S)
+        if has_handler:
+            sent = SentSignal(signum, time.monotonic(), _program_catches_signal(pid, signum))
+            save_sent_signal(path, sent)  # first, because the agent may die during the call
+            try:
+                await signal_container(client, container_id, signum, all_processes=False)
+            except ContainerRuntimeError:
+                path.unlink(missing_ok=True)
+                raise
+            break
+        is_too_old = has_handler is False and process_age_s(pid) >= SIGNAL_HANDLER_TIMEOUT_S
+        if is_too_old or waited_s >= grace_s or exit_future.done():
+            break
+        await asyncio.wait({exit_future}, timeout=_HANDLER_POLL_INTERVAL_S)
+    return sent
+
+
+def _program_catches_signal(pid: int, signum: int) -> bool:
+    """Return True if the process or, for an init process, its child is known to have a handler.
+
+    The exit code cannot show that, because uvicorn and Puma raise the signal again once they have
+    finished. Node.js catches it even if the program has no handler.
+    """
+    if _has_signal(_read_process_status(pid).get("SigCgt", "0"), signum):
+        return True
+    try:
+        child = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
+        is_nodejs = Path(f"/proc/{child}/exe").readlink().name in ("node", "nodejs")
+    except (OSError, IndexError):
+        return False
+    return not is_nodejs and _has_signal(_read_process_status(child).get("SigCgt", "0"), signum)
+
+
+def _read_process_status(pid: int) -> dict[str, str]:
+    """Return the fields of /proc/PID/status, or none if the process is gone."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    except OSError:
+        return {}
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def _has_signal(hex_mask: str, signum: int) -> bool:
+    return bool(int(hex_mask, 16) >> (signum - 1) & 1)
 
 
 def _handles_signal(pid: int, signum: int, may_be_waking: bool) -> bool | None:
@@ -690,15 +739,12 @@ def _handles_signal(pid: int, signum: int, may_be_waking: bool) -> bool | None:
     Return None while the process is still runc: runc catches every signal, and the program would
     never receive it. With `may_be_waking`, also return None if it may be leaving sigtimedwait(2).
     """
-    try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except OSError:
-        return True  # the process is gone, so do not repeat the signal
-    status_fields = dict(line.split(":", 1) for line in lines if ":" in line)
+    status_fields = _read_process_status(pid)
+    if not status_fields:
+        return True  # the process is gone, so its exit is about to be reported
     if status_fields["Name"].strip().startswith(_RUNC_INIT_PREFIX):
         return None
-    masks = (int(status_fields[name], 16) for name in ("SigCgt", "SigBlk"))
-    if any(mask >> (signum - 1) & 1 for mask in masks):
+    if any(_has_signal(status_fields[name], signum) for name in ("SigCgt", "SigBlk")):
         return True
     # While tini or dumb-init waits in sigtimedwait(2), the kernel shows its signals as unblocked.
     wait_channel = "0"  # the value for a running process; some kernels lack the file

@@ -117,7 +117,8 @@ class AgentConnection(msgspec.Struct):
     seen_at: float = 0.0
     allocs: dict[str, AllocReport] = msgspec.field(default_factory=dict)
     removed_allocs: set[str] = msgspec.field(default_factory=set)
-    killed_allocs: set[str] = msgspec.field(default_factory=set)
+    stop_reports: dict[str, AllocReport] = msgspec.field(default_factory=dict)
+    """The reports that say how the containers of removed allocations ended."""
     """The removed allocations that had to be stopped with SIGKILL."""
     awaiting_permit: set[str] = msgspec.field(default_factory=set)
     """The runs that were refused a permit to start."""
@@ -176,6 +177,7 @@ class AgentConnection(msgspec.Struct):
             if request is not None:
                 self._sent_starts[alloc] = restarts
                 self.removed_allocs.discard(alloc)
+                self.stop_reports.pop(alloc, None)
                 self.send(request)
 
     def may_have_started(self, run: str) -> bool:
@@ -209,7 +211,7 @@ class AgentConnection(msgspec.Struct):
             record = state.find_alloc_or_run(alloc_id)
             if record is None or record.status in ENDED_STATUSES:
                 self.removed_allocs.discard(alloc_id)
-                self.killed_allocs.discard(alloc_id)
+                self.stop_reports.pop(alloc_id, None)
 
     def handle_report(self, report: AgentReport) -> str | None:
         """Store a report from the agent, and return the allocation id or image that it concerns.
@@ -225,7 +227,7 @@ class AgentConnection(msgspec.Struct):
                 subject = None
                 self.allocs = {r.alloc: r for r in report.allocs}
                 self.removed_allocs.clear()
-                self.killed_allocs.clear()
+                self.stop_reports.clear()
                 self.awaiting_permit.clear()
                 self.images = set(report.images)
                 self.format, self.version = report.format, report.version
@@ -269,8 +271,8 @@ class AgentConnection(msgspec.Struct):
             self.probes.pop(report.alloc, None)
             self._sent_starts.pop(report.alloc, None)
             self.removed_allocs.add(report.alloc)
-            if report.timed_out:
-                self.killed_allocs.add(report.alloc)
+            if report.timed_out or report.stop_verdict:  # a repeated stop's response has neither
+                self.stop_reports[report.alloc] = report
         else:
             self.allocs[report.alloc] = report
             self.removed_allocs.discard(report.alloc)

@@ -14,6 +14,7 @@ import msgspec
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitUsage, ResourceUser
 from reconciler.fsm.state_records import BackupSnapshot, RivalCluster
+from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
 from reconciler.versioned_structs import VersionedStruct, added_in_format
 
@@ -202,6 +203,8 @@ class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
     term: int
     alloc: str
     kill: bool = False
+    stop_timeout_ms: int = added_in_format(1, 0)
+    """Applies if it is longer than the container's own. An older agent ignores this."""
 
 
 class HeartbeatAck(VersionedStruct, frozen=True, tag="heard", since=3):
@@ -297,6 +300,7 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     local_restart_reason: str = added_in_format(1, "")
     was_node_full: bool = added_in_format(1, False)
     """The OOM kills happened below the container's own memory limit."""
+    stop_verdict: StopVerdict | None = added_in_format(1, None)
 
 
 class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):

@@ -49,7 +49,7 @@ async def test_container_starts_writes_stdout_and_stderr_and_stops(
     assert process_exit is not None
     assert process_exit.code == 0
     (state,) = await list_containers(client)
-    assert (state.status, state.exit) == ("stopped", process_exit)
+    assert (state.status, state.exit) == ("stopped", containers.ProcessExit(0, process_exit.at_ms))
 
 
 async def test_starting_a_container_twice_starts_it_once(

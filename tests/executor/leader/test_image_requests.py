@@ -23,7 +23,7 @@ async def test_deploys_and_runs_pull_an_image_that_the_node_has_lost(tmp_path: P
                 runtime.pulled.clear()
         await asyncio.sleep(5)  # virtual time, in which the nodes remove the runs' containers
         for agent in w.links.all_connections():
-            assert [*agent.pulls, *agent.removed_allocs, *agent.killed_allocs] == []
+            assert [*agent.pulls, *agent.removed_allocs, *agent.stop_reports] == []
 
 
 def test_removed_image_no_longer_counts_as_a_copy() -> None:

@@ -17,6 +17,7 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
 from reconciler.api.server.views.services import (
     PAUSED_REASON,
+    add_recent_stops,
     build_allocation_row,
     build_service_row,
     build_service_rows,
@@ -43,9 +44,10 @@ async def list_services(ctx: RequestContext, call: calls.ListServices) -> Servic
     state = await ctx.read_cluster_state()
     is_listed = make_project_filter(state, call.project)
     rows = build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies))
+    now_ms = ctx.server_dependencies.clock.wall_ms()
     return ServiceList(
         index=state.index,
-        services=tuple(row for row in rows if is_listed(row.name)),
+        services=tuple(add_recent_stops(state, row, now_ms) for row in rows if is_listed(row.name)),
         stale=responses.stale_read_response_field(ctx),
     )
 
@@ -65,15 +67,11 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
     ]
     ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
     spec, previous = state.live_spec(name), find_previous_revision(state, service)
+    reasons = _unhealthy_reasons(state, ctx.server_dependencies)
+    row = build_service_row(state, service, allocations.get(name, []), reasons)
+    now_ms = ctx.server_dependencies.clock.wall_ms()
     return ServiceResponse(
-        **msgspec.structs.asdict(
-            build_service_row(
-                state,
-                service,
-                allocations.get(name, []),
-                _unhealthy_reasons(state, ctx.server_dependencies),
-            )
-        ),
+        **msgspec.structs.asdict(add_recent_stops(state, row, now_ms)),
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         revisions=tuple(

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from reconciler.api.server import responses
 from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
+from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.plan.releases.running import find_release_of_revision
@@ -16,6 +18,7 @@ from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 from reconciler.util.containment import map_contained
 
 PAUSED_REASON = "paused by its node, for a backup or because a disk is full"
+RECENT_STOP_MS = 3_600_000
 
 
 def build_service_rows(
@@ -84,7 +87,7 @@ def build_allocation_row(
     is one.
     """
     memory_limit = state.memory_limit_of(alloc)
-    return AllocationRow(
+    row = AllocationRow(
         id=alloc.id,
         node=alloc.node,
         status=alloc.status,
@@ -100,6 +103,27 @@ def build_allocation_row(
         unknown=alloc.is_unknown or UNSET,
         reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
     )
+    if alloc.stop_verdict is None:
+        return row
+    return replace(
+        row,
+        reason="; earlier: ".join(filter(None, (alloc.stop_verdict.describe(), alloc.reason))),
+        ended_by=alloc.stop_verdict.cause,
+        ended_at=responses.format_optional_timestamp(alloc.ended_ms) or UNSET,
+        exit_code=alloc.stop_verdict.exit_code,
+    )
+
+
+def add_recent_stops(state: State, row: ServiceRow, now_ms: int) -> ServiceRow:
+    """Return a service's row with the last stop of each replica, if recent and with a verdict."""
+    recent = (
+        alloc
+        for alloc in find_allocs_of_service(state.allocations, row.name)
+        if alloc.status == "stopped" and now_ms - alloc.ended_ms < RECENT_STOP_MS
+    )
+    last = {alloc.slot: alloc for alloc in sorted(recent, key=lambda alloc: alloc.ended_ms)}
+    rows = [build_allocation_row(state, alloc) for alloc in last.values() if alloc.stop_verdict]
+    return replace(row, stopped=tuple(rows) or UNSET)
 
 
 def group_active_allocations_by_service(state: State) -> dict[str, list[Allocation]]:

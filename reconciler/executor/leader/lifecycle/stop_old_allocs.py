@@ -24,9 +24,12 @@ from reconciler.fsm.allocation_index import (
     find_allocs_of_service,
     select_by_status,
 )
+from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.alloc_stops import get_stop_timeout_ms
 from reconciler.plan.dependency_order import MAX_STOP_WAIT_S, select_services_that_stop_later
 from reconciler.util.containment import contain
 
@@ -129,19 +132,40 @@ class OldAllocShutdownController(msgspec.Struct):
                             busy=[e.node for e in edges if holder.address in e.heartbeat.busy],
                         )
                     self._send_stop(holder.id, agent)
+        for holder, agent in removed:  # first, because a deploy ends with its last stop
+            with contain("killed allocation", holder.id):
+                await self._warn_deploy_of_kill(holder, agent)
         for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
             batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
             await asyncio.gather(*starmap(self._record_removal, batch))
 
+    async def _warn_deploy_of_kill(self, holder: AllocOrRun, agent: AgentConnection) -> None:
+        """Warn a service's running deploy, once, if a container outlasted its stop timeout."""
+        report = agent.stop_reports.get(holder.id)
+        verdict = report.stop_verdict if report else None
+        if verdict is None or verdict.cause != "timeout" or not isinstance(holder, Allocation):
+            return
+        state = self.ledger.state
+        deploy = state.running_deploy_for_workload(holder.service)
+        if deploy is None:
+            return
+        message = (
+            f"a container of {holder.service} was {verdict.describe()}; raise that setting, or "
+            "make the program exit sooner after its stop signal"
+        )
+        events = state.deploy_events.get(deploy.id, ())
+        if all(event.data != DeployWarningEvent(message) for event in events):
+            await self.ledger.propose_command(c.WarnDeploy(deploy.id, message))
+
     async def _record_removal(self, holder: AllocOrRun, agent: AgentConnection) -> None:
         with contain("stopped allocation", holder.id):
             agent.removed_allocs.discard(holder.id)
-            if holder.id in agent.killed_allocs and isinstance(holder, Allocation):
+            report = agent.stop_reports.pop(holder.id, None)
+            if report and report.timed_out and isinstance(holder, Allocation):
                 await record_container_incident(
                     self.ledger, c.RecordIncident(holder.id, holder.restarts, "stop_killed")
                 )
-            agent.killed_allocs.discard(holder.id)
-            await self._mark_stopped(holder)
+            await self._mark_stopped(holder, report.stop_verdict if report else None)
 
     def _send_stop(self, alloc: str, agent: AgentConnection) -> None:
         now = self.ledger.clock.monotonic()
@@ -153,13 +177,16 @@ class OldAllocShutdownController(msgspec.Struct):
         ):
             return
         self._sent_stops[alloc] = (agent.requests, now)
-        agent.send(StopRequest(term=self.ledger.raft_term, alloc=alloc))
+        timeout_ms = _requested_stop_timeout_ms(self.ledger.state, alloc)
+        agent.send(StopRequest(term=self.ledger.raft_term, alloc=alloc, stop_timeout_ms=timeout_ms))
 
-    async def _mark_stopped(self, alloc: AllocOrRun) -> None:
+    async def _mark_stopped(self, alloc: AllocOrRun, verdict: StopVerdict | None) -> None:
         self._sent_stops.pop(alloc.id, None)
         try:
             await self.ledger.propose_command(
-                c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
+                c.SetAllocStatus(
+                    alloc=alloc.id, status="stopped", was="stopping", stop_verdict=verdict
+                )
                 if isinstance(alloc, Allocation)
                 else c.SetRunStatus(run=alloc.id, status="stopped", was="stopping")
             )
@@ -178,6 +205,17 @@ class OldAllocShutdownController(msgspec.Struct):
                 continue  # it is adopted or given up once its node is ready
             if alloc is None or alloc.status in ENDED_STATUSES or alloc.node != agent.node:
                 self._send_stop(alloc_id, agent)
+
+
+def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
+    """Return the timeout for a stop request, or 0 for only the container's own."""
+    alloc = state.allocations.get(alloc_id)
+    if alloc is None:
+        return 0
+    spec = state.live_spec(alloc.service)
+    if alloc.status in ENDED_STATUSES and spec and spec.forbids_concurrent_containers:
+        return 0  # its replacement may already run
+    return get_stop_timeout_ms(state, alloc)
 
 
 def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
