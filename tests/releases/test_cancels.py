@@ -10,8 +10,6 @@ from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.user import CommandResult
 from tests.releases.world import find_commands
 
-pytestmark = pytest.mark.soak
-
 
 def approve_if_gated(stack: Stack) -> None:
     if stack.show().get("gates"):
@@ -29,7 +27,9 @@ def cancel_migration(stack: Stack, *other_parts: str) -> CommandResult:
     return result
 
 
-@pytest.mark.parametrize("gates", ["", "--after staging --approval"])
+@pytest.mark.parametrize(
+    "gates", ["", pytest.param("--after staging --approval", marks=pytest.mark.soak)]
+)
 @pytest.mark.parametrize("has_hotfix", [False, True])
 def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_hotfix: bool) -> None:
     with running_stack(tmp_path, gates) as stack:
@@ -117,5 +117,21 @@ def test_suspension_before_the_cancel_keeps_a_waiting_commit_out(tmp_path: Path)
         assert stack.run("mill git suspend prod").code == 0
         assert stack.run(f"mill cancel {deploy['id']}").code == 0
         stack.faults.clear()
+        stack.settle()
+        assert stack.list_serving("web") == {frozenset({"v1"})}
+
+
+def test_cancel_counts_for_a_commit_that_was_live_before_a_rollback(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.push("v2", "app")
+        stack.settle()
+        assert stack.run("mill git rollback prod").code == 0
+        stack.faults["web", "v2"] = Fault("hang")
+        stack.settle()
+        assert stack.run("mill git resume prod").code == 0
+        stack.wait_until(lambda: stack.has_container("web", "v2"), "v2 starts again")
+        assert stack.run(f"mill cancel {stack.show()['reason']}").code == 0
+        stack.faults.clear()
+        stack.push("post", "blog")
         stack.settle()
         assert stack.list_serving("web") == {frozenset({"v1"})}

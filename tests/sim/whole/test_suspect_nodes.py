@@ -260,3 +260,21 @@ def crashing_program_leaves_a_suspect_only_once(story: SickStory) -> None:
 @pytest.mark.parametrize("tell", sample_points(STORIES, 17, 1))
 def test_suspect_node(tell: Story) -> None:
     run_sick_story(tell)
+
+
+def test_singleton_is_not_replaced_while_its_slow_stop_lasts() -> None:
+    def tell(story: SickStory) -> None:
+        story.deploy(web("v1", singleton=True))
+        story.infect(Sickness(delay_s=8, reported=DNS_FAULT.reported))
+        (container,) = story.victim.containers.by_alloc.values()
+        container.serves_at_s = float("inf")
+        story.recorder.until(
+            lambda: any(
+                other.request.service == "web"
+                for node in story.others
+                for other in node.containers.by_alloc.values()
+            )
+        )
+        assert container.exit_status is not None
+
+    run_sick_story(tell)

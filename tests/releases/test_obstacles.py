@@ -1,0 +1,213 @@
+"""Every obstacle of a commit against every command and unrelated event.
+
+The commit has the change `v2`, or removes the blog. Only the containers show whether it got out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.releases.forge import Files, StoryCommit
+from tests.releases.ordinary_stack import (
+    FILES,
+    HEALTH,
+    POLL_S,
+    WATCH_S,
+    Fault,
+    Stack,
+    running_stack,
+)
+
+SMALL_STACK = {
+    "app.mill": FILES["app.mill"].replace(f'watch = "{WATCH_S}s"', 'watch = "6s"'),
+    "db.mill": f"""\
+variables {{ level = "info" }}
+service "db" {{
+  image = "registry.test/db:v1"
+  env {{ LEVEL = "${{var.level}}" }}
+  {HEALTH}
+}}
+""",
+}
+Action = str | Callable[[Stack], object]
+"""A command line without `mill`, or a function."""
+
+
+def push(stack: Stack) -> None:
+    commit = stack.push("v2", "app")
+    stack.cluster.forge.commits.append(StoryCommit(commit, "v2", Files(), check="pending"))
+
+
+def fail(workload: str, after_s: float = 1.0) -> Action:
+    """Return an action that pushes the commit, which fails for a cause that then ends."""
+
+    def push_and_fail(stack: Stack) -> None:
+        stack.faults[workload, "v2"] = Fault("crash", after_s)
+        push(stack)
+        stack.settle()
+        stack.faults.clear()
+
+    return push_and_fail
+
+
+def cancel(options: str = "") -> Action:
+    def push_and_cancel(stack: Stack) -> None:
+        push(stack)
+        stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
+        assert stack.run(f"mill cancel {stack.show()['reason']} {options}").code == 0
+
+    return push_and_cancel
+
+
+def deploy_hotfix(stack: Stack) -> None:
+    stack.edit("fix", "app")
+    assert stack.run("mill deploy --hold").code == 0
+    stack.git("clean", "-qf")
+
+
+def require_secret(stack: Stack) -> None:
+    path = stack.checkout / "app.mill"
+    path.write_text(path.read_text().replace("port ", 'env { KEY = "${secret(key)}" }\nport '))
+
+
+def commit_all(stack: Stack) -> None:
+    stack.git("add", "-A")
+    stack.git("commit", "-qm", "Change some files")
+    stack.git("push", "-q", "origin", "main")
+
+
+def remove(pattern: str) -> Action:
+    return lambda stack: stack.git("rm", "-q", pattern)
+
+
+def push_readme(stack: Stack) -> None:
+    (stack.checkout / "README.md").write_text("The shop\n")
+    commit_all(stack)
+
+
+def kill_leader(stack: Stack) -> None:
+    stack.cluster.loop.run(stack.cluster.kill_leader(0))
+
+
+def fail_one_poll(stack: Stack) -> None:
+    stack.cluster.forge.fault = "down"
+    stack.cluster.wait(POLL_S + 1)
+    stack.cluster.forge.fault = ""
+    stack.run("mill git sync prod")
+
+
+def suspend_and_resume(stack: Stack) -> None:
+    assert stack.run("mill git suspend prod").code == 0
+    assert stack.run("mill git resume prod").code == 0
+
+
+EVENTS: dict[str, Action] = {
+    "sync": "git sync prod",
+    "failed-poll": fail_one_poll,
+    "new-leader": kill_leader,
+    "resume": "git resume prod",
+    "pause": suspend_and_resume,
+    "approve": "git approve prod",
+    "secret": "secret set key value",
+    "restart": "restart db",
+    "variable": "git set prod --var level=debug",
+    "now": "git sync prod --now",
+    "allow-empty": "git sync prod --allow-empty",
+    "resolve": "hotfix resolve web",
+    "discard": "hotfix discard web",
+    "discard-all": "git sync prod --discard-hotfix",
+    "retry": "git sync prod --retry",
+    "no-cache": "git sync prod --no-cache",
+    "readme": push_readme,  # last, because the other events must meet the commit itself
+}
+
+
+class Obstacle(NamedTuple):
+    """`freed_by` names the events that deploy the commit. No other event may do that."""
+
+    causes: tuple[Action, ...]
+    status: str
+    freed_by: str
+    gates: str = ""
+
+
+FORGE = ("secret set forge token", "git set prod --forge gitea --forge-token forge")
+OBSTACLES = {
+    "suspension": Obstacle(("git suspend prod", push), "suspended", "resume pause"),
+    "approval": Obstacle(("git gate prod --approval", push), "gated", "approve now"),
+    "checks": Obstacle((*FORGE, "git gate prod --checks test", push), "gated", "now"),
+    "window": Obstacle(("git gate prod --window '0 0 1 6 *'", push), "gated", "now"),
+    "staging": Obstacle(("git suspend staging", push), "gated", "now", "--after staging"),
+    "failed-build": Obstacle((fail("build"),), "failing", "retry no-cache variable readme"),
+    "failed-migration": Obstacle((fail("migrate"),), "failing", "retry no-cache"),
+    "failed-watch": Obstacle((fail("web", 9),), "failing", "retry no-cache"),
+    "cancel": Obstacle((cancel(),), "failing", "retry no-cache"),
+    "rollback": Obstacle((push, Stack.settle, "git rollback prod"), "held", "resume"),
+    "hotfix": Obstacle((deploy_hotfix, push), "held", "resolve discard discard-all"),
+    "manual-change": Obstacle(
+        ("scale blog=2", remove("blog.mill"), commit_all), "held", "discard-all"
+    ),
+    "empty": Obstacle((remove("*.mill"), commit_all), "held", "allow-empty"),
+    "missing-secret": Obstacle((require_secret, push), "failing", "secret"),
+}
+
+
+@contextlib.contextmanager
+def blocked_stack(directory: Path, obstacle: Obstacle) -> Iterator[Stack]:
+    with running_stack(directory, obstacle.gates, SMALL_STACK) as stack:
+        for cause in obstacle.causes:
+            if isinstance(cause, str):
+                assert stack.run(f"mill {cause}").code == 0
+            else:
+                cause(stack)
+        stack.settle()
+        assert stack.show()["status"] == obstacle.status
+        assert not is_deployed(stack)
+        stack.cluster.starts.clear()
+        yield stack
+
+
+def run_event(stack: Stack, name: str) -> None:
+    """Let an event happen. A command that does not apply may be refused."""
+    event = EVENTS[name]
+    if isinstance(event, str):
+        assert stack.run(f"mill {event}").code != 2, "the command line is invalid"
+    else:
+        stack.note(name)
+        event(stack)
+    stack.settle()
+
+
+def is_deployed(stack: Stack) -> bool:
+    return stack.is_serving("web", "v2") or not stack.list_serving("blog")
+
+
+@pytest.mark.parametrize("name", OBSTACLES)
+def test_obstacle_outlasts_all_other_events_and_is_then_freed(tmp_path: Path, name: str) -> None:
+    obstacle = OBSTACLES[name]
+    freed_by = obstacle.freed_by.split()
+    with blocked_stack(tmp_path, obstacle) as stack:
+        for event in EVENTS:
+            if event not in freed_by:
+                run_event(stack, event)
+                assert not is_deployed(stack), event
+                assert not [s for s in stack.cluster.starts if "v2" in s.version.tag], event
+                assert stack.show()["status"] == obstacle.status, event
+        run_event(stack, freed_by[0])
+        assert is_deployed(stack)
+
+
+@pytest.mark.parametrize(
+    ("name", "event"),
+    [(name, event) for name, item in OBSTACLES.items() for event in item.freed_by.split()[1:]],
+)
+def test_obstacle_is_freed_in_each_other_way(tmp_path: Path, name: str, event: str) -> None:
+    with blocked_stack(tmp_path, OBSTACLES[name]) as stack:
+        run_event(stack, event)
+        assert is_deployed(stack)
+        assert stack.show()["status"] == "synced"
