@@ -60,7 +60,9 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
     )
     if changed & (MANIFEST_SETTINGS | HISTORY_SETTINGS):
         # Approvals, the bypass and sync options were given for a plan that no longer applies.
-        source = replace(source, gate_progress=GateApprovalsAndVerdict(), pending_sync=None)
+        source = replace(
+            source, gate_progress=GateApprovalsAndVerdict(), pending_sync=None, sync_requests=()
+        )
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())

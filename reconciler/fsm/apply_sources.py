@@ -122,7 +122,9 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     rejected = tuple(commit for commit in source.rejected if commit != command.applied)
     if command.rejects_head and command.head not in rejected:
         rejected = (*rejected, command.head)[-MAX_QUARANTINED_COMMITS:]
-    updated = replace(updated, rejected=rejected, held_by=command.held_by)
+    updated = replace(
+        updated, rejected=rejected, held_by=command.held_by, obstacles=command.obstacles
+    )
     if command.applied and command.redeployed and command.redeployed == source.redeploy_index:
         updated = replace(updated, redeploy_index=0, history_changed=False)
     if command.rewritten:

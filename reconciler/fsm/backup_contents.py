@@ -220,6 +220,7 @@ def _extract_sources(state: State) -> dict[str, Source]:
             since_ms=0,
             hold=with_restored_release_id(source.hold),
             redeploy_index=make_restored_index(source.redeploy_index),
+            sync_requests=(),
         )
         for name, source in sorted(state.sources.items())
         if name not in state.preview_sources

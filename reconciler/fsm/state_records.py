@@ -1050,12 +1050,35 @@ class GateVerdict(ImmutableRecord, frozen=True, kw_only=True, since=7):
 
 
 class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
-    """The options of `mill git sync` for a commit whose deploy cannot start yet."""
+    """The options of `mill git sync` for a commit whose deploy has not started yet."""
 
     commit: str
     retry: bool = False
     allow_empty: bool = False
     no_cache: bool = False
+    discarded_changes: tuple[str, ...] | None = added_in_format(1, None)
+    """With `--discard-hotfix`, the identities of the manual changes that ran at the request."""
+    at_ms: int = added_in_format(1, 0)
+
+
+_DecisionKind = Literal["suspended", "hold", "failed", "cancelled", "repeat"]
+_LossKind = Literal["empty", "removal", "hotfix"]
+_ErrorKind = Literal["invalid", "unreachable", "busy", "outage"]
+ObstacleKind = Literal[GateKind, _DecisionKind, _LossKind, _ErrorKind]
+
+
+class Obstacle(ImmutableRecord, frozen=True):
+    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it.
+
+    `deploy` has caused it. With `is_undecided`, the commit's plan or build may still remove it.
+    """
+
+    kind: ObstacleKind
+    text: str
+    command: str = ""
+    workloads: tuple[str, ...] = ()
+    deploy: str = ""
+    is_undecided: bool = False
 
 
 class StageTraffic(ImmutableRecord, frozen=True, kw_only=True, since=8):
@@ -1188,6 +1211,10 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     held_by: tuple[str, ...] = added_in_format(1, ())
     """The workloads whose hotfixes are the cause of the status `held`."""
     hotfix_comparisons: tuple[HotfixComparison, ...] = added_in_format(1, ())
+    obstacles: tuple[Obstacle, ...] = added_in_format(1, ())
+    """What the last attempt to read or deploy `head` has found."""
+    sync_requests: tuple[PendingSync, ...] = added_in_format(1, ())
+    """The requests that the next fetch turns into `pending_sync`. A `commit` of "" accepts any."""
 
     @property
     def is_suspended(self) -> bool:

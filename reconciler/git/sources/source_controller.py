@@ -236,6 +236,8 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         gates=None,
         gate_progress=GateApprovalsAndVerdict(),
         pending_sync=None,
+        sync_requests=(),
+        obstacles=(),
         stage_traffic=(),
         seen_tags=(),
         suspension=None,
