@@ -30,9 +30,7 @@ from reconciler.net.tcp_sockets import (
 log = structlog.get_logger()
 
 GRACE_PERIOD_S = 1.0
-"""A standby's connections get this long to reach a pause between two calls. A stopping program
-gets this long to react to its signal.
-"""
+"""A stopping program gets this long to react to its signal."""
 MIN_PAUSE_S = 0.01
 """A shorter pause may be within a response, such as between its headers and its body."""
 MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.05, 10.0
@@ -66,8 +64,10 @@ class ReplacedConnectionCloser:
                     tasks.pop(alloc_id).cancel()
                 for alloc_id in replaced.keys() - tasks.keys():
                     if spec := self._state.spec_of_alloc(replaced[alloc_id]):
+                        live = self._state.live_spec(spec.name) or spec
+                        timeout_s = max(spec.stop_timeout_ms, live.stop_timeout_ms) / 1000
                         tasks[alloc_id] = group.create_task(
-                            self._close_connections(replaced[alloc_id], spec.stop_timeout_ms / 1000)
+                            self._close_connections(replaced[alloc_id], timeout_s)
                         )
 
     def _find_replaced_allocs(self) -> dict[str, Allocation]:
@@ -84,17 +84,19 @@ class ReplacedConnectionCloser:
                 select_by_status(allocs, {"stopping"}), find_allocs_of_services(allocs, watched)
             )
             if (alloc.standby or alloc.status == "stopping") and alloc.address.startswith(prefix)
+            if not alloc.standby_for  # it is about to take over
         }
 
     async def _close_connections(self, alloc: Allocation, stop_timeout_s: float) -> None:
         """Close each connection that is still used for new calls, between two of them. Nothing
-        else ends the other connections of a standby, so those are closed too.
+        else ends the other connections of a standby, so those are closed when a stopping container
+        would be killed: after one `stop_timeout` to drain, and another to exit.
         """
-        await asyncio.sleep(stop_timeout_s + (0 if alloc.standby else GRACE_PERIOD_S))
+        await asyncio.sleep(stop_timeout_s + GRACE_PERIOD_S)
         deadline, must_close_all = monotonic(), alloc.standby
         while True:
             overdue_s = monotonic() - deadline
-            if must_close_all and overdue_s >= GRACE_PERIOD_S:
+            if must_close_all and overdue_s >= stop_timeout_s:
                 must_close_all = False
                 await self._abort(alloc, lambda _: True)
             else:
