@@ -308,6 +308,9 @@ class Allocation(
     vacated_ms: int = added_in_format(1, 0)
     """When an uncommitted deploy began to stop this allocation, or 0. Older versions leave it 0."""
     failures: int = added_in_format(1, 0)
+    standby_for: str = added_in_format(16, "")
+    """The deploy for whose revert this standby was started, with `standby_secrets`; or ""."""
+    standby_secrets: tuple[PinnedSecretVersion, ...] = added_in_format(16, ())
     stop_verdict: StopVerdict | None = added_in_format(1, None)
 
     @property
@@ -794,6 +797,13 @@ class CarriedWatch(ImmutableRecord, frozen=True, kw_only=True):
     ended_ms: int = 0
 
 
+class PendingRevert(ImmutableRecord, frozen=True, since=16):
+    """The failure of a watched deploy whose revert waits for the old version to start."""
+
+    failure: DeployFailure
+    since_ms: int
+
+
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """One attempt to move the cluster from one set of revisions to another.
 
@@ -859,6 +869,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
     carried_watch: CarriedWatch | None = added_in_format(1, None)
+    pending_revert: PendingRevert | None = added_in_format(16, None)
+    """It stays set if the watch ends because the old version does not start."""
 
     @property
     def carried_until_ms(self) -> int:

@@ -185,6 +185,7 @@ def make_deploy_plan(
     alarms: Iterable[AlarmSpec] = (),
     log_exports: Iterable[LogExportSpec] = (),
     suspects: Collection[str] = (),
+    is_rollback: bool = False,
 ) -> DeployPlan:
     """Return the deterministic plan that brings `state` to the desired services and tasks.
 
@@ -269,7 +270,9 @@ def make_deploy_plan(
         )
         for change_diff in diffs
     }
-    watches, watch_warnings = plan_post_deploy_watches(state, diffs, choices)
+    watches, watch_warnings = plan_post_deploy_watches(
+        state, diffs, choices, is_rollback=is_rollback
+    )
     check_name_conflicts(
         [change_diff.service for change_diff in diffs if change_diff.spec],
         [change_diff.task for change_diff in task_diffs if change_diff.spec],

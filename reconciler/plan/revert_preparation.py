@@ -6,14 +6,36 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
+from reconciler.fsm.allocation_index import find_allocs_of_service
+from reconciler.fsm.apply_deploys import is_standby_allocation
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange
+from reconciler.language.spec import referenced_service_names
 from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.placement import ExistingReplica, PlacementRequest, place_replicas
 from reconciler.plan.releases.watch_scope import list_watched_services
+from reconciler.plan.resource_reservations import nodes_by_image_digest, reservations_by_node
+from reconciler.plan.volumes import allowed_nodes_for_workload
 from reconciler.plan.worker_failures import list_replicas
 
+MAX_START_ATTEMPTS = 2
+"""How often a replica of the old version is started. The second start prefers another node."""
 
-def find_service_without_node(
+
+def describe_obstacle_to_revert(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange], failed_service: str
+) -> str:
+    """Return why a revert's `changes` would cause an outage, or ""."""
+    if name := _find_service_without_node(state, deploy, changes, failed_service):
+        return f"no node can run the old version of {name}"
+    first = select_changes_to_start_first(state, deploy, changes)
+    alloc = find_last_failed_start(state, deploy, first)
+    if alloc and not _needs_reverted_server(state, alloc.service, changes, failed_service):
+        return f"the old version did not start ({alloc.id} on {alloc.node} {alloc.reason})"
+    return ""
+
+
+def _find_service_without_node(
     state: State, deploy: Deploy, changes: Sequence[ServiceChange], failed_service: str
 ) -> str:
     """Return a watched service that a revert's `changes` would leave down, because no node could
@@ -39,6 +61,111 @@ def find_service_without_node(
         if not isinstance(find_node_for_replica(freed, *needs, count_standbys=False), str):
             return name
     return ""
+
+
+def select_changes_to_start_first(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange]
+) -> list[ServiceChange]:
+    """Return the changes of a revert whose old version must be healthy before the switch.
+
+    These are the routed services with `standby = false`. The list is empty if none of them serves,
+    or if another service is down that its standby would bring back at once.
+    """
+    selected = []
+    for change in changes:
+        watched = deploy.find_service_change(change.service)
+        if watched is None or not watched.watch_ms or not change.slots:
+            continue
+        spec = state.specs[change.spec_hash]
+        # Only a deploy's `--strategy` lets such a service run beside another version.
+        runs_alone = spec.stops_old_before_starting_new and spec.strategy in ("auto", "recreate")
+        if watched.keeps_standby:
+            if change.action == "update" and not _is_serving(state, change.service):
+                return []
+        elif spec.routes and not runs_alone:
+            selected.append(change)
+    return selected if any(_is_serving(state, change.service) for change in selected) else []
+
+
+def _is_serving(state: State, service: str) -> bool:
+    return any(alloc.status == "healthy" for alloc in list_replicas(state, service))
+
+
+def list_started_standbys(state: State, deploy: Deploy, change: ServiceChange) -> list[Allocation]:
+    """Return a service's standbys that were started for the revert of `deploy`."""
+    allocs = state.active_allocs_of_service(change.service)
+    return [a for a in allocs if a.standby_for == deploy.id and is_standby_allocation(a)]
+
+
+def list_failed_starts(state: State, deploy: Deploy, change: ServiceChange) -> list[Allocation]:
+    allocs = find_allocs_of_service(state.allocations, change.service)
+    return [a for a in allocs if a.standby_for == deploy.id and a.status == "failed"]
+
+
+def find_last_failed_start(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange]
+) -> Allocation | None:
+    """Return the last allocation of a replica of the old version that has no attempt left."""
+    for change in changes:
+        failed = list_failed_starts(state, deploy, change)
+        for alloc in sorted(failed, key=lambda alloc: (-alloc.scheduled_ms, alloc.id)):
+            if sum(other.slot == alloc.slot for other in failed) >= MAX_START_ATTEMPTS:
+                return alloc
+    return None
+
+
+def _needs_reverted_server(
+    state: State, service: str, changes: Sequence[ServiceChange], failed_service: str
+) -> bool:
+    """Return True if a service's old version depends on a service with a port that is failing or
+    gone, and that only the revert's `changes` restore. It may then start only after the switch.
+    """
+    specs = {change.service: state.specs[change.spec_hash] for change in changes if change.slots}
+    needed = {*specs[service].depends_on, *referenced_service_names(specs[service])} - {service}
+    return any(
+        specs[name].port is not None and (name == failed_service or not _is_serving(state, name))
+        for name in needed & specs.keys()
+    )
+
+
+def place_standbys(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange], suspects: Collection[str] = ()
+) -> list[tuple[ServiceChange, int, str]] | None:
+    """Return the slot and the node of each missing standby, or None if they do not all fit."""
+    requests = []
+    for change in changes:
+        spec = state.specs[change.spec_hash]
+        started = list_started_standbys(state, deploy, change)
+        requests.append(
+            PlacementRequest(
+                service=change.service,
+                cpu_milli=spec.cpu_milli,
+                default_cpu_milli=spec.default_cpu_milli,
+                memory_bytes=spec.memory_bytes,
+                replicas=len(change.slots),
+                digest=change.digest,
+                existing=tuple(ExistingReplica(a.id, a.node, a.slot) for a in started),
+                allowed_nodes=allowed_nodes_for_workload(state, spec),
+                per_node=spec.per_node,
+            )
+        )
+    reservations = reservations_by_node(state, count_previews=False)
+    images = nodes_by_image_digest(state)
+    result = place_replicas(requests, state.nodes.values(), reservations, images, suspects)
+    if result.shortages:
+        return None
+    placements = []
+    for change, request in zip(changes, requests, strict=True):
+        vacant = sorted({*range(request.replicas)} - {replica.slot for replica in request.existing})
+        nodes = [slot.node for slot in result.slots[change.service] if not slot.keep]
+        placements += [(change, slot, node) for slot, node in zip(vacant, nodes, strict=False)]
+    return placements
+
+
+def without_stopping_allocs(state: State, changes: Sequence[ServiceChange]) -> State:
+    """Return the state as it will be once the replaced containers of `changes` have stopped."""
+    allocs = (a for change in changes for a in state.active_allocs_of_service(change.service))
+    return _without_allocs(state, [alloc for alloc in allocs if alloc.status == "stopping"])
 
 
 def _without_allocs(state: State, allocs: Collection[Allocation]) -> State:

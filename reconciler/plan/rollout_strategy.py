@@ -158,13 +158,18 @@ class PlannedWatch(NamedTuple):
 
 
 def plan_post_deploy_watches(
-    state: State, diffs: Iterable[ServiceDiff], choices: Mapping[str, StrategyChoice]
+    state: State,
+    diffs: Iterable[ServiceDiff],
+    choices: Mapping[str, StrategyChoice],
+    *,
+    is_rollback: bool,
 ) -> tuple[dict[str, PlannedWatch], tuple[str, ...]]:
     """Return the watch of each service that gets one, and warnings about `watch` settings that have
     no effect.
 
     A deploy's services are reverted together, so the longest `watch` applies to all that have one
-    or have routes. Only those with routes and `standby` keep their old containers on standby.
+    or have routes. Only those with routes and `standby` keep their old containers on standby. A
+    rollback keeps none if either version has `standby = false`.
     """
     periods_ms: dict[str, int] = {}
     without_standby: set[str] = set()
@@ -187,7 +192,8 @@ def plan_post_deploy_watches(
             warnings.append(f"`watch` has no effect for {name}: {problem}")
         elif not problem and (period_ms or diff.old.routes):
             periods_ms[name] = period_ms
-            if not diff.old.routes or not (diff.spec or diff.old).standby:
+            has_standby = (diff.spec or diff.old).standby and (diff.old.standby or not is_rollback)
+            if not (diff.old.routes and has_standby):
                 without_standby.add(name)
     longest_ms = max(periods_ms.values(), default=0)
     watches = {name: PlannedWatch(longest_ms, name in without_standby) for name in periods_ms}
@@ -251,14 +257,16 @@ def old_allocs_kept_for_revert(state: State, deploy: Deploy) -> list[Allocation]
 
 
 def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
-    """Return the services with a port that a revert leaves down until their previous version has
-    started again.
+    """Return the services with a port that a revert may leave down until their previous version
+    has started again.
     """
+    failed = state.deploys.get(deploy.reverts)
+    stopped = {c.service for c in failed.changes if c.watch_without_standby} if failed else set()
     return {
         change.service
         for change in (deploy.changes if deploy.reverts else ())
         if change.slots
-        and not any(slot.keep for slot in change.slots)
+        and (change.service in stopped or not any(slot.keep for slot in change.slots))
         and (spec := state.specs.get(change.spec_hash))
         and spec.port is not None
     }
@@ -269,8 +277,8 @@ def plan_deploy_revert(
 ) -> tuple[ServiceChange, ...]:
     """Return the service changes that revert a deploy to the previous revisions, but no hotfix.
 
-    Standby allocations (old replicas that still run) in `healthy_ids` serve immediately; all other
-    slots stay vacant and are healed.
+    Standby allocations (old replicas that still run) in `healthy_ids` serve immediately, and those
+    that were started for the revert once they are healthy. All other slots are healed.
     """
     previous = {service.name: service for service in deploy.before}
     return tuple(
@@ -314,7 +322,8 @@ def _plan_service_revert(
     usable = [
         a
         for a in old_allocs_kept_for_revert(state, deploy)
-        if a.service == change.service and a.id in healthy_ids and secrets == revision.secrets
+        if a.service == change.service and (a.id in healthy_ids or a.standby_for)
+        if secrets == (a.standby_secrets if a.standby_for else revision.secrets)
     ]
     kept_slots = {alloc.slot: ReplicaSlot(alloc.node, alloc.id) for alloc in usable}
     replicas = state.desired_replicas(state.specs[revision.spec_hash])

@@ -177,6 +177,26 @@ def _make_room_among_watches(state: State, deploy: Deploy) -> list[AnyCommand]:
     return commands
 
 
+def is_in_way_of_revert(state: State, deploy: Deploy, watched: Deploy) -> bool:
+    """Return True if `watched` cannot be reverted while `deploy` runs."""
+    return deploy.id != watched.id and bool(
+        affected_workloads(deploy) & affected_workloads(watched)
+        or (not deploy.committed and find_conflict_with_watch(state, deploy, watched))
+    )
+
+
+def awaits_revert(state: State, deploy: Deploy) -> bool:
+    """Return True if a commit's deploy must start nothing yet, because it would end a watch whose
+    rollback is starting the old version. Only a person's deploy may do that.
+    """
+    if deploy.origin.kind != "git" or deploy.outcome != "running":
+        return False
+    return not (deploy.pulls_begun or deploy.committed) and any(
+        watched.pending_revert and is_in_way_of_revert(state, deploy, watched)
+        for watched in state.deploys_in_post_deploy_watch()
+    )
+
+
 def find_conflict_with_watch(state: State, deploy: Deploy, watched: Deploy) -> str:
     """Return a resource that a running deploy changes and that the rollback of `watched` needs, or
     "".

@@ -118,6 +118,8 @@ class DependencyGate(msgspec.Struct):
         dependent = state.find_alloc_or_run(request.alloc)
         if dependent is None:
             return list(request.depends_on), []  # this node's state is behind the leader's
+        if isinstance(dependent, Allocation) and dependent.standby_for:
+            return [], []  # a failing dependency recovers only after this start, with the rollback
         missing, replicas = [], []
         for name in request.depends_on:
             if replica := await self._find_healthy_replica(state, name, dependent):

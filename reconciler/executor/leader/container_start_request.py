@@ -295,6 +295,8 @@ def encrypted_registry_credentials(state: State, name: str) -> EncryptedSecret |
 def _secret_pins(state: State, alloc: AllocOrRun) -> tuple[PinnedSecretVersion, ...]:
     if isinstance(alloc, TaskRun):
         return alloc.secrets
+    if alloc.standby_for:
+        return alloc.standby_secrets
     service = state.services.get(alloc.service)
     revision = service.find_revision(alloc.revision) if service else None
     if revision is not None:
@@ -379,9 +381,14 @@ def _sealed_secret(state: State, name: str, version: int) -> EncryptedSecret:
 
 
 def _service_address(state: State, alloc: AllocOrRun, service: str) -> str:
-    """Return `NAME.mill:PORT`, preferring the port in the running deploy's spec to the live one."""
+    """Return `NAME.mill:PORT`, preferring the port that a running deploy or revert will set."""
     deploy = state.deploys.get(alloc.deploy)
     change = deploy.find_service_change(service) if deploy and not deploy.is_finished else None
     spec = state.specs.get(change.spec_hash) if change else None
+    if isinstance(alloc, Allocation) and (
+        old := state.find_service_before(alloc.standby_for, service)
+    ):
+        revision = old.find_revision(old.live)
+        spec = state.spec_of_revision(revision) if revision else None
     spec = spec or state.live_spec(service)
     return f"{service}.mill:{spec.port if spec and spec.port else 0}"

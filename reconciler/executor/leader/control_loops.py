@@ -112,7 +112,9 @@ class LeaderLoops(msgspec.Struct):
             ),
             SupervisedLoop(
                 "watch",
-                lambda: PostDeployWatchController(ledger, agents, self.query_responses).run(),
+                lambda: PostDeployWatchController(
+                    ledger, agents, new_id, self.query_responses
+                ).run(),
                 in_drill=True,
             ),
             SupervisedLoop("errors", self._record_http_errors, in_drill=True),

@@ -463,7 +463,8 @@ class CommitStatusReporter:
             return None
         watch = find_watches_of_commits(state, source.name).get(commit)
         carried = watch.deploy.carried_watch if watch else None
-        if (watch and watch.deploy.excess_errors) or (carried and carried.failures):
+        has_failure = watch and (watch.deploy.excess_errors or watch.deploy.pending_revert)
+        if has_failure or (carried and carried.failures):
             return None
         with contextlib.suppress(MillError):  # the check is repeated at the next release
             if await self._find_ancestor(source.name, commit, live):

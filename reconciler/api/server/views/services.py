@@ -101,7 +101,7 @@ def build_allocation_row(
         revision=alloc.revision,
         paused=unhealthy_reason == PAUSED_REASON or UNSET,
         unknown=alloc.is_unknown or UNSET,
-        reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
+        reason=_describe_standby(alloc) if alloc.standby else unhealthy_reason or alloc.reason,
     )
     if alloc.stop_verdict is None:
         return row
@@ -132,3 +132,7 @@ def group_active_allocations_by_service(state: State) -> dict[str, list[Allocati
         if alloc.status not in ENDED_STATUSES:
             by_service.setdefault(alloc.service, []).append(alloc)
     return by_service
+
+
+def _describe_standby(alloc: Allocation) -> str:
+    return f"started to roll back {alloc.standby_for}" if alloc.standby_for else "on standby"

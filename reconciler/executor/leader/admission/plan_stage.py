@@ -123,4 +123,5 @@ def _plan_change(
         warnings=warnings,
         strategy=strategy,
         suspects=suspects,
+        is_rollback=deploy.intent.origin.kind == "rollback",
     )

@@ -32,7 +32,7 @@ from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
-from reconciler.plan.watches import review_built_deploy
+from reconciler.plan.watches import awaits_revert, review_built_deploy
 from reconciler.util.asyncio_helpers import completes_within
 
 KEPT_WARNINGS_FORMAT = 8
@@ -156,6 +156,11 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         await self._commit()
 
     async def _review_built_images(self) -> None:
+        await self.ctx.ledger.wait_until(
+            lambda state: not awaits_revert(state, self.ctx.current_deploy_record)
+        )
+        if self.ctx.is_cancelled_or_ended:
+            return
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
         if not deploy.pulls_begun and state.all_nodes_support_format(SOURCE_STATE_FORMAT):
             for command in review_built_deploy(state, deploy):

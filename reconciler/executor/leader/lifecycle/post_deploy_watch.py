@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import filterfalse
 
 import msgspec
 import structlog
@@ -23,9 +22,9 @@ from reconciler.executor.leader.lifecycle.error_rate_monitor import (
     QueryNode,
     error_rate_limits_for_deploy,
 )
+from reconciler.executor.leader.lifecycle.standby_starter import StandbyStarter
 from reconciler.executor.leader.lifecycle.watch_evidence import WatchEvidence
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_deploys import affected_workloads
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -34,6 +33,7 @@ from reconciler.fsm.state_records import (
     CarriedWatchFailure,
     Deploy,
     DeployFailure,
+    ServiceChange,
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
@@ -43,7 +43,11 @@ from reconciler.plan.releases.watch_scope import (
     list_watched_workers,
     was_already_failing,
 )
-from reconciler.plan.revert_preparation import find_service_without_node
+from reconciler.plan.revert_preparation import (
+    describe_obstacle_to_revert,
+    find_last_failed_start,
+    select_changes_to_start_first,
+)
 from reconciler.plan.rollout_strategy import (
     WATCH_RESULT_FORMAT,
     old_allocs_kept_for_revert,
@@ -51,9 +55,10 @@ from reconciler.plan.rollout_strategy import (
 )
 from reconciler.plan.watches import (
     awaits_later_deploy,
-    find_conflict_with_watch,
+    awaits_revert,
     find_watch_end_ms,
     get_healthy_since_ms,
+    is_in_way_of_revert,
     make_early_watch_end,
     make_revert_commands,
     make_standby_stop,
@@ -67,6 +72,7 @@ log = structlog.get_logger()
 #
 # The replaced allocations keep running as standbys, outside the routes. The log records which
 # deploy is watched and until when, so a new leader can resume the watch.
+# With `standby = false`, they are started again after a failure, while the revert is pending.
 # A carried watch has no standbys, and records each failure instead of reverting the deploy.
 
 
@@ -92,6 +98,7 @@ class PostDeployWatchController(msgspec.Struct):
 
     ledger: Ledger
     agents: AgentPool
+    new_id: Callable[[str], str]
     query_node: QueryNode | None = None
     _indexed: Mapping[str, Deploy] | None = None
     _carried: tuple[Deploy, ...] = ()
@@ -166,7 +173,9 @@ class PostDeployWatchController(msgspec.Struct):
             if failure := await self._wait(timeout_s, needs_action, errors):
                 await self._fail(deploy, failure, errors)
 
-        if failed_alloc := evidence.find_failed_alloc(state, deploy):
+        if deploy.pending_revert:
+            await self._fail(deploy, deploy.pending_revert.failure, errors)
+        elif failed_alloc := evidence.find_failed_alloc(state, deploy):
             await self._fail(deploy, failed_alloc, errors)
         elif standby := next(
             filter(self._is_gone, old_allocs_kept_for_revert(state, deploy)), None
@@ -294,7 +303,8 @@ class PostDeployWatchController(msgspec.Struct):
     async def _wait_for_conflicting_deploys(self, deploy: Deploy) -> None:
         """Wait until no running deploy keeps `deploy` from being reverted, or its watch has ended.
 
-        A deploy that is still building is cancelled; its source then tries it again.
+        A deploy that is still building is cancelled; its source then tries it again. But a
+        person's deploy that began while the old version was starting goes first.
         """
         while (
             current := self._find_watched_deploy(state := self.ledger.state, deploy.id)
@@ -302,23 +312,19 @@ class PostDeployWatchController(msgspec.Struct):
             blockers = [
                 other
                 for other in state.running_deploys()
-                if other.id != deploy.id
-                and (
-                    affected_workloads(other) & affected_workloads(deploy)
-                    or (not other.committed and find_conflict_with_watch(state, other, deploy))
-                )
+                if is_in_way_of_revert(state, other, deploy) and not awaits_revert(state, other)
             ]
             if not blockers:
                 return
-            for other in blockers:
+            for other in () if current.pending_revert else blockers:
                 if other.outcome == "running" and images_still_to_build(state, other):
-                    reason = f"it was preempted by the automatic rollback of {deploy.id}"
-                    await self.ledger.propose_command(
-                        c.RollBackDeploy(
-                            other.id, DeployFailure(reason=reason, has_external_cause=True)
-                        )
-                    )
+                    await self._preempt(other, deploy)
             await self.ledger.wait_for_change(state)
+
+    async def _preempt(self, other: Deploy, reverted: Deploy) -> None:
+        reason = f"it was preempted by the automatic rollback of {reverted.id}"
+        failure = DeployFailure(reason=reason, has_external_cause=True)
+        await self.ledger.propose_command(c.RollBackDeploy(other.id, failure))
 
     async def _fail(
         self,
@@ -337,17 +343,18 @@ class PostDeployWatchController(msgspec.Struct):
 
         def is_version_settled(state: State) -> bool:
             running = state.running_deploy_for_workload(name)
-            change = (
-                running.find_service_change(name) if running and not running.committed else None
-            )
+            if running is None or running.committed or awaits_revert(state, running):
+                return True
+            change = running.find_service_change(name)
             return change is None or change.action == "unchanged"
 
         state = await self.ledger.wait_until(is_version_settled)
         if (current := self._find_watched_deploy(state, deploy.id)) is None:
             return
         alloc = state.allocations.get(failure.alloc)
+        still_counts = current.pending_revert or (alloc is not None and alloc.live)
         if name in list_watched_services(state, current) or (
-            name in list_watched_workers(state, current) and alloc is not None and alloc.live
+            name in list_watched_workers(state, current) and still_counts
         ):
             reason = f"{name} failed after a later deploy had ended its automatic rollback"
             if was_already_failing(current, name):
@@ -359,6 +366,8 @@ class PostDeployWatchController(msgspec.Struct):
                 await self._revert(current, failure, errors)
                 return
             await self._record_failures(current, [name], f"{reason}: {failure.reason}")
+        if current.pending_revert:
+            await self.ledger.propose_command(c.SetPendingRevert(deploy.id, None))
         if errors is not None:
             errors.resume()
 
@@ -366,15 +375,18 @@ class PostDeployWatchController(msgspec.Struct):
         self, deploy: Deploy, failure: DeployFailure, errors: DeployErrorRateMonitor | None
     ) -> None:
         state = self.ledger.state
-        standbys = list(filterfalse(self._is_gone, old_allocs_kept_for_revert(state, deploy)))
+        kept = old_allocs_kept_for_revert(state, deploy)
+        standbys = [alloc for alloc in kept if not (alloc.standby_for or self._is_gone(alloc))]
         healthy_ids = [alloc.id for alloc in standbys if self._is_healthy(alloc)]
         if standbys and not healthy_ids:  # the cause is not the version, so a revert cannot help
             await self._interrupt(deploy, "the old version fails its health check too", errors)
             return
         changes = plan_deploy_revert(state, deploy, healthy_ids, failure.service)
-        if name := find_service_without_node(state, deploy, changes, failure.service):
-            reason = f"no node can run the old version of {name}, so the new version stays"
-            await self._interrupt(deploy, f"{reason} although it failed: {failure.reason}", errors)
+        if obstacle := describe_obstacle_to_revert(state, deploy, changes, failure.service):
+            reason = f"the new version has not passed but stays, because {obstacle}"
+            await self._interrupt(deploy, f"{reason}; its failure: {failure.reason}", errors)
+            return
+        if not await self._prepare_revert(deploy, changes, failure):
             return
         if not state.deploys[
             deploy.id
@@ -398,6 +410,25 @@ class PostDeployWatchController(msgspec.Struct):
             alloc=failure.alloc,
             node=failure.node,
         )
+
+    async def _prepare_revert(
+        self, deploy: Deploy, changes: Sequence[ServiceChange], failure: DeployFailure
+    ) -> bool:
+        """Return True if a revert can switch now. Otherwise, take one step towards that."""
+        state = self.ledger.state
+        first = select_changes_to_start_first(state, deploy, changes)
+        if first and not deploy.pending_revert:
+            await self.ledger.propose_command(c.SetPendingRevert(deploy.id, failure))
+            return False
+        if first and not find_last_failed_start(state, deploy, first):
+            starter = StandbyStarter(self.ledger, self.agents, self.new_id)
+            if not await starter.advance(deploy, first):
+                return False
+        for other in state.running_deploys():
+            if awaits_revert(state, other) and is_in_way_of_revert(state, other, deploy):
+                await self._preempt(other, deploy)
+                return False
+        return True
 
     def _is_healthy(self, alloc: Allocation) -> bool:
         """Return True if the agent reports the allocation as healthy, or is not connected."""

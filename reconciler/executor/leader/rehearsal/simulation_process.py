@@ -222,7 +222,10 @@ def run_scenarios(
                     replace(
                         other,
                         watch_ms=SUGGESTED_WATCH_MS,
-                        watch_without_standby=not live_spec.routes,
+                        watch_without_standby=not (
+                            live_spec.routes
+                            and scenario.ledger.state.specs[change.spec_hash].standby
+                        ),
                     )
                     if other is change
                     else other
