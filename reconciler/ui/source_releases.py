@@ -126,14 +126,13 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
     if plan.earlier_rollback:
         steps[:0], warnings = warnings[:1], warnings[1:]
     if (deploy := source.unswitched_deploy) and live:
-        ending = "If it is cancelled" if deploy.can_cancel else "Afterwards"
-        steps[:0] = [
-            f"{capitalize_and_add_period(deploy.summary)} {ending}, {format_release_name(live)} "
-            "will serve without this rollback, which waits for that deploy and goes further back."
-        ]
+        ending = "is cancelled" if deploy.can_cancel else "has rolled back"
+        serving = format_release_name(live)
+        steps.insert(0, f"Once {deploy.id} {ending}, {serving} serves without this rollback.")
+    awaited = f"/{plan.awaited_deploy}" if plan.awaited_deploy else ""
     return ActionButton(
         name=f"Roll back to {format_release_name(target)}",
-        path=f"/sources/{name}/rollback/{target.id}/{plan.release}",
+        path=f"/sources/{name}/rollback/{target.id}/{plan.release}{awaited}",
         expected=None,
         asks_reason=True,
         can_keep_secrets=bool(plan.secrets),

@@ -66,6 +66,35 @@ def test_rollback_during_a_deploy_offers_both_meanings_at_once(stack: Stack) -> 
     assert stack.list_serving("db") == {frozenset({"v1"})}
 
 
+@pytest.mark.parametrize("case", ["terminal", "button", "later commit", "earlier hotfix"])
+def test_advised_rollback_follows_only_the_deploy_that_it_announced(
+    stack: Stack, case: str
+) -> None:
+    release(stack, "bug", "app")
+    start_slow_migration(stack)
+    _, rollback = find_commands(stack.run("mill git rollback prod").stderr)
+
+    def confirm() -> str:
+        if case == "later commit":
+            stack.git("checkout", "-q", "main")
+            release(stack, "fix", "app")
+        elif case == "earlier hotfix":
+            stack.edit("fix", "blog")
+            assert stack.run("mill deploy blog.mill").code == 0
+        return "y\n"
+
+    is_refused = case not in ("terminal", "button")
+    if case == "button":
+        form = find_form(stack.user.open_page("/sources/prod"), "/rollback/")
+        assert stack.user.submit(form).status_code == 303
+    else:
+        result = stack.run(rollback, confirm)
+        assert "the rollback waits for it, and undoes it too" in result.text
+        assert result.code == (6 if is_refused else 0)
+    stack.settle()
+    assert stack.is_serving("web", "bug") == is_refused
+
+
 @pytest.mark.soak
 def test_rollback_without_an_earlier_release_offers_only_the_cancel(stack: Stack) -> None:
     start_slow_migration(stack)

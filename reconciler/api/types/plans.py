@@ -61,11 +61,13 @@ class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
 
     To do exactly that, send `target.id` as `to`, and `release` as `expected_release`. If the source
     is already held, `earlier_rollback` is the warning that says who rolled it back, and when.
+    `awaited_deploy` is a running deploy that the rollback waits for and undoes too; send it along.
     """
 
     target: ReleaseRow
     live: ReleaseRow | UnsetType = UNSET
     earlier_rollback: str | UnsetType = UNSET
+    awaited_deploy: str | UnsetType = UNSET
 
 
 class ServiceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):

@@ -117,14 +117,15 @@ class RollbackSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_un
 
     `to` is a deployed commit or the id of a release, by default the previous good release. `reason`
     is recorded with the hold that pauses the source's deploys. The request is rejected if
-    `expected_release` is no longer the live one. With `keep_secrets`, declared secrets keep their
-    current values.
+    `expected_release` is no longer the live one, unless only `awaited_deploy` has replaced it.
+    With `keep_secrets`, declared secrets keep their current values.
     """
 
     to: str = ""
     reason: str = ""
     expected_release: str | UnsetType = UNSET
     keep_secrets: bool | UnsetType = UNSET
+    awaited_deploy: str | UnsetType = UNSET
 
 
 class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):

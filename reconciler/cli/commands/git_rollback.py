@@ -120,7 +120,12 @@ def rollback_source(
             return 0
         target = format_release_name(plan.target)
         confirm_plan(_format_rollback_plan(plan), sanitize_line(f"Roll {name} back to {target}?"))
-        body = replace(body, to=plan.target.id, expected_release=plan.release or UNSET)
+        body = replace(
+            body,
+            to=plan.target.id,
+            expected_release=plan.release or UNSET,
+            awaited_deploy=plan.awaited_deploy,
+        )
     call = RollbackSource(name, body, strategy=strategy or "", wait=True)
     return follow_deploy_stream(settings, lambda client: client.start_deploy(call))
 

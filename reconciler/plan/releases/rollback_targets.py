@@ -140,9 +140,19 @@ def find_source_rollback_target(
     return ([release for release in matches if release.state != "rolled_back"] or matches)[-1]
 
 
-def check_live_release(state: State, source: str, expected: str, operation: str) -> None:
-    """Raise Conflict if the user previewed an operation on a release that is no longer live."""
+def check_live_release(
+    state: State, source: str, expected: str, operation: str, *, awaited_deploy: str = ""
+) -> None:
+    """Raise Conflict if the user previewed an operation on a release that is no longer live.
+
+    Only `awaited_deploy`, which the preview has announced, may have replaced that release.
+    """
     live = find_release_history(state, source).live
+    if live is not None and live.id == awaited_deploy:
+        others = {name: deploy for name, deploy in state.deploys.items() if name != live.id}
+        replaced = find_release_history(replace(state, deploys=others), source).live
+        if replaced is not None and replaced.id == expected:
+            return
     if expected and (live is None or live.id != expected):
         now = f"; it now runs {live.commit[:7]} (release {live.id})" if live else ""
         raise Conflict(

@@ -65,6 +65,7 @@ class SourceRollbackRequest(ChangeOptions, frozen=True):
     reason: str = ""
     expected_release: str = ""
     keep_secrets: bool = False
+    awaited_deploy: str = ""
 
 
 class RemovalRequest(ChangeOptions, frozen=True):

@@ -143,7 +143,13 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     source = state.sources.get(name)
     if source is None:
         raise NotFound(f"source {name} not found", hint="list them with: mill git list")
-    check_live_release(state, name, request.expected_release, f"cannot roll back {name}")
+    check_live_release(
+        state,
+        name,
+        request.expected_release,
+        f"cannot roll back {name}",
+        awaited_deploy=request.awaited_deploy,
+    )
     check_rollback_is_unambiguous(request, state)
     find_target = partial(
         find_source_rollback_target, state, name, request.commit, keeps_secrets=request.keep_secrets

@@ -74,6 +74,10 @@ from reconciler.plan.releases.rollback_targets import (
     find_service_rollback_target,
     find_source_rollback_target,
 )
+from reconciler.plan.releases.running_deploys import (
+    describe_unswitched_deploy,
+    find_unswitched_deploy,
+)
 from reconciler.plan.releases.status import find_live_commit
 
 
@@ -236,7 +240,11 @@ async def plan_source_rollback(
         find_release_history(state, name).live,
     )
     view = add_git_commits_to_plan(admitted.view, state, target.deploy.origin)
+    if awaited := find_unswitched_deploy(state, name):
+        warning = f"{describe_unswitched_deploy(state, awaited)}; the rollback waits for it"
+        view = replace(view, warnings=(*view.warnings, f"{warning}, and undoes it too"))
     return SourceRollbackPlanResponse(
+        awaited_deploy=awaited.id if awaited else msgspec.UNSET,
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         target=build_release_row(target),

@@ -129,6 +129,7 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
         key,
         reason=reason,
         expected_release=body.expected_release or "",
+        awaited_deploy=body.awaited_deploy or "",
         keep_secrets=bool(body.keep_secrets),
         strategy=STRATEGIES.get(call.strategy),
     )
