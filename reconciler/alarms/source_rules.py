@@ -36,6 +36,7 @@ _EMPTY_REPOSITORY = "the repository has no commit yet"
 _ROUTINE_WAIT_RE = re.compile(
     r"$|[0-9a-f]{40,64}$|nothing was pushed |deploy d-\d+ (is running|changes )"
     r"|d-\d+ has begun |another deploy (waits|is already waiting) |replaced by the newer commit "
+    r"|postponed until "
 )
 """Stored reasons of a `waiting` source that end without help. An event without a reason has the
 head commit in its place."""

@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, ServiceChange
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import CapacityShortage
 
@@ -32,16 +33,29 @@ def draining_nodes(state: State) -> frozenset[str]:
     return frozenset(node.name for node in state.nodes.values() if node.draining)
 
 
+def is_only_building(state: State, deploy: Deploy) -> bool:
+    """Return True if a deploy still waits for a build, and so has touched no container."""
+    return deploy.outcome == "running" and bool(images_still_to_build(state, deploy))
+
+
+def has_start_on_draining_node(state: State, change: ServiceChange) -> bool:
+    draining = draining_nodes(state)
+    return any(slot.node in draining and not slot.keep for slot in change.slots)
+
+
 def services_being_deployed(state: State) -> frozenset[str]:
-    """Return the services that a running deploy changes; they do not move until the deploy
-    finishes.
+    """Return the services that a running deploy keeps from moving.
+
+    A deploy that is only building does so until it has reserved room on other nodes.
     """
-    return frozenset(
-        change.service
-        for deploy in state.running_deploys()
-        for change in deploy.changes
-        if change.action != "unchanged"
-    )
+    services = set()
+    for deploy in state.running_deploys():
+        is_building = is_only_building(state, deploy)
+        for change in deploy.changes:
+            is_free = is_building and not has_start_on_draining_node(state, change)
+            if change.action != "unchanged" and not is_free:
+                services.add(change.service)
+    return frozenset(services)
 
 
 def drain_moves_in_progress(state: State) -> list[DrainMove]:

@@ -66,6 +66,8 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ImageBuildSpec, Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.drain import draining_nodes
+from reconciler.plan.drain_during_build import iter_commands_for_drains, revise_placement
 from reconciler.plan.releases.delayed_retry import list_failed_attempts
 from reconciler.plan.resource_reservations import reservations_by_node
 from reconciler.plan.skip_unchanged_images import (
@@ -94,6 +96,9 @@ FetchBuildContext = Callable[[DeployTrigger, str, bytes], AsyncGenerator[bytes, 
 """Streams the named build context from the commit that is being deployed, without the files that
 have these fingerprints."""
 
+DRAIN_POLL_INTERVAL_S = 0.2
+"""How often a building deploy compares its placement with a running drain."""
+
 
 class BuildCoordinator(msgspec.Struct, frozen=True):
     """Runs builds for the leader. Build contexts fetched from git are stored in `images`, on this
@@ -115,7 +120,10 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
             for deploy in state.running_deploys()
             if deploy.id != ctx.deploy_id
         )
+        # A revision that was planned before a build's end would erase the digest of its image.
+        plan_lock = asyncio.Lock()
         async with asyncio.TaskGroup() as group:
+            builds = []
             for node_offset, (image, owner) in enumerate(
                 sorted(missing_images.items()), other_builds
             ):
@@ -137,21 +145,29 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
                     node_offset,
                     on_start,
                 )
-                group.create_task(self._build_and_record(ctx, build))
+                builds.append(group.create_task(self._build_and_record(ctx, build, plan_lock)))
+            if builds:
+                drains = group.create_task(_follow_drains(ctx, plan_lock))
+                await asyncio.wait(builds)
+                async with plan_lock:
+                    drains.cancel()
         command = revise_deploy_command_after_builds(
             ctx.ledger.state, ctx.current_deploy_record, ctx.agents.find_suspects()
         )
         if command is not None:
             await ctx.try_propose_command(command)
+        await _place_on_current_nodes(ctx)
 
-    async def _build_and_record(self, ctx: DeployContext, build: _ImageBuild) -> None:
+    async def _build_and_record(
+        self, ctx: DeployContext, build: _ImageBuild, plan_lock: asyncio.Lock
+    ) -> None:
         built = await build.run()
         if built is not None:
-            await ctx.try_propose_command(
-                c.FinishBuild(
-                    ctx.deploy_id, build.spec.name, build.spec.image, built.digest, built.elapsed_ms
-                )
+            command = c.FinishBuild(
+                ctx.deploy_id, build.spec.name, build.spec.image, built.digest, built.elapsed_ms
             )
+            async with plan_lock:
+                await ctx.try_propose_command(command)
 
     async def build_before_deploy(
         self,
@@ -197,6 +213,41 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         assert built is not None, "nobody else has it built"
         on_progress(BuildFinishedEvent(spec.name, built.elapsed_ms / 1000))
         return built.digest
+
+
+async def _follow_drains(ctx: DeployContext, plan_lock: asyncio.Lock) -> None:
+    """Keep a building deploy's placement off the draining nodes, until cancelled."""
+    while ctx.ledger.state.all_nodes_support_format(REVISE_FORMAT):
+        await ctx.ledger.wait_until(lambda state: bool(draining_nodes(state)))
+        async with plan_lock:
+            commands = iter_commands_for_drains(
+                ctx.ledger.state, ctx.current_deploy_record, ctx.agents.find_suspects()
+            )
+            command = next(commands, None)
+            is_revised = command is not None and await ctx.try_propose_command(command)
+        if not is_revised:
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+
+
+async def _place_on_current_nodes(ctx: DeployContext) -> None:
+    """Place a deploy's services again if nodes have come or gone during its builds."""
+    state = ctx.ledger.state
+    deploy = ctx.current_deploy_record
+    events = state.deploy_events.get(deploy.id, ())
+    has_built = any(isinstance(event.data, BuildFinishedEvent) for event in events)
+    if not has_built or deploy.pulls_begun or not state.all_nodes_support_format(REVISE_FORMAT):
+        return
+    has_changed_node = any(
+        node.draining or node.since_ms >= deploy.started_ms for node in state.nodes.values()
+    )
+    for change in deploy.changes:
+        allocs = state.active_allocs_of_service(change.service)
+        if has_changed_node or any(alloc.scheduled_ms > deploy.started_ms for alloc in allocs):
+            command = revise_placement(
+                ctx.ledger.state, ctx.current_deploy_record, change, ctx.agents.find_suspects()
+            )
+            if command is not None:
+                await ctx.try_propose_command(command)
 
 
 def revise_deploy_command_after_builds(

@@ -170,6 +170,10 @@ class DrainController(msgspec.Struct):
 
         It can if every edge proxy routes to its healthy replacement, or if losing it is harmless.
         """
+        deploy = state.running_deploy_for_workload(pair.retiring.service)
+        change = deploy.find_service_change(pair.retiring.service) if deploy else None
+        if change and any(slot.keep == pair.retiring.id for slot in change.slots):
+            return False  # a building deploy must first revise its plan to keep the replacement
         if pair.survivor.status != "healthy":
             self._healthy_since.pop(pair.survivor.id, None)
             return can_stop_old_alloc_early(state, pair, self.ledger.clock.wall_ms())
