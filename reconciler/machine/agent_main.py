@@ -259,6 +259,8 @@ class MachineShutdownHandler:
                         else MIGRATION_STEP_TIMEOUT_S
                     ):
                         step = await anext(steps)
+                    if step.phase == "waiting":
+                        continue  # it is repeated for as long as an image is being pulled
                     log.info(
                         "drain",
                         phase=step.phase,

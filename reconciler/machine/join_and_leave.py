@@ -21,6 +21,7 @@ from typing import TypeVar
 
 import msgspec
 
+from reconciler.api.calls.nodes import DrainNode
 from reconciler.api.client.connection import NoResponseError, RequestRejectedError
 from reconciler.api.client.join import fetch_cluster_ca, request_join
 from reconciler.api.sse import ProgressEventData
@@ -333,15 +334,16 @@ async def _drain_and_remove(
 ) -> None:
     async with create_cluster_client(config) as api:
         try:
-            async with contextlib.aclosing(api.drain(config.name, timeout)) as steps:
+            call = DrainNode(config.name, timeout, leave="true")
+            async with contextlib.aclosing(api.follow_job(call)) as steps:
                 async for step in steps:
                     show_step(step)
                     if step.phase == "failed":
                         raise Conflict(
                             f"cannot drain {config.name}: {step.reason}",
-                            hint="free up capacity on other nodes and try again, or stay with: "
-                            f"mill undrain {config.name}; to leave anyway and stop the "
-                            "remaining containers: mill leave --force, then mill remove "
+                            hint="free up capacity or disk space on other nodes and try again, or "
+                            f"stay with: mill undrain {config.name}; to leave anyway and lose what "
+                            "remains here: mill leave --force, then mill remove "
                             f"{config.name} on another node",
                         )
             await api.remove_node(config.name)

@@ -93,6 +93,7 @@ from reconciler.executor.leader.nodes.address_change import CHANGE_ADDRESS_RPC, 
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
+from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport
@@ -1039,7 +1040,13 @@ class NodeServer:
                 self.ledger,
                 self.members.wait_until_not_member,
                 self.members.voter_names,
-                lambda: self.leadership.volumes.blocked_reasons if self.leadership.volumes else {},
+                lambda: self.leadership.volumes,
+                lambda node: list_sole_copies(
+                    self.ledger.state,
+                    self.leadership.agents,
+                    node,
+                    shares_disk=self.config.overlay == "hub",
+                ),
             ),
             volumes=lambda: (
                 VolumeOperations(self.ledger, self.leadership.volumes)

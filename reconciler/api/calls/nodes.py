@@ -25,17 +25,28 @@ _SHUTDOWN_HEADER = Header(
     f"Set by an agent whose machine shuts down: `{SHUTDOWN_PREFIX}` and the volumes that may move, "
     "separated by commas",
 )
+_LEAVE_HEADER = Header(
+    "leave",
+    "mill-leave",
+    "leave",
+    "Set by `mill leave`: also wait until other nodes have the node's repositories and images",
+)
 
 
 class DrainNode(Stream[ProgressEventData], frozen=True):
     """Drain a node."""
 
     route = Route(
-        "POST", "/v1/nodes/{id}/drain", role="admin", streams="drain", headers=(_SHUTDOWN_HEADER,)
+        "POST",
+        "/v1/nodes/{id}/drain",
+        role="admin",
+        streams="drain",
+        headers=(_SHUTDOWN_HEADER, _LEAVE_HEADER),
     )
     id: str
     timeout: Annotated[str, Query("Timeout for the drain, such as 10m", is_duration=True)] = ""
     shutdown: str = ""
+    leave: str = ""
 
 
 class ConfigureEncryption(Call[NodeTrafficEncryptionResponse], frozen=True):

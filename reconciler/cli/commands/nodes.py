@@ -231,6 +231,8 @@ def format_drain_step(step: ProgressEventData) -> list[str]:
             return [f"  {service}: moving to {node}"]
         case "moved":
             return [f"  {service}: moved to {node}" if node else f"  {service}: moved"]
+        case "waiting":
+            return [f"  {sanitize_line(step.reason)}..."]
         case "warning":
             return [f"  warning: {sanitize_line(step.reason)}"]
         case "done":

@@ -8,6 +8,7 @@ from typing import Any
 
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.executor.leader.nodes.sole_copies import list_sole_external_images
 from reconciler.executor.storage.disk_usage import is_low_on_space
 from reconciler.executor.storage.image_and_repository_replication import (
     ReplicationLoopBase,
@@ -25,6 +26,7 @@ from reconciler.fsm.images import (
     strip_cluster_registry_prefix,
 )
 from reconciler.fsm.state import State
+from reconciler.plan.drain import is_only_building
 from reconciler.util.clock_jumps import settled_time_ms
 
 # The leader copies images to a second node: both those pushed to the cluster and running images
@@ -103,6 +105,9 @@ class RunningImageReplicator(ReplicationLoopBase, kw_only=True):
         images |= {
             (state.task_specs[task.spec_hash].image, task.digest) for task in state.tasks.values()
         }
+        for node in state.nodes.values():
+            if node.draining and node.shutdown_volumes is None:  # it may be leaving
+                images |= list_sole_external_images(state, self.agents, node.name)
         return {
             f"{image} {digest}"
             for image, digest in images
@@ -168,5 +173,8 @@ class RunningImageReplicator(ReplicationLoopBase, kw_only=True):
 
 
 def _has_pending_pulls(state: State) -> bool:
-    """Return True if a running deploy has not finished pulling its images."""
-    return any(not deploy.pulls_done for deploy in state.running_deploys())
+    """Return True if a running deploy has built its images, but not pulled them yet."""
+    return any(
+        not deploy.pulls_done and not is_only_building(state, deploy)
+        for deploy in state.running_deploys()
+    )

@@ -84,6 +84,7 @@ async def drain_node(ctx: RequestContext, call: calls.DrainNode) -> Response:
         parse_bounded_duration_ms(call.timeout) or DEFAULT_DRAIN_TIMEOUT_MS,
         ctx.caller_name,
         shutdown_volumes,
+        is_leaving=bool(call.leave),
     )
     return responses.job_progress_stream_response(ctx, steps, await anext(aiter(steps)))
 

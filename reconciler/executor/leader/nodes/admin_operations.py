@@ -6,12 +6,13 @@ A drain's progress is read from the state, so any node can report it, including 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 
 import msgspec
 
 from reconciler.errors import Conflict, NotFound
 from reconciler.executor.leader.nodes.control_loops import DRAIN_POLL_INTERVAL_S, _DrainReporter
+from reconciler.executor.leader.volumes.move_and_delete import VolumeMoveLoop
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
@@ -32,14 +33,14 @@ class NodeOperations(msgspec.Struct, frozen=True):
     """Takes nodes out of service and returns them to it.
 
     `wait_for_raft_removal` returns once the name is no longer a Raft member. `voters` returns the
-    Raft voters. `blocked_volumes` maps the volumes of draining nodes to the reason they cannot
-    move.
+    Raft voters. `volume_loop` and `list_sole_copies` return None on a follower.
     """
 
     ledger: Ledger
     wait_for_raft_removal: Callable[[str], Awaitable[None]] = _no_wait
     voters: Callable[[], Collection[str]] = tuple
-    blocked_volumes: Callable[[], Mapping[str, str]] = dict
+    volume_loop: Callable[[], VolumeMoveLoop | None] = lambda: None
+    list_sole_copies: Callable[[str], list[str] | None] = lambda _: None
     _removal_lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
 
     async def drain(
@@ -48,6 +49,8 @@ class NodeOperations(msgspec.Struct, frozen=True):
         timeout_ms: int,
         by: str = "",
         shutdown_volumes: tuple[str, ...] | None = None,
+        *,
+        is_leaving: bool = False,
     ) -> AsyncIterator[NodeDrainProgress]:
         """Start or follow a node's drain, and yield its progress until `done` or `failed`.
 
@@ -60,7 +63,15 @@ class NodeOperations(msgspec.Struct, frozen=True):
             except ProposalRejectedError:
                 if not self._require_node(name).nodes[name].draining:
                     raise  # otherwise a concurrent request started the drain
-        reporter = _DrainReporter(self.ledger, name, timeout_ms / 1000, self.blocked_volumes)
+        reporter = _DrainReporter(
+            self.ledger,
+            name,
+            timeout_ms / 1000,
+            self.volume_loop,
+            self.list_sole_copies,
+            is_leaving,
+            shutdown_volumes is not None,
+        )
         async for step in reporter.steps():
             yield step
 

@@ -5,20 +5,22 @@ tunnel keys.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 
 import msgspec
 import structlog
 
-from reconciler.errors import MillError
+from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.nodes.report_polling import wait_until_reported
+from reconciler.executor.leader.volumes.move_and_delete import VolumeMoveLoop
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.executor.rpc.messages import DriftCorrectionReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_nodes import (
     all_nodes_support_encryption,
+    find_deploy_needing_node,
     hash_node_public_keys,
     node_public_key,
 )
@@ -32,6 +34,7 @@ from reconciler.plan.drain import (
     draining_nodes,
     find_replacement_node,
     is_drain_move_overdue,
+    is_only_building,
     next_allocs_to_move,
     services_being_deployed,
 )
@@ -45,8 +48,9 @@ DRAIN_POLL_INTERVAL_S = 0.5
 """How often a drain's progress is checked, even if the state has not changed."""
 LEADER_TRANSFER_TIMEOUT_S = 10.0
 """How long to wait for a drained node to give up leadership before warning about it."""
-
-
+BUILD_REVISION_TIMEOUT_S = 5.0
+"""How long a building deploy may take to let its services move, before a warning names it."""
+MAX_LISTED_COPIES = 3
 SERVICE_START_TIMEOUT_S = 60.0
 """How long a drain waits for the services of a moved volume, before it ends with a warning."""
 
@@ -57,7 +61,10 @@ class _DrainReporter(msgspec.Struct):
     ledger: Ledger
     name: str
     timeout_s: float
-    blocked_volumes: Callable[[], Mapping[str, str]] = dict
+    volume_loop: Callable[[], VolumeMoveLoop | None]
+    list_sole_copies: Callable[[str], list[str] | None]
+    is_leaving: bool
+    is_shutdown: bool
     _volumes: dict[str, str] = msgspec.field(default_factory=dict)
     """Maps each volume on the node to its destination, or "" if that is not known yet."""
     _moved_at: dict[str, float] = msgspec.field(default_factory=dict)
@@ -67,6 +74,7 @@ class _DrainReporter(msgspec.Struct):
     # Allocation → its replacement's node.
     _replacement_nodes: dict[str, str] = msgspec.field(default_factory=dict)
     _warned: set[str] = msgspec.field(default_factory=set)
+    _reported_waits: set[str] = msgspec.field(default_factory=set)
     _was_leader: bool = False
     _next_capacity_check_at: float = 0.0
 
@@ -79,7 +87,14 @@ class _DrainReporter(msgspec.Struct):
         while True:
             for step in self._new_steps(state):
                 yield step
-            final = self._final_step(state)
+            needs_leader = self.is_leaving or (self.is_shutdown and self._volumes)
+            if needs_leader and self.ledger.leader and not self.ledger.is_leader:
+                # The client repeats its request, and reaches the new leader.
+                raise Unavailable("cannot follow the drain: only the leader knows its images")
+            removal_wait = self._describe_removal_wait(state)
+            for step in self._new_waiting_steps(removal_wait):
+                yield step
+            final = self._final_step(state, removal_wait)
             if final is not None:
                 yield final
                 return
@@ -133,6 +148,28 @@ class _DrainReporter(msgspec.Struct):
                 self._warned.add(text)
                 yield NodeDrainProgress(phase="warning", reason=text)
 
+    def _new_waiting_steps(self, removal_wait: str) -> Iterator[NodeDrainProgress]:
+        """Yield each preparation once, or at every poll for a shutdown, which ends on silence."""
+        loop = self.volume_loop()
+        pulls = [loop.pending_pulls.get(name, "") for name in self._volumes] if loop else []
+        for text in filter(None, (*pulls, removal_wait)):
+            if self.is_shutdown or text not in self._reported_waits:
+                self._reported_waits.add(text)
+                yield NodeDrainProgress(phase="waiting", reason=text)
+
+    def _describe_removal_wait(self, state: State) -> str:
+        """Return why a leaving node cannot be removed although it is empty, or ""."""
+        if not self.is_leaving or self._remaining or self._volumes:
+            return ""
+        copies = self.list_sole_copies(self.name)
+        if copies is None:
+            return f"waiting for {self.name} to list its images"
+        if copies:
+            names = ", ".join(copies[:MAX_LISTED_COPIES])
+            return f"copying what only {self.name} has ({len(copies)} left): {names}"
+        deploy = find_deploy_needing_node(state, self.name)
+        return f"waiting for deploy {deploy}" if deploy else ""
+
     def _new_volume_steps(self, state: State) -> Iterator[NodeDrainProgress]:
         """Yield a step for each volume that has started or finished moving."""
         local_volumes = {
@@ -163,6 +200,9 @@ class _DrainReporter(msgspec.Struct):
             yield f"{self.name} is down: its allocations are rescheduled on other nodes"
         for name in sorted(services_being_deployed(state) & set(self._remaining.values())):
             deploy = state.running_deploy_for_workload(name)
+            is_early = self._now() - self._started_at < BUILD_REVISION_TIMEOUT_S
+            if is_early and deploy and is_only_building(state, deploy):
+                continue
             yield f"{name}: will move after {deploy.id if deploy else 'its deploy'} has finished"
         for alloc in self._allocs_due_for_capacity_check(state):
             spec = state.spec_of_alloc(alloc)
@@ -175,7 +215,8 @@ class _DrainReporter(msgspec.Struct):
                     "will move when capacity is available: scale a service down, add a node, "
                     f"or cancel the drain: mill undrain {self.name}"
                 )
-        for volume, reason in self.blocked_volumes().items():
+        loop = self.volume_loop()
+        for volume, reason in tuple(loop.blocked_reasons.items()) if loop else ():
             if volume in self._volumes and reason:
                 yield f"volume {volume} cannot move: {reason}"
         for service, is_overdue in self._list_starting_services(state):
@@ -220,12 +261,14 @@ class _DrainReporter(msgspec.Struct):
         )
         return allocs
 
-    def _final_step(self, state: State) -> NodeDrainProgress | None:
+    def _final_step(self, state: State, removal_wait: str) -> NodeDrainProgress | None:
         elapsed = self._now() - self._started_at
         remaining = len(self._remaining)
         awaits_transfer = self._is_still_leader(state) and elapsed < LEADER_TRANSFER_TIMEOUT_S
         awaits_start = not all(is_overdue for _, is_overdue in self._list_starting_services(state))
-        if remaining == 0 and not (self._volumes or awaits_transfer or awaits_start):
+        if remaining == 0 and not (
+            self._volumes or awaits_transfer or awaits_start or removal_wait
+        ):
             return NodeDrainProgress(phase="done", node=self.name, left=0, elapsed=elapsed)
         if self.name not in draining_nodes(state):
             return NodeDrainProgress(
@@ -236,13 +279,15 @@ class _DrainReporter(msgspec.Struct):
                 reason=f"the drain of {self.name} was cancelled",
             )
         if elapsed >= self.timeout_s:
+            problem = f"{self._describe_remaining(remaining)} still on the node"
+            if removal_wait:
+                problem = f"still {removal_wait},"
             return NodeDrainProgress(
                 phase="failed",
                 node=self.name,
                 left=remaining,
                 elapsed=elapsed,
-                reason=f"{self._describe_remaining(remaining)} still on the node after "
-                f"{self.timeout_s:g} s; "
+                reason=f"{problem} after {self.timeout_s:g} s; "
                 f"{self.name} keeps draining until you run: mill undrain {self.name}",
             )
         return None

@@ -1,0 +1,157 @@
+"""A drain, a reboot and a leave prepare before they stop anything, and fail no release."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reconciler.errors import Unavailable
+from reconciler.executor.rpc.messages import PullReport
+from reconciler.executor.storage.image_rpc_messages import REPLICATE_IMAGE_RPC, ReplicationProgress
+from reconciler.fsm.commands import SetImageNodes
+from tests.releases.maintenance import drain, leave, list_nodes, reboot
+from tests.releases.ordinary_stack import HEALTH, Fault, Stack, running_stack
+
+SMALL_SERVICES = f"""\
+service "scaled" {{
+  image    = "registry.test/scaled:v1"
+  replicas = 3
+  {HEALTH}
+}}
+service "single" {{
+  image     = "registry.test/single:v1"
+  singleton = true
+  port      = 80
+  {HEALTH}
+  route "old.example.com" {{ }}
+}}
+service "shipper" {{
+  build {{ context = "app" }}
+  per_node = true
+  {HEALTH}
+}}
+"""
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    with running_stack(tmp_path) as stack:
+        yield stack
+
+
+def impair_pulls_of_db(stack: Stack, delay_s: float = 0, failures: int = 0) -> list[str]:
+    """Delay the pulls, and fail them on the first nodes that try. Return those nodes."""
+    failed: list[str] = []
+    for node, runtime in stack.cluster.runtimes.items():
+
+        async def pull(
+            request: Any, report: Any, node: str = node, proceed: Any = runtime.pull_image
+        ) -> None:
+            if "/db:" in request.image:
+                await asyncio.sleep(delay_s)
+                if node not in failed and len(failed) < failures:
+                    failed.append(node)
+                if node in failed:
+                    image = {"image": request.image, "digest": request.digest}
+                    report(PullReport(**image, state="failed", error="no space left"))
+                    return
+            await proceed(request, report)
+
+        runtime.pull_image = pull
+    return failed
+
+
+def list_outcomes(stack: Stack) -> list[str]:
+    return [row["outcome"] for row in stack.reader.get_json("/v1/deploys")["deploys"]]
+
+
+def test_volume_stays_in_service_if_no_node_can_pull_its_image(stack: Stack) -> None:
+    (node,) = list_nodes(stack, "db")
+    failed = impair_pulls_of_db(stack, delay_s=1, failures=2)
+    result = stack.run("mill volume move data")
+    assert result.code
+    assert "pulling the image of db on" in result.text
+    assert "no space left" in result.text
+    assert not drain(stack, node, "--timeout 8s")
+    assert (list_nodes(stack, "db"), len(failed)) == ([node], 2)
+    assert [start.service for start in stack.cluster.starts].count("db") == 1
+
+
+def test_reboot_waits_for_a_pull_and_tries_another_node(stack: Stack) -> None:
+    (node,) = list_nodes(stack, "db")
+    stack.cluster.log.allows_transfers = True
+    leader = stack.cluster.log.replicas[stack.cluster.log.leader]
+    stack.cluster.loop.run(leader.transfer_leadership(node))
+    stack.cluster.wait(1)
+    failed = impair_pulls_of_db(stack, delay_s=12, failures=1)
+    assert reboot(stack, node) < 60
+    assert set(list_nodes(stack, "db")) == stack.cluster.runtimes.keys() - {node, *failed}
+
+
+def test_volume_whose_pull_outlasts_a_shutdown_stays(stack: Stack) -> None:
+    (node,) = list_nodes(stack, "db")
+    impair_pulls_of_db(stack, delay_s=58)
+    assert reboot(stack, node) < 60
+    stack.wait_until(lambda: list_nodes(stack, "db"), "db runs")
+    assert list_nodes(stack, "db") == [node]
+
+
+@pytest.mark.parametrize("empty", [drain, leave])
+def test_replicas_move_during_a_build_and_its_deploy_succeeds(tmp_path: Path, empty: Any) -> None:
+    with running_stack(tmp_path, files={"small.mill": SMALL_SERVICES}) as stack:
+        edited = SMALL_SERVICES.replace("= 3", "= 4").replace("old.", "new.")
+        (stack.checkout / "small.mill").write_text(edited)
+        stack.faults["build", "v2"] = Fault("hang")
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.builds, "the build runs")
+        (node,) = list_nodes(stack, "single" if empty is drain else "web")
+        assert drain(stack, node, "--timeout 30s")
+        stack.cluster.loop.call_later(2, stack.faults.clear)
+        assert empty(stack, node)
+        stack.wait_until(lambda: stack.cluster.is_idle, "the deploy has ended")
+        assert list_outcomes(stack) == ["deployed"] * 2
+        assert stack.is_serving("web", "v2")
+        counts = [len(list_nodes(stack, name)) for name in ("scaled", "single", "shipper")]
+        assert counts == [4, 1, 2]
+
+
+def test_volume_moves_during_a_build_and_the_commit_follows(stack: Stack) -> None:
+    stack.faults["build", "v2"] = Fault("hang")
+    stack.push("v2", "app", "db")
+    stack.wait_until(lambda: stack.builds, "the build runs")
+    assert drain(stack, *list_nodes(stack, "db"), "--timeout 30s")
+    stack.faults.clear()
+    stack.wait_until(lambda: stack.is_serving("web", "v2") and stack.cluster.is_idle, "v2 serves")
+    assert list_outcomes(stack) == ["deployed", "cancelled", "deployed"]
+
+
+def test_leave_waits_until_another_node_has_the_rollback_targets_image(stack: Stack) -> None:
+    cluster = stack.cluster
+    node = cluster.log.leader
+    ledger = cluster.processes[node].node.ledger
+    image = ledger.state.images[ledger.state.live_revision("web").digest]
+    stack.push("v2", "app")
+    stack.wait_until(lambda: stack.is_serving("web", "v2") and cluster.is_idle, "v2 serves")
+    is_full = True
+    copied = []
+
+    async def copy(request: Any) -> AsyncIterator[ReplicationProgress]:
+        if is_full:
+            raise Unavailable("no space left")
+        copied.append(request.digest)
+        yield ReplicationProgress(done=True)
+
+    for process in cluster.processes.values():
+        process.handlers[REPLICATE_IMAGE_RPC] = copy
+    cluster.loop.run(ledger.propose_command(SetImageNodes(image.digest, (node,), image.nodes)))
+    assert drain(stack, node)
+    assert not leave(stack, node, "2s")
+    assert f"copying what only {node} has" in stack.transcript[-1]
+    assert image.digest[:19] in stack.transcript[-1]
+    is_full = False
+    assert leave(stack, node)
+    assert image.digest in copied
