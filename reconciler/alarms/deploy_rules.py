@@ -106,12 +106,14 @@ def evaluate_interrupted_watch_alarms(
             yield make_alarm(
                 AlarmKind.DEPLOY,
                 deploy.id,
-                "soon",
+                "failed" if deploy.pending_revert else "soon",
                 f"the watch of {subject} was {describe_interruption(watch)}",
                 who=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
                 if waiting
                 else "a failure is no longer rolled back automatically",
-                hint="check that this version works; a restart begins a new watch",
+                hint="deploy a fix; if the cause was elsewhere, a restart begins a new watch"
+                if deploy.pending_revert
+                else "check that this version works; a restart begins a new watch",
                 line=f"mill restart {' '.join(services)}",
                 headline=f"the watch of {format_name_list(list(services))} was interrupted",
             )

@@ -26,6 +26,7 @@ from reconciler.net.tcp_sockets import (
     list_listening_ports,
     list_tcp_connections,
 )
+from reconciler.plan.alloc_stops import get_stop_timeout_ms
 
 log = structlog.get_logger()
 
@@ -63,9 +64,8 @@ class ReplacedConnectionCloser:
                 for alloc_id in tasks.keys() - replaced.keys():
                     tasks.pop(alloc_id).cancel()
                 for alloc_id in replaced.keys() - tasks.keys():
-                    if spec := self._state.spec_of_alloc(replaced[alloc_id]):
-                        live = self._state.live_spec(spec.name) or spec
-                        timeout_s = max(spec.stop_timeout_ms, live.stop_timeout_ms) / 1000
+                    if self._state.spec_of_alloc(replaced[alloc_id]):
+                        timeout_s = get_stop_timeout_ms(self._state, replaced[alloc_id]) / 1000
                         tasks[alloc_id] = group.create_task(
                             self._close_connections(replaced[alloc_id], timeout_s)
                         )
