@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from reconciler.fsm.state_records import persistent_volumes
+from reconciler.language.backup_pipelines import warn_about_unchecked_pipeline
 from reconciler.language.backups import find_dump_engine, list_dump_omissions
 from reconciler.language.dump_obstacles import find_dump_obstacle
 from reconciler.language.host_paths import is_within_directory
@@ -51,7 +52,8 @@ def _join_text(template: Template) -> str:
 
 
 def warn_about_incomplete_dump(volume: Volume) -> Iterator[str]:
-    """Yield a warning if the volume's backup command is known to leave something out."""
+    """Yield a warning if the volume's backup command leaves something out, or hides a failure."""
+    yield from warn_about_unchecked_pipeline(volume)
     command = volume.backup.command if volume.backup else ()
     if omissions := list_dump_omissions(command):
         yield (

@@ -91,6 +91,7 @@ def validate_manifests(
       mill validate deploy/ --var tag=v2
     """
     from reconciler.cli.tree_validation import validate_tree
+    from reconciler.language.backup_pipelines import warn_about_unchecked_pipeline
     from reconciler.language.read import ManifestReadResult, read_manifest
     from reconciler.language.spec import ServiceSpec, spec_hash
 
@@ -115,6 +116,11 @@ def validate_manifests(
             f"if one source reads all directories: {conflict.location}: {conflict.message}",
             settings,
         )
+    volumes = (v for reading in readings for s in reading.manifest.services for v in s.volumes)
+    for warning in dict.fromkeys(
+        text for v in volumes for text in warn_about_unchecked_pipeline(v)
+    ):
+        warn(warning, settings)
     if settings.json:
         rows = [
             (isinstance(spec, ServiceSpec), {"name": spec.name, "hash": spec_hash(spec)})

@@ -272,6 +272,23 @@ async def test_backup_commands_errors_are_masked_also_where_they_are_cut(
     assert "hunter" not in warning + str(failure.value)
 
 
+@pytest.mark.usefixtures("exec_sessions")
+async def test_backup_command_with_empty_output_fails_also_in_gzip_and_shows_its_error(
+    client: ContainerdClient, tmp_path: Path
+) -> None:
+    runner = BackupCommandRunner(client, tmp_path / "exec")
+
+    async def dump(script: str) -> list[bytes]:
+        return [chunk async for chunk in runner.stream_output("one", ("sh", "-c", script))]
+
+    empty = "busybox cat /rows | busybox gzip"
+    for script in ("busybox cat /rows; true", empty, f"{empty}; {empty}"):
+        with pytest.raises(BackupCommandError, match=r"produced no output: .*No such file"):
+            await dump(script)
+    for script in ("echo", "echo | busybox gzip", f"{empty}; echo | busybox gzip"):
+        assert await dump(script)
+
+
 async def test_restarted_agent_kills_commands_of_the_previous_agent(
     exec_sessions: ExecSessionManager, client: ContainerdClient, tmp_path: Path
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -19,6 +20,9 @@ from reconciler.language.dump_scripts import describe_command
 from reconciler.util.secret_masking import SecretMask, mask_nothing
 
 PIPE_CHUNK_BYTES = 1 << 20
+GZIP_WINDOW_BITS = 31
+MAX_EMPTY_GZIP_BYTES = 4096
+"""Empty gzip data has 20 bytes, and perhaps a file's name."""
 MAX_STDERR_BYTES = 500
 MAX_WARNING_BYTES = 4000
 """For the errors after which a restore command continued, which the user must repair."""
@@ -59,21 +63,23 @@ class BackupCommandRunner:
     ) -> AsyncGenerator[bytes, None]:
         """Run a command and yield its standard output.
 
-        Raises BackupCommandError at the end if the command failed or wrote nothing.
+        Raises BackupCommandError at the end if the command failed or wrote nothing, even in gzip.
         """
         process, stderr = await self._start(alloc, command)
-        ended, output_bytes = False, 0
+        ended = False
+        head = b""
         try:
             await process.close_stdin()
             async for chunk in process.read_output(process.output_fds[0], PIPE_CHUNK_BYTES):
-                output_bytes += len(chunk)
+                head += chunk[: MAX_EMPTY_GZIP_BYTES - len(head)]
                 yield chunk
             code = await process.wait()
             ended = True
             _check_exit_code(command, code, await stderr)
-            if not output_bytes and not may_be_empty:
+            if not may_be_empty and _is_empty_output(head):
                 raise BackupCommandError(
-                    f"backup command {describe_command(command)} produced no output",
+                    f"backup command {describe_command(command)} produced no output"
+                    + _format_stderr(await stderr),
                     at=alloc,
                     hint="make the command write the backup to standard output",
                 )
@@ -194,8 +200,27 @@ def _check_exit_code(command: tuple[str, ...], code: int, stderr: str) -> None:
 def _exit_error(command: tuple[str, ...], code: int, stderr: str) -> BackupCommandError:
     return BackupCommandError(
         f"backup or restore command {describe_command(command)} exited with code {code}"
-        + (f": {stderr[-MAX_STDERR_BYTES:]}" if stderr else "")
+        + _format_stderr(stderr)
     )
+
+
+def _format_stderr(stderr: str) -> str:
+    return f": {stderr[-MAX_STDERR_BYTES:]}" if stderr else ""
+
+
+def _is_empty_output(head: bytes) -> bool:
+    """Return True if the output that starts with `head` has nothing but empty gzip members."""
+    if len(head) >= MAX_EMPTY_GZIP_BYTES:
+        return False
+    while head:
+        inflater = zlib.decompressobj(GZIP_WINDOW_BITS)
+        try:
+            if inflater.decompress(head, 1) or not inflater.eof:
+                return False
+        except zlib.error:
+            return False
+        head = inflater.unused_data
+    return True
 
 
 async def _clean_up_command(

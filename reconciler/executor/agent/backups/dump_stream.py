@@ -8,11 +8,15 @@ import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent.backups.commands import PIPE_CHUNK_BYTES, ChunkProducer
+from reconciler.executor.agent.backups.commands import (
+    GZIP_WINDOW_BITS,
+    PIPE_CHUNK_BYTES,
+    ChunkProducer,
+)
 from reconciler.executor.agent.backups.dump_formats import list_omission_warnings
 
 HEAD_BYTES = 4096
-_GZIP_MAGIC, _GZIP_WINDOW_BITS = b"\x1f\x8b", 31
+_GZIP_MAGIC = b"\x1f\x8b"
 
 
 class DumpStream:
@@ -24,7 +28,7 @@ class DumpStream:
         self.head = start[:HEAD_BYTES]
         if self.is_compressed:
             with contextlib.suppress(zlib.error):
-                self.head = zlib.decompressobj(_GZIP_WINDOW_BITS).decompress(start, HEAD_BYTES)
+                self.head = zlib.decompressobj(GZIP_WINDOW_BITS).decompress(start, HEAD_BYTES)
 
     async def read(self) -> AsyncIterator[bytes]:
         """Yield the dump as it is stored. Raises the store's error."""
@@ -34,7 +38,7 @@ class DumpStream:
 
     async def read_decompressed(self) -> AsyncIterator[bytes]:
         """Yield the dump without any gzip compression. Raises Unprocessable if that is damaged."""
-        inflater = zlib.decompressobj(_GZIP_WINDOW_BITS)
+        inflater = zlib.decompressobj(GZIP_WINDOW_BITS)
         async for chunk in self.read():
             if not self.is_compressed:
                 yield chunk
@@ -42,7 +46,7 @@ class DumpStream:
             pending = chunk
             while pending:
                 if inflater.eof:
-                    inflater = zlib.decompressobj(_GZIP_WINDOW_BITS)
+                    inflater = zlib.decompressobj(GZIP_WINDOW_BITS)
                 try:
                     data = inflater.decompress(pending, PIPE_CHUNK_BYTES)
                 except zlib.error as error:
@@ -55,7 +59,7 @@ class DumpStream:
 
 async def wrap_in_gzip(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the data in gzip's format, but uncompressed, for a command that expects that format."""
-    deflater = zlib.compressobj(0, wbits=_GZIP_WINDOW_BITS)
+    deflater = zlib.compressobj(0, wbits=GZIP_WINDOW_BITS)
     async for chunk in chunks:
         yield deflater.compress(chunk)
     yield deflater.flush()
