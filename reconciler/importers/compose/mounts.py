@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from reconciler.importers.compose.data_copies import advise_on_copying
 from reconciler.importers.compose.dockerfiles import build_context, is_copied_to, read_dockerfile
 from reconciler.importers.compose.placement_constraints import (
     add_host_folder_block,
@@ -395,6 +396,12 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
             f"{mount.source} had driver options (driver_opts), such as an NFS share. Here it "
             "is a directory on one node.",
         )
+    elif not mount.read_only and _has_embedded_database(service, target):
+        advice = _advise_on_copying(service, "DIRECTORY", target, read_only=False)
+        block.add_todo(
+            f"this volume starts empty. To keep the data of {mount.source}, {advice}",
+            cause=f"database {name}",
+        )
 
 
 def _add_persistent_volume(
@@ -781,11 +788,24 @@ def _advise_on_copying(
             "running database."
         )
     condition = "deploy once without `read_only`, and " if read_only else ""
-    return (
-        f"{condition}copy it once the service is running:\n"
-        f"  mill cp {source.rstrip('/')}/. "
-        f"{service.project.names.workload_name(service.block.label)}:{target}"
+    # Replacing the contents would also empty a mount below the volume.
+    has_inner_mount = any(
+        m.target.rstrip("/").startswith(f"{target}/") for m in read_mounts(service)
     )
+    return condition + advise_on_copying(
+        service.project.names.workload_name(service.block.label),
+        source,
+        target,
+        replicas=service.replicas,
+        can_replace=not (read_only or service.is_task or has_inner_mount),
+    )
+
+
+def _has_embedded_database(service: ImportedService, target: str) -> bool:
+    """Return True if the service's variables, or Rails' settings, name a database file there."""
+    rails = service.project.beside.read_text("config/database.yml")
+    pattern = rf"\b{re.escape(posixpath.basename(target))}/\S*\.(db|sqlite3?)\b"
+    return any(re.search(pattern, text or "") for text in (rails, *service.variables.values()))
 
 
 def _convert_config_or_secret(
