@@ -29,7 +29,7 @@ from reconciler.plan.releases.history import (
 from reconciler.plan.releases.migrations import (
     describe_impact_of_failed_deploys,
     list_migration_warnings,
-    list_unreleased_migration_deploys,
+    list_unreleased_deploys,
 )
 from reconciler.plan.releases.next_step import (
     advise_after_rollback,
@@ -149,7 +149,7 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
 
 def describe_impact_of_failure(state: State, source: Source) -> str:
     """Return the impact of a commit that is not deployed."""
-    failed = list_unreleased_migration_deploys(state, source.name)
+    failed = list_unreleased_deploys(state, source.name)
     if find_live_commit(state, source) or has_workloads(state, source.name):
         return describe_impact_of_failed_deploys(failed)
     return "; ".join(("nothing is running yet", *list_migration_warnings(failed)))

@@ -36,7 +36,7 @@ class DeployProgressFormatter:
         self.interrupt_message = ""
         self.actions: Mapping[str, str] = {}
         self._stopped_old_instances = False
-        self._started_tasks: set[str] = set()
+        self._workloads_run: set[str] = set()
         self._early_build_s = 0.0
         self._build_lines: deque[str] = deque(maxlen=_MAX_REMEMBERED_BUILD_LINES)
 
@@ -44,7 +44,9 @@ class DeployProgressFormatter:
         """Return the transcript lines for one event."""
         step = event.step
         if step.phase == "task":
-            self._started_tasks.add(step.task)
+            self._workloads_run.add(step.task)
+        if step.worker_run:
+            self._workloads_run.add(step.worker_run)
         match event.event:
             case "done":
                 return self._format_done(step)
@@ -138,7 +140,7 @@ class DeployProgressFormatter:
         lines.append("  rolling back...")
         remains = ["previous revisions restored"] if self._stopped_old_instances else []
         remains += [
-            f"any changes by {sanitize_line(task)} remain" for task in sorted(self._started_tasks)
+            f"any changes by {sanitize_line(name)} remain" for name in sorted(self._workloads_run)
         ]
         if step.volumes:
             remains.append(f"new volumes remain: {sanitize_line(', '.join(step.volumes))}")

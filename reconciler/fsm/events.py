@@ -144,6 +144,7 @@ class DeployWarningEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="w
     """A warning in a deploy's event stream, which does not stop the deploy."""
 
     message: str
+    worker_run: str = added_in_format(1, "")
 
 
 class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="done"):

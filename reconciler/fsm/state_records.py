@@ -864,6 +864,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """When the watch passed; 0 if it did not, or an older format could not record it."""
     migrations_run: tuple[str, ...] = added_in_format(1, ())
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
+    workers_run: tuple[str, ...] = added_in_format(1, ())
+    """The workers that it started before it failed, which may have taken jobs."""
     hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())

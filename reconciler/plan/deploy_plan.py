@@ -100,6 +100,7 @@ from reconciler.plan.volumes import (
     find_volume_transfers_between_services,
     start_blocked_reason,
 )
+from reconciler.plan.worker_order import add_worker_waits, pair_workers_with_routed_services
 
 MAX_WARNINGS = 50
 """The maximum number of warnings in a plan; the rest are only counted."""
@@ -144,6 +145,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     secret_versions: tuple[PinnedSecretVersion, ...] = ()
     stack: StackRecord | None = None
     log_exports: tuple[LogExportChange, ...] = ()
+    handovers: tuple[VolumeTransferBetweenServices, ...] = ()
 
     def time_limit_ms(self, pull_budget_ms: int) -> int:
         """Return the deploy's time limit, measured from its start."""
@@ -165,7 +167,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
             default=0,
         )
         return handover_ms + deploy_time_limit_ms(
-            self.changes, specs, pull_budget_ms, pre_deploy_tasks(self.task_diffs)
+            self.changes, specs, pull_budget_ms, pre_deploy_tasks(self.task_diffs), self.handovers
         )
 
 
@@ -334,6 +336,7 @@ def make_deploy_plan(
         ),
         alarm_changes,
         log_exports=export_changes,
+        handovers=volume_handovers,
     )
 
 
@@ -767,6 +770,7 @@ def deploy_time_limit_ms(
     specs: Mapping[str, ServiceSpec],
     pull_budget_ms: int,
     before: Collection[TaskSpec] = (),
+    handovers: Collection[VolumeTransferBetweenServices] = (),
 ) -> int:
     """Return a deploy's time limit in milliseconds.
 
@@ -786,12 +790,14 @@ def deploy_time_limit_ms(
         name: _service_budget_ms(starting[name], spec) for name, spec in spec_by_service.items()
     }
     durations_ms |= {task.name: task.timeout_ms + TASK_STOP_ALLOWANCE_MS for task in before}
+    declared = add_pre_deploy_task_dependencies(
+        {name: spec.depends_on for name, spec in spec_by_service.items()},
+        {task.name: task.depends_on for task in before},
+    )
+    # Whether a worker waits is decided only after the builds, so allow for every possible wait.
+    waits = pair_workers_with_routed_services(starting.values(), specs)
     chain_ms = longest_dependency_chain_duration_ms(
-        add_pre_deploy_task_dependencies(
-            {name: spec.depends_on for name, spec in spec_by_service.items()},
-            {task.name: task.depends_on for task in before},
-        ),
-        durations_ms.__getitem__,
+        add_worker_waits(declared, waits, handovers), durations_ms.__getitem__
     )
     settle_ms = max(
         (

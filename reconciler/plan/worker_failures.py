@@ -11,6 +11,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, ServiceChange, WatchedWorker
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.watch_results import list_interrupted_watches
+from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS
 
 MAX_WORKER_FAILURES = 3
 OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
@@ -32,6 +33,30 @@ def is_most_of_service(state: State, service: str, count: int) -> bool:
     return spec is not None and 2 * count > max(1, state.desired_replicas(spec))
 
 
+def is_failing(state: State, service: str, now_ms: int) -> bool:
+    """Return True if most live replicas are down by their own fault, or in a crash loop."""
+    recovered_ms = _find_recovery_ms(state, service)
+    return _is_down(state, service) or recovered_ms > max(0, now_ms - MIN_RECOVERY_MS)
+
+
+def _is_down(state: State, service: str) -> bool:
+    count = sum(is_program_failure(alloc.reason) for alloc in list_replicas(state, service))
+    return is_most_of_service(state, service, count)
+
+
+def _find_recovery_ms(state: State, service: str) -> int:
+    """Return when most replicas last recovered from repeated failures, or 0.
+
+    A replica in a crash loop is healthy for a moment after each start.
+    """
+    times_ms = [
+        alloc.healthy_ms
+        for alloc in list_replicas(state, service)
+        if is_program_failure(alloc.reason) or alloc.failures > 1 or alloc.failed_starts
+    ]
+    return max(times_ms) if is_most_of_service(state, service, len(times_ms)) else 0
+
+
 def select_workers_to_watch(
     state: State, changes: Sequence[ServiceChange], specs: Mapping[str, ServiceSpec | None]
 ) -> tuple[WatchedWorker, ...]:
@@ -48,15 +73,8 @@ def select_workers_to_watch(
         old, new = state.live_spec(name), specs[name]
         if old is None or new is None or old.routes or new.watch_ms or change.watch_ms:
             continue
-        replicas = list_replicas(state, name)
-        down = [alloc for alloc in replicas if is_program_failure(alloc.reason)]
-        if is_most_of_service(state, name, len(down)):
-            if name in unproven:
-                workers.append(WatchedWorker(name, state.time_ms, lacks_pass=True))
-            continue
-        # A replica in a crash loop is healthy for a moment after each start.
-        failing = [a for a in replicas if a in down or a.failures > 1 or a.failed_starts]
-        is_failing = is_most_of_service(state, name, len(failing))
-        recovered_ms = max(a.healthy_ms for a in failing) if is_failing else 0
-        workers.append(WatchedWorker(name, recovered_ms, lacks_pass=name in unproven))
+        if not _is_down(state, name):
+            workers.append(WatchedWorker(name, _find_recovery_ms(state, name), name in unproven))
+        elif name in unproven:
+            workers.append(WatchedWorker(name, state.time_ms, lacks_pass=True))
     return tuple(workers)

@@ -135,6 +135,18 @@ def test_budget_sums_pulls_longest_chain_and_bake_time():
     )
 
 
+@pytest.mark.parametrize(
+    ("settings", "starts"), [({}, 2), ({"port": 9090}, 1), ({"image": "other:v2"}, 1)], ids=str
+)
+def test_budget_includes_the_wait_of_a_worker_with_the_same_image_and_no_port(settings, starts):
+    cluster = make_three_node_cluster()
+    web = make_service("web", routes=make_routes("x"))
+    cluster.deploy(web)
+    worker = replace(make_service("worker"), **{"image": "app:v2", "port": None} | settings)
+    plan = cluster.plan(replace(web, image="app:v2"), worker)
+    assert plan.time_limit_ms(0) // web.health.deadline_ms == starts
+
+
 def test_budget_of_new_service_has_no_bake_time():
     plan = make_three_node_cluster().plan(make_service("web", bake_ms=7_000))
     assert plan.time_limit_ms(1_000) == 1_000 + 60_000 + CONTAINER_START_ALLOWANCE_MS

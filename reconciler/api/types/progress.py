@@ -37,5 +37,6 @@ class ProgressEventData(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: str = ""
     task: str = ""
     run: str = ""
+    worker_run: str = ""
     waits_for: str = msgspec.field(name="for", default="")
     problem: Problem | None = None

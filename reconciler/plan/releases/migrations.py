@@ -1,8 +1,8 @@
-"""Name the migrations that stay applied after a rollback or a failed deploy."""
+"""Name the migrations and jobs whose effects remain after a rollback or a failed deploy."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
@@ -16,8 +16,15 @@ def describe_migration(task: str, deploys: list[Deploy]) -> str:
 
     Do not reword it: before 0.14.0, this sentence was the only record of a failed deploy's run.
     """
-    names = [deploy.origin.commit[:7] or deploy.id for deploy in deploys[-MAX_LISTED_DEPLOYS:]]
-    return f"the migration {task} ran for {', '.join(names)} and is not undone"
+    return f"the migration {task} ran for {_name_deploys(deploys)} and is not undone"
+
+
+def describe_worker_run(worker: str, deploys: list[Deploy]) -> str:
+    return f"{worker} ran the version of {_name_deploys(deploys)}, and may have taken jobs"
+
+
+def _name_deploys(deploys: list[Deploy]) -> str:
+    return ", ".join(d.origin.commit[:7] or d.id for d in deploys[-MAX_LISTED_DEPLOYS:])
 
 
 def list_migrations_run_by(deploy: Deploy) -> list[str]:
@@ -43,18 +50,26 @@ def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
 
 def list_unreleased_migration_deploys(state: State, source: str) -> list[Deploy]:
     """Return a source's failed deploys that ran a migration since its last successful commit."""
+    return list(filter(list_migrations_run_by, list_unreleased_deploys(state, source)))
+
+
+def list_unreleased_deploys(state: State, source: str) -> list[Deploy]:
+    """Return a source's deploys since its last successful commit that are not in effect."""
     failed: list[Deploy] = []
     for deploy in reversed(list_deploys_of_source(state, source)):
         if has_taken_effect(deploy) and not deploy.reverted_by:
             if deploy.origin.kind == "git":
                 break
-        elif list_migrations_run_by(deploy):
+        else:
             failed.append(deploy)
     return failed[::-1]
 
 
-def describe_impact_of_failed_deploys(failed: Iterable[Deploy]) -> str:
+def describe_impact_of_failed_deploys(failed: Sequence[Deploy]) -> str:
     """Return an alarm's impact for deploys that have left the previous version running."""
-    if warnings := list_migration_warnings(failed):
+    warnings = list_migration_warnings(failed)
+    for worker in sorted({name for deploy in failed for name in deploy.workers_run}):
+        warnings.append(describe_worker_run(worker, [d for d in failed if worker in d.workers_run]))
+    if warnings:
         return "; ".join(("the previous version is still running", *warnings))
     return "none: the previous version is still running"

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
+from reconciler.executor.leader.deploy.worker_reports import make_worker_warnings
 from reconciler.executor.leader.nodes.cluster_faults import attribute_failure
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
@@ -184,7 +185,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, False))
 
     async def _warn_about_lasting_effects(self) -> None:
-        """Name the tasks that a failed deploy has run, and the volumes it leaves unfinished."""
+        """Name the tasks and workers that a failed deploy has run, and its unfinished volumes."""
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
         # A run that has failed or is being stopped may have done part of its work.
         ran = {
@@ -198,6 +199,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             c.WarnDeploy(deploy.id, describe_migration(task, [deploy]), keep, migration_run=task)
             for task in sorted(ran)
         ]
+        commands += make_worker_warnings(state, self.ctx.agents, deploy, keep=keep)
         for text in list_warnings_about_rollback(state, deploy):
             commands.append(c.WarnDeploy(deploy.id, text, keep))
         for command in commands:

@@ -53,6 +53,7 @@ from reconciler.plan.volumes import (
     find_volume_transfers_between_services,
     unpersisted_data_warnings,
 )
+from reconciler.plan.worker_order import add_worker_waits, select_waiting_workers
 from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 
@@ -103,7 +104,7 @@ class ContainerStartStage(msgspec.Struct):
         tasks = DeployTaskRunner(self.ctx)
         before = tasks.task_changes_for_phase("before")
         specs = self.ctx.ledger.state.task_specs
-        self._dependencies = add_pre_deploy_task_dependencies(
+        declared = add_pre_deploy_task_dependencies(
             build_dependency_graph(map(self.ctx.get_service_spec, starting)),
             {change.task: specs[change.spec_hash].depends_on for change in before},
         )
@@ -116,6 +117,10 @@ class ContainerStartStage(msgspec.Struct):
             [specs[change.spec_hash] for change in before],
             self.ctx.ledger.state,
         )
+        waits = select_waiting_workers(
+            self.ctx.ledger.state, self.ctx.current_deploy_record, self.ctx.ledger.clock.wall_ms()
+        )
+        self._dependencies = add_worker_waits(declared, waits, self._volume_handovers)
         self._passed = {name: asyncio.Event() for name in self._dependencies}
         self._replicas = {
             change.service: ReplicaHealthTracker(sum(not slot.keep for slot in change.slots))

@@ -1,0 +1,42 @@
+"""Say what a failed deploy has done with its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.fsm.commands import WarnDeploy
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.plan.releases.migrations import describe_worker_run
+from reconciler.plan.worker_order import pair_workers_with_routed_services
+
+
+def make_worker_warnings(
+    state: State, agents: AgentPool, deploy: Deploy, *, keep: bool
+) -> Iterator[WarnDeploy]:
+    """Yield a warning for each worker that a failed deploy has run, or that was still waiting."""
+    if not deploy.pulls_done:
+        return
+    failed = deploy.failure.service if deploy.failure else ""
+    for worker, routed in pair_workers_with_routed_services(deploy.changes, state.specs).items():
+        allocs = state.allocs_of_deploy(deploy.id, worker)
+        if worker in deploy.workers_run or any(_may_have_run(agents, alloc) for alloc in allocs):
+            text = describe_worker_run(worker, [deploy])
+            yield WarnDeploy(deploy.id, text, keep, worker_run=worker)
+        elif worker != failed:
+            text = f"{worker} was still waiting to start, so its new version took no jobs"
+            if failed in routed:
+                text += f"; if {failed} needs it to become healthy, add it to `depends_on` there"
+            yield WarnDeploy(deploy.id, text, keep)
+
+
+def _may_have_run(agents: AgentPool, alloc: Allocation) -> bool:
+    """Return True if a container was started. The log lacks a start that has only just happened."""
+    agent = agents.get_if_connected(alloc.node)
+    if agent is None:
+        return bool(alloc.started_ms)
+    report = agent.allocs.get(alloc.id)
+    if report is not None and report.phase == "error" and not alloc.restarts:
+        return False
+    return bool(alloc.started_ms) or agent.may_have_started(alloc.id)

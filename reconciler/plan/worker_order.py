@@ -1,0 +1,90 @@
+"""Start a deploy's workers after the routed services that run the same image. Pure.
+
+Jobs do not arrive as traffic, so the switch cannot keep them from a new worker. If the worker
+starts last, a version whose web process never becomes healthy runs no jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, ServiceChange
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.worker_failures import is_failing
+
+if TYPE_CHECKING:
+    from reconciler.plan.volumes import VolumeTransferBetweenServices
+
+
+def pair_workers_with_routed_services(
+    changes: Iterable[ServiceChange], specs: Mapping[str, ServiceSpec]
+) -> dict[str, list[str]]:
+    """Map each added or replaced service without a port to the replaced routed services that have
+    its image, if there are any. `specs` is keyed by hash.
+
+    Images that are not built yet count as the same, because they may turn out to be.
+    """
+    starting = [
+        (change, specs[change.spec_hash])
+        for change in changes
+        if change.action in ("create", "update")
+        if change.slots and not any(slot.keep for slot in change.slots)
+    ]
+    routed: dict[str, list[str]] = {}
+    for change, spec in starting:
+        if change.action == "update" and spec.routes:
+            routed.setdefault(change.digest, []).append(change.service)
+    return {
+        change.service: routed[change.digest]
+        for change, spec in starting
+        if spec.port is None and not (spec.routes or spec.listens) and change.digest in routed
+    }
+
+
+def select_waiting_workers(state: State, deploy: Deploy, now_ms: int) -> dict[str, list[str]]:
+    """Return the workers that should start last, each with the services to wait for.
+
+    A rollback or a restart runs a version that has taken jobs before. A failing worker may be the
+    reason why the routed service is unhealthy.
+    """
+    if deploy.origin.kind not in ("git", "manual"):
+        return {}
+    # A previous leader may have begun to replace a worker.
+    begun = {service for service, _ in deploy.vacated}
+    begun |= {alloc.service for alloc in state.allocs_of_deploy(deploy.id) if alloc.started_ms}
+    return {
+        worker: routed
+        for worker, routed in pair_workers_with_routed_services(deploy.changes, state.specs).items()
+        if worker not in begun and not is_failing(state, worker, now_ms)
+    }
+
+
+def add_worker_waits(
+    graph: Mapping[str, tuple[str, ...]],
+    waits: Mapping[str, list[str]],
+    handovers: Collection[VolumeTransferBetweenServices],
+) -> dict[str, tuple[str, ...]]:
+    """Return a deploy's dependency graph with each of the `waits` that forms no cycle.
+
+    A workload that takes over a worker's volume stops the old worker, so it waits too.
+    """
+    ordered = dict(graph)
+    dependents: dict[str, set[str]] = {}
+    for name, dependencies in graph.items():
+        for dependency in dependencies:
+            dependents.setdefault(dependency, set()).add(name)
+    for worker, routed in sorted(waits.items()):
+        waiting = {worker, *(h.taker for h in handovers if h.giver == worker and h.taker in graph)}
+        delayed: set[str] = set()
+        level = waiting
+        while level:
+            delayed |= level
+            level = {other for name in level for other in dependents.get(name, ())} - delayed
+        awaited = tuple(name for name in routed if name not in delayed)
+        for name in waiting:
+            ordered[name] += awaited
+        for name in awaited:
+            dependents.setdefault(name, set()).update(waiting)
+    return ordered

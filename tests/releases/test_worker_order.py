@@ -1,0 +1,86 @@
+"""A deploy starts its workers last, and says what a failure has done with them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.releases.ordinary_stack import FILES, STEP_S, Fault, Stack, running_stack
+
+NEVER_HEALTHY = Fault("sick", 0)
+MANIFEST = FILES["app.mill"].partition('task "migrate"')[0]
+VOLUME = 'volume "spool" { path = "/spool"; size = "1Gi"; backup = false }'
+soak = pytest.mark.soak
+
+
+def make_manifest(web: str = "", worker: str = "") -> str:
+    text = MANIFEST.replace("port  = 80", f"port = 80\n{web}")
+    return text.replace('["work"]', f'["work"]\n{worker}')
+
+
+def measure_worker_delay_s(stack: Stack) -> float:
+    (version,) = stack.cluster.list_versions("web")
+    last_starts = {s.service: s.at_s for s in stack.cluster.starts if s.version == version}
+    return last_starts["worker"] - last_starts["web"]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "singleton = true",
+        *(pytest.param(text, marks=soak) for text in ("", 'strategy = "rolling"', VOLUME)),
+    ],
+)
+def test_rejected_commit_leaves_the_old_worker_running_across_a_new_leader(
+    tmp_path: Path, setting: str
+) -> None:
+    with running_stack(tmp_path, files={"app.mill": make_manifest(worker=setting)}) as stack:
+        stack.faults["web", "v2"] = NEVER_HEALTHY
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.has_container("web", "v2"), "web starts")
+        stack.cluster.loop.run(stack.cluster.kill_leader(1))
+        stack.wait_until(lambda: stack.cluster.is_idle, "the deploy has failed")
+        deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
+        text = stack.run(f"mill deploy-show {deploy} -f").text
+        assert [s.version.tag for s in stack.cluster.starts if s.service == "worker"] == ["v1"]
+        assert stack.is_serving("worker", "v1")
+        assert "worker was still waiting" in text
+        assert "nothing changed" in text
+
+
+def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
+        assert measure_worker_delay_s(stack) < 1, "a first deploy replaces nothing"
+        stack.edit("fix", "app")
+        assert not stack.run("mill deploy").code
+        assert STEP_S <= measure_worker_delay_s(stack) < 2 * STEP_S
+        assert not stack.run("mill rollback web worker").code
+        assert measure_worker_delay_s(stack) < 1
+        stack.faults["worker", "v1"] = Fault("crash", 4)
+        assert not stack.run("mill restart web worker").code
+        assert measure_worker_delay_s(stack) < 1
+        stack.cluster.wait(8)
+        stack.faults.clear()
+        assert not stack.run("mill deploy").code
+        assert measure_worker_delay_s(stack) < 1
+
+
+def test_failed_deploy_names_the_worker_that_it_ran(tmp_path: Path) -> None:
+    files = {"app.mill": make_manifest(web='depends_on = ["worker"]')}
+    with running_stack(tmp_path, files=files) as stack:
+        stack.faults["web", "v2"] = Fault("crash")
+        stack.run(f"mill git wait prod --commit {stack.push('v2', 'app')}")
+        alarms = stack.run("mill alarms").text
+        assert "worker ran the version of" in alarms
+        assert "none:" not in alarms
+        text = stack.run("mill deploy").text
+        assert "): any changes by worker remain" in text
+        assert "still waiting" not in text
+
+
+def test_web_service_that_takes_over_the_volume_does_not_delay_the_worker(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files={"app.mill": make_manifest(worker=VOLUME)}) as stack:
+        (stack.checkout / "app.mill").write_text(make_manifest(web=VOLUME))
+        assert not stack.run("mill deploy").code
+        assert measure_worker_delay_s(stack) < 1
