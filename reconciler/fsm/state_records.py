@@ -775,6 +775,26 @@ class WatchedWorker(ImmutableRecord, frozen=True):
     lacks_pass: bool = added_in_format(1, False)
 
 
+class ReplicaExcuse(ImmutableRecord, frozen=True):
+    """A cluster fault because of which a watch ignores the failures of a worker's replica.
+
+    `ended_ms` is 0 while the fault lasts. `failures` is the replica's count at that time.
+    """
+
+    ended_ms: int = 0
+    failures: int = 0
+
+
+class WorkerExcuses(ImmutableRecord, frozen=True):
+    """The latest excuse of each allocation in a watch.
+
+    `down`: the services that went down with their node, and are not healthy again yet.
+    """
+
+    by_alloc: dict[str, ReplicaExcuse]
+    down: tuple[str, ...] = ()
+
+
 class CarriedWatchFailure(ImmutableRecord, frozen=True):
     """The reason why a service has not passed a carried watch."""
 
@@ -870,6 +890,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
+    worker_excuses: WorkerExcuses | None = added_in_format(1, None)
     carried_watch: CarriedWatch | None = added_in_format(1, None)
     pending_revert: PendingRevert | None = added_in_format(16, None)
     """It stays set if the watch ends because the old version does not start."""
