@@ -583,13 +583,14 @@ class _KamalConverter:
         build = render_manifest([self._convert_builder()], []).rstrip().replace("\n", "\n  ")
         notes = [
             "Kamal built the image on each deploy. To have the cluster build it, replace "
-            f"`image` with:\n  {build}\nOr build and push it before each deploy:\n  docker "
-            f"build -t {name} . && {tool} push {name}"
+            f"`image` with:\n  {build}\nOr build and push it before each deploy, and set "
+            '`pull = "always"`, without which a deploy keeps the old image:\n'
+            f"  docker build -t {name} . && {tool} push {name}"
         ]
         hooks = [
             name
             for name in self.project.beside.list_directory(".kamal/hooks") or ()
-            if not name.endswith(".sample")
+            if not name.startswith(".") and not name.endswith(".sample")
         ]
         if hooks:
             notes.append(
