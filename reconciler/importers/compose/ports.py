@@ -25,6 +25,7 @@ from reconciler.importers.manifest_writer import (
     replace_placeholders_with_readable_text,
     scalar_entries,
 )
+from reconciler.importers.release_settings import add_watch
 from reconciler.importers.templates import coolify
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar
 from reconciler.language.shared_limits_and_parsers import parse_duration_ms
@@ -490,7 +491,7 @@ def _add_routes(
             apply_traefik_middlewares(service, route, _read_labels(service))
             block.blocks.append(route)
         if not _stops_before_its_replacement_starts(block):
-            block.attributes["watch"] = "1m"
+            add_watch(block)
     for published_port in others:
         _add_listen_block(service, published_port)
     for inner in block.blocks:

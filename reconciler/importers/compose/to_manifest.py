@@ -48,6 +48,8 @@ from reconciler.importers.manifest_writer import (
     replace_placeholders_with_readable_text,
     secret_setup_comments,
 )
+from reconciler.importers.project.procfiles import split_last_command
+from reconciler.importers.release_settings import SCRIPT_RUNNER_RE, SIGNAL_GUIDE, mark_scheduler
 from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
 from reconciler.language.docker_health_check import MAX_RETRIES, DockerHealthCheck
 from reconciler.language.formatter import format_manifest
@@ -122,6 +124,11 @@ def assemble_manifest(
     used = {
         *re.findall(r"secret\(([^)]*)\)", manifest_text),
         *re.findall(r'\b(?:registry_)?auth += "(.*)"', manifest_text),
+        *(
+            f"{name}.{suffix}"
+            for name in re.findall(r'\btls_secret += "(.*)"', manifest_text)
+            for suffix in ("crt", "key")
+        ),
     }
     needed = [item for item in project.secrets.by_name.values() if item.name in used]
     secrets = tuple(
@@ -215,7 +222,7 @@ def _default_for_variable(name: str, manifest_text: str) -> str:
 
 # Tasks, dependencies and health checks.
 
-_SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "watch", "stop_timeout")
+_SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "watch", "standby", "stop_timeout")
 
 
 def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
@@ -285,6 +292,14 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
         block.attributes["stop_timeout"] = stop
     elif grace_period.startswith("0"):
         block.attributes["stop_timeout"] = "1ms"
+    command = " ".join(
+        (*service.get_setting_strings("entrypoint"), *service.get_setting_strings("command"))
+    )
+    mark_scheduler(block, service.name, command)
+    if runner := SCRIPT_RUNNER_RE.search(split_last_command(command)[1]):
+        block.add_comment(
+            f"Under {runner[0]}, a program may get no stop signal: see {SIGNAL_GUIDE}"
+        )
     _convert_healthcheck(service)
     ports.add_udp_health_check(service)
 

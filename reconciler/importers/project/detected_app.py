@@ -7,7 +7,6 @@ from collections.abc import Iterable
 import msgspec
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
-from reconciler.importers.project.procfiles import add_exec
 
 
 class DetectedApp(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +26,8 @@ class DetectedApp(msgspec.Struct, frozen=True, kw_only=True):
     - `is_static`: whether the image only serves files.
     - `workdir`: the image's working directory, or "" if it is unknown.
     - `entrypoint`: the existing Dockerfile's ENTRYPOINT as written, or "".
-    - `has_command`: whether the Dockerfile says what to run.
+    - `command`: the shell line that the Dockerfile starts, or "" if it names none. A generated
+      `dockerfile` does not contain it yet.
     """
 
     description: str
@@ -43,25 +43,13 @@ class DetectedApp(msgspec.Struct, frozen=True, kw_only=True):
     is_static: bool = False
     workdir: str = "/app"
     entrypoint: str = ""
-    has_command: bool = True
+    command: str = ""
 
 
-def render_dockerfile(
-    base: str, steps: Iterable[str], *, port: int, start: str, settings: str = ""
-) -> str:
-    """Render a single-stage Dockerfile. `settings` holds extra environment variables.
-
-    The program starts through a shell, so that $PORT is expanded, and with `exec`, so that it
-    receives stop signals.
-    """
-    lines = (
-        f"FROM {base}",
-        "WORKDIR /app",
-        *steps,
-        f"ENV PORT={port} {settings}".rstrip(),
-        f"CMD {add_exec(start)}",
-    )
-    return "\n".join(lines) + "\n"
+def render_dockerfile(base: str, steps: Iterable[str], *, port: int, settings: str = "") -> str:
+    """Render a single-stage Dockerfile without its CMD. `settings` holds more variables."""
+    env = f"ENV PORT={port} {settings}".rstrip()
+    return "\n".join((f"FROM {base}", "WORKDIR /app", *steps, env, ""))
 
 
 def missing_entry_point_hint(name: str) -> str:

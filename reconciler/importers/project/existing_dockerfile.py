@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import posixpath
 import re
+import shlex
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project.copied_sources import find_missing_sources
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import ProjectDirectory, list_project_root, read_code
 from reconciler.importers.project.languages.ruby import read_rails_settings
-from reconciler.importers.project.procfiles import read_procfile
+from reconciler.importers.project.procfiles import add_exec, read_procfile
 
 _NO_SHELL_RE = re.compile(r"(?is)\bFROM\s+(scratch\s|\S*distroless)(?!.*\n\s*FROM\s)")
 _PORT_80_IMAGES = ("caddy", "httpd", "nginx")
@@ -40,7 +41,7 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
         is_static=base in _PORT_80_IMAGES,
         workdir="" if "$" in instructions.get("WORKDIR", "$") else instructions["WORKDIR"],
         entrypoint=instructions.get("ENTRYPOINT", ""),
-        has_command=bool(instructions.keys() & {"CMD", "ENTRYPOINT"}),
+        command=_read_start_command(instructions),
         needs_init=base == "node",
         health_path=health,
         secrets=(secret,) if secret else (),
@@ -64,6 +65,19 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
             )
         ),
     )
+
+
+def _read_start_command(instructions: dict[str, str]) -> str:
+    """Return ENTRYPOINT and CMD as one shell line. The JSON form counts as `exec`."""
+    parts = [instructions[name] for name in ("ENTRYPOINT", "CMD") if name in instructions]
+    words = []
+    for part in parts:
+        is_json = part.startswith("[")
+        words += re.findall(r'"((?:\\.|[^"\\])*)"', part) if is_json else ["sh", "-c", part]
+    for shell, option, script in zip(words, words[1:], words[2:], strict=False):
+        if shell.endswith("sh") and option == "-c":
+            return add_exec(script) if shell.endswith("bash") else str(script)
+    return f"exec {shlex.join(words)}" if words else ""
 
 
 def _final_stage_instructions(text: str) -> dict[str, str]:

@@ -20,16 +20,34 @@ def read_procfile(directory: ProjectDirectory) -> dict[str, str]:
     return dict(re.findall(line_re, read_code(directory, "Procfile")))
 
 
+def mask_quotes(command: str) -> str:
+    """Blank out the quoted parts of a shell line, and drop its comment and final semicolon."""
+    masked = _QUOTED_RE.sub(lambda match: "_" * len(match[0]), command)
+    return re.split(r"\s#", masked, maxsplit=1)[0].rstrip("; \t")
+
+
+def split_last_command(command: str) -> tuple[str, str]:
+    """Split a shell line before its last command."""
+    masked = mask_quotes(command)
+    start = max((match.end() for match in _SEPARATOR_RE.finditer(masked)), default=0)
+    return command[:start], command[start : len(masked)].strip()
+
+
 def add_exec(command: str) -> str:
     """Put `exec` before the last command of a shell line, so that it replaces the shell."""
-    masked = _QUOTED_RE.sub(lambda match: "_" * len(match[0]), command)
-    masked = re.split(r"\s#", masked, maxsplit=1)[0].rstrip("; \t")
-    start = max((match.end() for match in _SEPARATOR_RE.finditer(masked)), default=0)
-    if _NO_EXEC_RE.search(masked[start:]):
+    before, last = split_last_command(command)
+    if _NO_EXEC_RE.search(mask_quotes(last)):
         return command
     # `exec` would take an assignment for the program's name.
-    prefix = "exec env" if re.match(r"\s*\w+=", masked[start:]) else "exec"
-    return f"{command[:start]} {prefix} {command[start:].lstrip()}".lstrip()
+    prefix = "exec env" if re.match(r"\w+=", last) else "exec"
+    return f"{before} {prefix} {last}".lstrip()
+
+
+def replaces_shell(command: str) -> bool:
+    """Return True if a shell line leaves one program, in place of the shell."""
+    last = mask_quotes(split_last_command(command)[1])
+    has_background_job = "&" in _SEPARATOR_RE.findall(mask_quotes(command))
+    return last.startswith("exec ") and "|" not in last and not has_background_job
 
 
 def entrypoint_runs_arguments(directory: ProjectDirectory, entrypoint: str) -> bool:

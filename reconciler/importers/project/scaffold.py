@@ -36,11 +36,7 @@ from reconciler.importers.project.directory import (
     read_json_object,
     read_sources,
 )
-from reconciler.importers.project.procfiles import (
-    add_exec,
-    entrypoint_runs_arguments,
-    read_procfile,
-)
+from reconciler.importers.project.procfiles import entrypoint_runs_arguments, read_procfile
 from reconciler.importers.project.settings import (
     find_declared_variables,
     find_fixed_port,
@@ -50,12 +46,19 @@ from reconciler.importers.project.settings import (
     list_quoted_variables,
     list_read_variables,
 )
+from reconciler.importers.project.stop_signals import (
+    SCRIPT_SHELL_SETTING,
+    StartCommand,
+    describe_lost_signal,
+    pass_signal_on,
+)
 from reconciler.importers.project.storage import (
     StoragePlan,
     StorageProject,
     plan_storage,
     uses_sqlite,
 )
+from reconciler.importers.release_settings import add_watch, mark_scheduler
 
 MANIFEST_FILENAME = "app.mill"
 _DOCKERIGNORE_DEFAULTS = (
@@ -162,9 +165,9 @@ class _ScaffoldBuilder:
                 f"run: mill import config/deploy.yml -o {MANIFEST_FILENAME} --force"
             )
         blocks = [self._create_web_service(processes.pop("web", ""))]
-        if storage.mounts:
-            # Old containers cannot stay on standby beside new ones that write to the same volume.
-            del blocks[0].attributes["watch"]
+        if not storage.mounts:  # a service with a volume is recreated, and so cannot be watched
+            add_watch(blocks[0])
+        start_steps = self._create_start_steps()
         blocks += [self._create_process(*process) for process in processes.items()]
         self._add_shared_settings(blocks, storage.mounts)
         header = [TODO_PREFIX + text for text in self._todos]
@@ -174,8 +177,7 @@ class _ScaffoldBuilder:
             )
         files = {MANIFEST_FILENAME: render_manifest([*self._generated_secrets, *blocks], header)}
         if app.dockerfile:
-            lines = app.dockerfile.splitlines()
-            files["Dockerfile"] = "\n".join((*lines[:-1], *storage.steps, lines[-1], ""))
+            files["Dockerfile"] = app.dockerfile + "\n".join((*storage.steps, *start_steps, ""))
             if ".dockerignore" not in list_project_root(self._directory):
                 files[".dockerignore"] = "\n".join((*_DOCKERIGNORE_DEFAULTS, *app.dockerignore, ""))
         todos = [text.partition("\n")[0] for text in self._todos]
@@ -285,12 +287,7 @@ class _ScaffoldBuilder:
         if command and is_certain and app.dockerfile:
             processes["release"] = command
         elif command:
-            task = ManifestOutputBlock(
-                "task",
-                self._reserve_name("migrate"),
-                {**self._build_command_attributes(command), "run": "before"},
-                [self._create_build_block()],
-            )
+            task = self._create_process("migrate", command, is_task=True)
             self._todos.append(
                 "nothing migrates the database. Add a task with the app's `env` and volumes, as "
                 f"{MANIFEST_FILENAME} shows.\n{_indent(render_manifest([task], []))}"
@@ -348,17 +345,36 @@ class _ScaffoldBuilder:
         web = ManifestOutputBlock(
             "service",
             self._name,
-            {"port": port, "watch": "1m"},
+            {"port": port},
             [build, self._create_health_block(), ManifestOutputBlock("route", self._host)],
         )
-        web.add_comment("Roll back if a new version fails within its first minute.", "watch")
         if app.needs_init:
             web.add_comment(
                 "Run an init process, because Node.js ignores SIGTERM as PID 1.", "init"
             )
-        if command and not app.dockerfile and not app.has_command:
-            web.attributes["command"] = ("sh", "-c", add_exec(command))
+        if command and not app.dockerfile and not app.command:
+            self._set_command(web, command)
         return web
+
+    def _create_start_steps(self) -> list[str]:
+        """Return the end of a generated Dockerfile, or check the command of the project's own."""
+        app = self._app
+        if not app.command or app.is_static:
+            return []
+        start = self._pass_signal_on(app.command)
+        if not start.gets_signal:
+            self._todos.append(describe_lost_signal(self._name))
+        elif not app.dockerfile and start.line.split() != app.command.split():
+            self._todos.append(
+                f"the command of the {app.dockerfile_name} may lose the stop signal.\n"
+                f"Start the program with this line, and no ENTRYPOINT that ignores it:\n"
+                f"  CMD {start.line}"
+            )
+        return [*([f"# {start.comment}"] if start.comment else []), f"CMD {start.line}"]
+
+    def _pass_signal_on(self, command: str) -> StartCommand:
+        has_bash = SCRIPT_SHELL_SETTING in self._app.dockerfile + self._project.dockerfile
+        return pass_signal_on(self._directory, command, has_bash=has_bash)
 
     def _create_health_block(self) -> ManifestOutputBlock:
         app = self._app
@@ -400,23 +416,35 @@ class _ScaffoldBuilder:
             re.search(r"(?m)^package main\b|\.listen\(|\bserve\(", code)
         )
 
-    def _create_process(self, process: str, command: str) -> ManifestOutputBlock:
+    def _create_process(
+        self, process: str, command: str, *, is_task: bool = False
+    ) -> ManifestOutputBlock:
+        kind = "task" if is_task or process == "release" else "service"
         block = ManifestOutputBlock(
-            "task" if process == "release" else "service",
-            self._reserve_name(process),
-            {**self._build_command_attributes(add_exec(command))},
-            [self._create_build_block()],
+            kind, self._reserve_name(process), {}, [self._create_build_block()]
         )
-        if process == "release":
+        self._set_command(block, command)
+        if kind == "task":
             block.attributes["run"] = "before"
             block.add_comment("Run to completion before a new version receives traffic.", "run")
+        else:
+            block.attributes["stop_timeout"] = "30s"
+            block.add_comment(
+                "Time to finish a job after the stop signal, as on Heroku.", "stop_timeout"
+            )
+            mark_scheduler(block, process, command)
         return block
 
-    def _build_command_attributes(self, command: str) -> dict[str, tuple[str, ...]]:
-        """Return the attributes that run a shell command, in a way that `mill run` can replace."""
-        argv: dict[str, tuple[str, ...]] = {"command": ("sh", "-c", command)}
-        runs_arguments = entrypoint_runs_arguments(self._directory, self._app.entrypoint)
-        return argv if runs_arguments else {"entrypoint": (), **argv}
+    def _set_command(self, block: ManifestOutputBlock, command: str) -> None:
+        """Make a block run a shell command, in a way that `mill run` can replace."""
+        start = self._pass_signal_on(command)
+        if not entrypoint_runs_arguments(self._directory, self._app.entrypoint):
+            block.attributes["entrypoint"] = ()
+        block.attributes["command"] = ("sh", "-c", start.line)
+        if start.comment:
+            block.add_comment(start.comment, "command")
+        if not start.gets_signal and block.kind == "service":
+            self._todos.append(describe_lost_signal(block.label))
 
     def _create_build_block(self) -> ManifestOutputBlock:
         block = ManifestOutputBlock("build")

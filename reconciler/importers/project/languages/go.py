@@ -9,7 +9,7 @@ from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project import versions
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import ProjectDirectory, read_sources
-from reconciler.importers.project.procfiles import add_exec, read_procfile
+from reconciler.importers.project.procfiles import read_procfile
 
 _CGO_RE = re.compile(
     r'mattn/go-sqlite3|driver/sqlite\b|dialects/sqlite|confluent-kafka-go|go-duckdb|import "C"'
@@ -57,6 +57,7 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
         description="Go, detected from go.mod",
         port=8080,
         dockerignore=("*_test.go",),
+        command=start or "server",
         notes=(note,),
         dockerfile="\n".join(
             (
@@ -73,7 +74,6 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
                 "COPY . .",
                 f"COPY --from=build {copy}",
                 f"ENV PORT=8080{' PATH=/app/bin:$PATH' if processes else ''}",
-                f"CMD {add_exec(start or 'server')}",
                 "",
             )
         ),

@@ -6,7 +6,6 @@ import posixpath
 import re
 
 from reconciler.errors import NotFound
-from reconciler.importers.project import versions
 from reconciler.importers.project.detected_app import (
     DetectedApp,
     missing_entry_point_hint,
@@ -20,8 +19,10 @@ from reconciler.importers.project.directory import (
     read_code,
     read_json_object,
 )
+from reconciler.importers.project.languages.javascript_packages import plan_installation
 from reconciler.importers.project.languages.static_sites import render_site_dockerfile
 from reconciler.importers.project.procfiles import read_procfile
+from reconciler.importers.project.stop_signals import SCRIPT_SHELL_SETTING
 
 NODEJS_PORT = 3000
 _NODEJS_DOCKERIGNORE = ("**/node_modules", "npm-debug.log")
@@ -32,40 +33,6 @@ _JAVASCRIPT_ENTRY_POINTS = tuple(
 )
 _TYPESCRIPT_ENTRY_POINTS = ("index.ts", "server.ts", "src/index.ts", "src/server.ts")
 """Bun runs these without a compile step."""
-_NATIVE_NPM_PACKAGE_RE = re.compile(
-    r'"(bcrypt|better-sqlite3|canvas|libpq|node-gyp|pg-native|prisma|sqlite3)"'
-    '|"(git\\+|git:|github:)'
-)
-"""Packages that need a compiler, git or a system library to install, all of which slim images lack.
-"""
-_NATIVE_BUILD_TOOL_RE = re.compile(
-    r"""[\s"'/](nan|node-gyp|node-pre-gyp|prebuild-install)["']?[@:]"""
-)
-"""Native build tools in a lock file. Many packages ship prebuilt binaries, but not for every
-Node.js version.
-"""
-_INSTALL_BUILD_TOOLS_STEP = (
-    "RUN apt-get update && apt-get install -y --no-install-recommends "
-    "ca-certificates g++ git make python3"
-)
-"""No Bun image includes these tools."""
-_JS_PACKAGE_MANAGERS = (
-    ("bun.lock", "bun", "bun install --frozen-lockfile"),
-    ("bun.lockb", "bun", "bun install --frozen-lockfile"),
-    ("pnpm-lock.yaml", "pnpm", "pnpm install --frozen-lockfile"),
-    ("yarn.lock", "yarn", "yarn install --frozen-lockfile"),
-    ("npm-shrinkwrap.json", "npm", "npm ci"),
-    ("package-lock.json", "npm", "npm ci"),
-)
-"""Rows of (lock file, package manager, command that installs the locked packages)."""
-_BUN_COMMAND_RE = re.compile(r"(?:^|[;&|(])\s*(?:\w+=\S*\s+)*bunx?(?:\s|$)")
-_INSTALL_NEEDS_SOURCES_RE = re.compile(
-    r'"((pre|post)?install|prepare|patchedDependencies)":'
-    r'|"(file|link|patch|portal):'
-)
-"""Entries in package.json that make installation need other project files, as `prisma generate`
-does.
-"""
 _START_COMMAND_BY_FRAMEWORK = {
     "@astrojs/node": "env HOST=0.0.0.0 node dist/server/entry.mjs",
     "@sveltejs/adapter-node": "node build",
@@ -103,7 +70,7 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         return None
     package = _read_package(directory)
     scripts = get_section(package, "scripts")
-    manager, install = _nodejs_install_steps(directory, package)
+    manager, base, install = plan_installation(directory, package)
     steps = [
         *install,
         *(["COPY . ."] if "COPY . ." not in install else []),
@@ -116,21 +83,6 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         ),
         *([f"RUN {manager} run build"] if "build" in scripts else []),
     ]
-    lock_file = next(
-        (name for name, *_ in _JS_PACKAGE_MANAGERS if name in list_project_root(directory)), ""
-    )
-    needs_build_tools = bool(
-        _NATIVE_NPM_PACKAGE_RE.search(directory.read_text("package.json") or "")
-        or (lock_file and _NATIVE_BUILD_TOOL_RE.search(directory.read_text(lock_file) or ""))
-    )
-    version = versions.find_nodejs_version(directory, package)
-    base = f"node:{version}{'' if needs_build_tools else '-slim'}"
-    if manager == "bun":
-        version = versions.find_package_manager_version(directory, package, "bun") or "1"
-        base, steps = (
-            f"oven/bun:{version}-slim",
-            [*([_INSTALL_BUILD_TOOLS_STEP] if needs_build_tools else []), *steps],
-        )
     start_command, assumption = (
         read_procfile(directory).get("web", "") or _nodejs_start_command(package, manager),
         "",
@@ -163,19 +115,24 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
             if exists
             else missing_entry_point_hint(name)
         )
+    # pnpm has its own prefix for variables from version 11 on.
+    steps += [
+        "# Run scripts with bash, which passes the stop signal on. sh and Yarn 1 lose it.",
+        f"ENV {SCRIPT_SHELL_SETTING}" + f" p{SCRIPT_SHELL_SETTING}" * (manager == "pnpm"),
+    ]
     # A Procfile may name the programs of packages, as scripts do.
     path = " PATH=/app/node_modules/.bin:$PATH" if read_procfile(directory) else ""
     return DetectedApp(
         description="JavaScript, detected from package.json",
         port=NODEJS_PORT,
         dockerignore=_NODEJS_DOCKERIGNORE,
+        command=start_command,
         needs_init=manager != "bun",
         notes=(assumption,) if assumption else (),
         dockerfile=render_dockerfile(
             base,
             steps,
             port=NODEJS_PORT,
-            start=start_command,
             settings=f"NODE_ENV=production{path}",
         ),
     )
@@ -267,76 +224,6 @@ def _find_nodejs_entry_point(
         "",
     )
     return existing or declared or "index.js", bool(existing)
-
-
-def _nodejs_install_steps(
-    directory: ProjectDirectory, package: dict[str, object]
-) -> tuple[str, list[str]]:
-    """Return the package manager and the Dockerfile steps that install dependencies. Workspaces
-    need all files.
-    """
-    root_files = list_project_root(directory)
-    needs_sources = (
-        "workspaces" in package
-        or "pnpm-workspace.yaml" in root_files
-        or bool(_INSTALL_NEEDS_SOURCES_RE.search(directory.read_text("package.json") or ""))
-    )
-    declared = str(package.get("packageManager") or "").partition("@")[0]
-    if declared not in ("npm", "pnpm", "yarn", "bun"):
-        declared = ""
-    lock, manager, install = next(
-        (row for row in _JS_PACKAGE_MANAGERS if row[0] in root_files and declared in ("", row[1])),
-        ("", declared or "npm", f"{declared or 'npm'} install"),
-    )
-    if manager != "bun" and _uses_bun(root_files, package, locked=bool(lock)):
-        manager, install = "bun", "bun install"
-    version = versions.find_package_manager_version(directory, package, manager)
-    setup = ""
-    if manager == "pnpm" or (manager == "npm" and version):
-        setup = f"npm install -g {manager}@{version}".rstrip("@")
-    elif manager == "yarn" and (
-        ".yarnrc.yml" in root_files
-        or "__metadata:" in (directory.read_text(lock) or "")
-        or version.partition(".")[0] not in ("", "1")
-    ):
-        # The image's Yarn 1 has the same path as Corepack's.
-        setup, needs_sources = "npm install -g --force corepack && corepack enable", True
-        install = "yarn install --immutable" if lock else install
-    elif manager == "yarn" and "." in version:
-        setup = f"npm install -g --force yarn@{version}"
-    return manager, [
-        *([f"RUN {setup}"] if setup else []),
-        "COPY . ."
-        if needs_sources
-        else " ".join(
-            (
-                "COPY package.json",
-                *(candidate for candidate in (lock, ".npmrc") if candidate in root_files),
-                "./",
-            )
-        ),
-        f"RUN {install}",
-    ]
-
-
-def _uses_bun(root_files: tuple[str, ...], package: dict[str, object], *, locked: bool) -> bool:
-    """Return True if a project without a Bun lock file uses Bun.
-
-    If another tool's lock file or name is present, only the start script counts: many projects test
-    with Bun but run on Node.js.
-    """
-    scripts = get_section(package, "scripts")
-    declared_manager = str(package.get("packageManager") or "").partition("@")[0]
-    if locked or declared_manager not in ("", "bun"):
-        return any(
-            _BUN_COMMAND_RE.search(str(scripts.get(name))) for name in ("start:prod", "start")
-        )
-    return bool(
-        declared_manager
-        or "bunfig.toml" in root_files
-        or list_npm_dependencies(package) & {"@types/bun", "bun-types"}
-        or any(_BUN_COMMAND_RE.search(str(script)) for script in scripts.values())
-    )
 
 
 def _static_site_output_dir(directory: ProjectDirectory, package: dict[str, object]) -> str:

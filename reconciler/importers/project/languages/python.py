@@ -97,13 +97,13 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
     return DetectedApp(
         description=f"Python{kind}, detected from {dependency_file or 'its files'}",
         port=PYTHON_PORT,
+        command=start,
         dockerignore=_PYTHON_DOCKERIGNORE,
         notes=(assumption,) if assumption else (),
         dockerfile=render_dockerfile(
             f"python:{version}{slim}",
             steps,
             port=PYTHON_PORT,
-            start=start,
             # Unbuffered output reaches the logs immediately.
             settings=f"PYTHONUNBUFFERED=1{' PYTHONPATH=/app/src' if 'src' in root_files else ''}",
         ),

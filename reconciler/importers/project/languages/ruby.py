@@ -84,7 +84,8 @@ def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
         secrets=(secret,) if secret else (),
         health_path=health,
         dockerignore=("log/*", "tmp/*", "!tmp/pids", "vendor/bundle", "config/master.key"),
-        dockerfile=render_dockerfile(f"ruby:{version}", steps, port=3000, start=start),
+        dockerfile=render_dockerfile(f"ruby:{version}", steps, port=3000),
+        command=start,
     )
 
 

@@ -1,0 +1,51 @@
+"""Settings that keep jobs and schedules safe during a release, for `mill new` and the importers."""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.importers.manifest_writer import ManifestOutputBlock
+
+_SCHEDULER_COMMAND_RE = re.compile(
+    r"\bcelery\b[^;&|]*\s(beat|--beat|-B)(?![\w.-])|\brq cron\b|\bschedule:work\b"
+    r"|\b(celery-?beat|rqscheduler|runapscheduler|resque[:-]scheduler|clockwork|supercronic)(\s|$)"
+    r"|\bcrond?\s[^;&|]*(?<=\s)-f"
+)
+_SCHEDULER_NAME_RE = re.compile(r"(?i)(.*[-_]|celery)?(beat|clock|cron|scheduler)")
+"""The conventional names of a process that fires a schedule."""
+SCRIPT_RUNNER_RE = re.compile(r"(?<![\w./-])(npm|npx|pnpm|yarn)(?![\w./-])")
+SIGNAL_GUIDE = "docs/guides/workers.md"
+
+
+def add_watch(block: ManifestOutputBlock) -> None:
+    """Make a service roll back automatically, without keeping its old version running."""
+    block.attributes |= {"watch": "1m", "standby": False}
+    block.add_comment("Roll back if a new version fails within its first minute.", "watch")
+    block.add_comment(
+        "Stop the old version at the switch, so that it takes no more jobs.", "standby"
+    )
+
+
+def mark_scheduler(block: ManifestOutputBlock, name: str, command: str) -> None:
+    """Make a service a singleton if its original name or its command is that of a scheduler.
+
+    A service with a route is left unchanged, because each release would interrupt its traffic.
+    """
+    attributes = block.attributes
+    if block.kind != "service" or any(child.kind == "route" for child in block.blocks):
+        return
+    is_named = "port" not in attributes and _SCHEDULER_NAME_RE.fullmatch(name)
+    if not is_named and not _SCHEDULER_COMMAND_RE.search(command):
+        return
+    if attributes.get("per_node") or attributes.get("replicas", 1) not in (0, 1):
+        block.add_todo(
+            "each replica of this scheduler may fire every tick. Unless that is intended, run one "
+            "replica with `singleton = true`."
+        )
+        return
+    attributes.pop("strategy", None)
+    attributes["singleton"] = True
+    block.add_comment(
+        "Two schedulers would fire each tick twice. A singleton stops without a quorum.",
+        "singleton",
+    )
