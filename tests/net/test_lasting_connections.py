@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from contextlib import suppress
 
 import pytest
@@ -29,10 +30,10 @@ OTHER_PORT = 9002
 Connection = tuple[socket.socket, socket.socket]
 
 
-def build_state(**changes: object) -> State:
+def build_state(stop_timeout_ms: int = 200, **changes: object) -> State:
     """Return a state with the caller, and with the service's replica after `changes`."""
     # Taken as seconds, this timeout would exceed every wait of these tests.
-    spec = replace(service_spec("db", PORT), stop_timeout_ms=200)
+    spec = replace(service_spec("db", PORT), stop_timeout_ms=stop_timeout_ms)
     state = with_live_service(with_pending_service(State(), spec, VIP, "d-1"), spec, VIP)
     state = with_alloc(state, "c-2", "db", BACKEND, PORT)
     allocs = {"c-2": replace(state.allocations["c-2"], **changes)}
@@ -91,6 +92,17 @@ async def test_standby_loses_incoming_connections_and_keeps_its_own(scene: Bypas
     await apply(start_controller_of_replica(scene), build_state(live=False, standby=True))
     await assert_ended(*incoming.values())
     assert_connected(outgoing, scene.stack.enter_context(server.accept()[0]))
+
+
+async def test_request_to_a_standby_gets_the_time_to_drain_and_to_exit(
+    scene: BypassNetwork,
+) -> None:
+    connections = await open_connections(scene, scene.start_controller())
+    state = build_state(stop_timeout_ms=2_000, live=False, standby=True)
+    switched_at = time.monotonic()
+    await apply(start_controller_of_replica(scene), state)
+    await assert_ended(connections["proxy"])
+    assert time.monotonic() - switched_at >= 2 * 2
 
 
 async def test_stopping_program_may_finish_its_calls_but_not_take_new_ones(

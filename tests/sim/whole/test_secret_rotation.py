@@ -149,9 +149,11 @@ def test_failed_rotation_keeps_the_old_value_when_the_leader_dies(entries: int, 
     stories.run_story(story)
 
 
-def test_watch_reverts_the_value_with_its_commit_when_the_leader_dies() -> None:
+@pytest.mark.parametrize("standby", [True, False])
+def test_watch_reverts_the_value_with_its_commit_when_the_leader_dies(standby: bool) -> None:
     def story(recorder: stories.StoryRecorder) -> None:
-        shop, watch = RotationStory(recorder), {"watch_ms": 15_000, "watch_errors": 5}
+        shop = RotationStory(recorder)
+        watch = {"watch_ms": 15_000, "watch_errors": 5, "standby": standby}
         shop.push(FIRST, web(**watch))
         shop.until(lambda: not shop.state.active_deploy)
         shop.push(SECOND, web(user=FAILING_USER, **watch))
