@@ -50,6 +50,8 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     subjects: tuple[str, ...] = ()
     icon: str = "bad"
     needs_decision: bool = False
+    is_hold: bool = False
+    """The alarm is about a held source, which the home page shows above any deploy."""
 
 
 def build_alarm_cards(state: ClusterSnapshot) -> list[AlarmCard]:
@@ -90,6 +92,7 @@ def _build_alarm_card(
         author, commit = last_change.author, last_change.commit
         change = f"{root.last_change.summary}, {before} before"
     rank = _get_rank(root)
+    source = state.find_source(root.subject) if root.kind == AlarmKind.SOURCE else None
     return AlarmCard(
         id=root.id,
         rank=rank,
@@ -99,6 +102,7 @@ def _build_alarm_card(
         since=root.since or "",
         icon="intentional" if traits.is_intentional else "bad" if rank <= RANK_FAILURE else "warn",
         needs_decision=root.kind == AlarmKind.APPROVAL,
+        is_hold=bool(source and source.hold),
         impact=root.who,
         next_step=capitalize_and_add_period(root.hint) if root.hint else "Check the details.",
         author=author,

@@ -118,6 +118,9 @@ def render_page(
     # An alarm that may affect production is shown whatever the filter.
     cards = [card for card in cards if not environment or card.environment in ("", environment)]
     worst = cards[0] if cards and cards[0].rank < RANK_WARNING else None
+    if worst is None and not section:
+        holds = (card for card in cards if card.is_hold and card.environment in ("", environment))
+        worst = next(holds, None)
     shows_worst = (
         not section
         or (worst is not None and worst.link[0].partition("#")[0] == path)
@@ -135,7 +138,7 @@ def render_page(
         nav_icons=nav_icons,
         top_alarm=worst,
         banner_alarm=None if shows_worst else worst,
-        other_alarms=cards[worst is not None :],
+        other_alarms=[card for card in cards if card is not worst],
         is_outage=worst is not None and worst.rank == RANK_OUTAGE,
         show_previews=request.shows_previews,
         environment=environment,

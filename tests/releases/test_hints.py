@@ -115,6 +115,15 @@ def test_deploy_to_staging_leaves_the_headline_to_production(world: StoryWorld) 
         world.cluster.wait(0.05)
     assert read_headline("/") == before
     assert "being deployed" in read_headline("/?environment=staging")
+    world.settle()
+    world.ada.read("mill git approve prod")
+    world.settle()
+    world.ada.read("mill git rollback staging")
+    assert "held" not in read_headline("/")
+    world.ada.read("mill git rollback prod")
+    Path("bank.mill").write_text(SERVICE % ("bank", ""))
+    world.ada.read("mill deploy bank.mill --detach")
+    assert "prod is held" in read_headline("/")
 
 
 def test_hotfix_of_a_subdirectory_names_the_other_files_of_its_source(world: StoryWorld) -> None:
