@@ -93,7 +93,9 @@ def with_restored_deploy_ids(service: Service, carried: Container[str]) -> Servi
 
 def with_restored_release_id(hold: SourceDeployHold | None) -> SourceDeployHold | None:
     """Return a hold that names its target as a restored cluster does."""
-    return hold and replace(hold, release=make_restored_id(hold.release))
+    return hold and replace(
+        hold, release=make_restored_id(hold.release), deploy=make_restored_id(hold.deploy)
+    )
 
 
 def reencrypt_deploys(

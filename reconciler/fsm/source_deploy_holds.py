@@ -31,7 +31,7 @@ def describe_source_hold(hold: SourceDeployHold) -> str:
     author = f" by {hold.by}" if hold.by else ""
     reason = f" ({hold.reason})" if hold.reason else ""
     return (
-        f"held after a rollback{target}{author}{reason}; no commit is deployed until the "
+        f"held after a {hold.cause}{target}{author}{reason}; no commit is deployed until the "
         f"branch is reverted, or you run: mill git resume {hold.source}"
     )
 
@@ -51,9 +51,20 @@ def hold_source_after_rollback(state: State, hold: SourceDeployHold | None) -> S
     """Hold a source (pause its deploys), in the same log entry that rolls its services back to
     earlier revisions.
     """
+    if hold is None or hold.source not in state.sources:
+        return state
+    message = describe_source_hold(hold)
+    note = ClusterEventData(kind="source_held", subject=hold.source, message=message)
+    return emit_event(place_source_hold(state, hold), "", note)
+
+
+def place_source_hold(state: State, hold: SourceDeployHold | None) -> State:
+    """Hold a source for the workloads of `hold`, and for those of an earlier hold."""
     source = state.sources.get(hold.source) if hold else None
     if hold is None or source is None:
         return state
+    if source.hold:
+        hold = replace(hold, cancelled=tuple(sorted({*source.hold.cancelled, *hold.cancelled})))
     earlier = source.hold.services if source.hold else source.resumed
     hold = replace(hold, at_ms=state.time_ms, services=tuple(sorted({*earlier, *hold.services})))
     source = replace(
@@ -63,13 +74,7 @@ def hold_source_after_rollback(state: State, hold: SourceDeployHold | None) -> S
         source = replace(
             source, status="held", reason=describe_source_hold(hold), since_ms=state.time_ms
         )
-    return emit_event(
-        replace(state, sources=copy_mapping_with_key(state.sources, source.name, source)),
-        "",
-        ClusterEventData(
-            kind="source_held", subject=source.name, message=describe_source_hold(hold)
-        ),
-    )
+    return replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))
 
 
 def lift_source_deploy_hold(state: State, source: Source) -> State:

@@ -662,6 +662,14 @@ class SourceDeployHold(ImmutableRecord, frozen=True, kw_only=True, since=6):
     services: tuple[str, ...] = ()
     release: str = added_in_format(8, "")
     """The id of the target release, because a commit may have run with several settings."""
+    deploy: str = added_in_format(16, "")
+    """The deploy whose cancel has placed the hold. `replaced` is then that deploy's commit."""
+    cancelled: tuple[str, ...] = added_in_format(16, ())
+    """Those of `services` that a cancel holds. Unlike a rollback, it also holds migrations."""
+
+    @property
+    def cause(self) -> str:
+        return "cancel" if self.deploy else "rollback"
 
 
 class SourceResume(ImmutableRecord, frozen=True, kw_only=True, since=12):

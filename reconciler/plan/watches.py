@@ -31,6 +31,7 @@ from reconciler.fsm.state_records import (
     DeployFailure,
     Revision,
     ServiceChange,
+    SourceDeployHold,
     Task,
     TaskChange,
 )
@@ -336,7 +337,7 @@ def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     source = state.sources.get(deploy.origin.source) if deploy.origin.commit else None
     hold = source.hold if source and deploy.origin.kind == "git" else None
     is_held = hold is not None and hold.at_ms <= deploy.started_ms
-    if hold is not None and is_held and _changes_any_of(state, deploy, hold.services):
+    if hold is not None and is_held and _changes_held_workload(state, deploy, hold):
         reason = f"source {hold.source} is held, and this commit does not build what is running"
         return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, has_external_cause=True))]
     if failure := find_hotfix_hold(state, deploy):
@@ -354,8 +355,9 @@ def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     return [*commands, *endings]
 
 
-def _changes_any_of(state: State, deploy: Deploy, names: Collection[str]) -> bool:
-    """Return True if a deploy gives any of these workloads another version, except a migration."""
+def _changes_held_workload(state: State, deploy: Deploy, hold: SourceDeployHold) -> bool:
+    """Return True if a deploy changes a held workload, except a migration that has already run."""
+    names = hold.services
     pairs: list[tuple[ServiceChange | TaskChange, Revision | Task | None]] = [
         *((c, state.live_revision(c.service)) for c in deploy.changes if c.service in names),
         *((c, state.tasks.get(c.task)) for c in deploy.tasks if c.task in names),
@@ -364,4 +366,5 @@ def _changes_any_of(state: State, deploy: Deploy, names: Collection[str]) -> boo
         running is None or not version.is_same_as(get_version(state, running))
         for change, running in pairs
         if not (version := get_version(state, change)).runs_only_in_deploys
+        or (version.spec and version.spec.name in hold.cancelled)
     )

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
-from tests.releases.user import CommandResult
+from tests.releases.user import CommandResult, User
 from tests.releases.world import find_commands
 
 
@@ -135,3 +135,71 @@ def test_cancel_counts_for_a_commit_that_was_live_before_a_rollback(tmp_path: Pa
         stack.push("post", "blog")
         stack.settle()
         assert stack.list_serving("web") == {frozenset({"v1"})}
+
+
+NEW_MIGRATION = 'task "seed" { image = "registry.test/seed:%s"; run = "before" }'
+
+
+@pytest.mark.parametrize("task", ["migrate", "seed"])
+def test_hold_keeps_a_waiting_commit_out_until_a_revert(tmp_path: Path, task: str) -> None:
+    with running_stack(tmp_path) as stack:
+
+        def push(change: str) -> None:
+            if task == "seed":  # the commits change nothing but a migration
+                (stack.checkout / "seed.mill").write_text(NEW_MIGRATION % change)
+            stack.push(change, *["app"] * (task == "migrate"))
+
+        stack.faults[task, "v2"] = Fault("hang")
+        push("v2")
+        stack.wait_until(lambda: stack.has_container(task, "v2"), "v2 migrates")
+        push("v3")
+        deploy = stack.show()["reason"]
+        stack.cluster.starts.clear()
+        assert stack.run(f"mill cancel {deploy} --hold").code == 0
+        stack.faults.clear()
+        stack.cluster.loop.run(stack.cluster.kill_leader(0))
+        stack.settle()
+        assert not stack.cluster.starts
+        assert f"held after a cancel of deploy {deploy} by root" in stack.show()["reason"]
+        assert not stack.show().get("out_of_sync")
+        assert "root cancelled the deploy" in stack.user.open_page("/sources/prod").text
+
+        stack.git("revert", "--no-commit", "HEAD", "HEAD~")
+        stack.push("post", "blog")
+        stack.settle()
+        assert stack.is_serving("blog", "post")
+        assert stack.show()["status"] == "synced"
+
+
+def test_hold_is_not_ended_by_a_revert_that_builds_another_migration(tmp_path: Path) -> None:
+    manifest = 'task "seed" { build { context = "app" }; run = "before" }'
+    with running_stack(tmp_path) as stack:
+        stack.git("rm", "-q", "app.mill")
+        (stack.checkout / "seed.mill").write_text(manifest)
+        stack.push("Keep only a migration")
+        stack.settle()
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.has_container("seed", "v2"), "v2 migrates")
+        assert stack.run(f"mill cancel {stack.show()['reason']} --hold").code == 0
+        stack.cluster.starts.clear()
+        stack.push("Revert", "app")
+        stack.settle()
+        assert not stack.cluster.starts
+        assert stack.show()["status"] == "held"
+
+
+def test_hold_needs_a_source_and_the_right_to_all_its_services(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        Path("seed.mill").write_text(NEW_MIGRATION % "v1")
+        manual = stack.user.read_json("mill deploy seed.mill --detach")["id"]
+        (cancel,) = find_commands(stack.run(f"mill cancel {manual} --hold").stderr)
+        assert stack.run(cancel).code == 0
+
+        token = stack.user.read_json("mill token create --name ci --service blog")["token"]
+        stack.edit("fix", "blog")
+        hotfix = stack.user.read_json("mill deploy checkout/blog.mill --detach")["id"]
+        assert User(stack.cluster, "ci", token).run(f"mill cancel {hotfix} --hold").code != 0
+        stack.push("post", "blog")
+        assert stack.run(f"mill cancel {hotfix} --hold").code == 0
+        stack.settle()
+        assert stack.list_serving("blog") == {frozenset({"v1"})}

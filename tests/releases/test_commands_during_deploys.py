@@ -70,7 +70,7 @@ def test_rollback_during_a_deploy_offers_both_meanings_at_once(stack: Stack) -> 
 def test_advised_rollback_follows_only_the_deploy_that_it_announced(
     stack: Stack, case: str
 ) -> None:
-    release(stack, "bug", "app")
+    release(stack, "bug", "db")
     start_slow_migration(stack)
     _, rollback = find_commands(stack.run("mill git rollback prod").stderr)
 
@@ -92,7 +92,7 @@ def test_advised_rollback_follows_only_the_deploy_that_it_announced(
         assert "the rollback waits for it, and undoes it too" in result.text
         assert result.code == (6 if is_refused else 0)
     stack.settle()
-    assert stack.is_serving("web", "bug") == is_refused
+    assert stack.is_serving("db", "bug") == stack.is_serving("web", "v2") == is_refused
 
 
 @pytest.mark.soak

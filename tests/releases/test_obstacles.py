@@ -147,6 +147,7 @@ OBSTACLES = {
     "failed-migration": Obstacle((fail("migrate"),), "failing", "retry no-cache"),
     "failed-watch": Obstacle((fail("web", 9),), "failing", "retry no-cache"),
     "cancel": Obstacle((cancel(),), "failing", "retry no-cache"),
+    "held-cancel": Obstacle((cancel("--hold"),), "held", "resume"),
     "rollback": Obstacle((push, Stack.settle, "git rollback prod"), "held", "resume"),
     "hotfix": Obstacle((deploy_hotfix, push), "held", "resolve discard discard-all"),
     "manual-change": Obstacle(

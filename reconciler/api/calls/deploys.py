@@ -151,6 +151,9 @@ class CancelDeploy(Call[DeployResponse], frozen=True):
         "POST", "/v1/deploys/{id}/cancel", role="deploy", status=202, checks_service_scope=True
     )
     id: str
+    hold: Annotated[
+        bool, Query("Also hold the source of the deploy's workloads", is_audited=True)
+    ] = False
 
 
 class RestartServices(DeployCall, frozen=True):

@@ -49,6 +49,8 @@ class StageRollbackRow(msgspec.Struct, frozen=True, kw_only=True):
     replaced_hotfix: str = ""
     """The id of the release that was rolled back, if it is a hotfix."""
     to_hotfix: str = ""
+    cancelled_deploy: str = ""
+    """Set if the stage is held after the cancel of this deploy, and not after a rollback."""
 
 
 class StageRow(msgspec.Struct, frozen=True, kw_only=True):

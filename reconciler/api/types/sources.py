@@ -132,7 +132,7 @@ class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
     """A hold on a git source: its automatic deploys are paused because `services` were rolled back.
 
     `commit` is set if the whole source was rolled back. `undone_by` is the deploy that undid the
-    rollback during its watch, if one did.
+    rollback during its watch, if one did. `cancelled_deploy` is set if a cancel placed the hold.
     """
 
     by: str
@@ -141,6 +141,11 @@ class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
     commit: str
     services: tuple[str, ...]
     undone_by: str | UnsetType = UNSET
+    cancelled_deploy: str | UnsetType = UNSET
+
+    @property
+    def cause(self) -> str:
+        return "cancel" if self.cancelled_deploy else "rollback"
 
 
 class SourceConditionRow(msgspec.Struct, frozen=True, kw_only=True):

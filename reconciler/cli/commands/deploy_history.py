@@ -107,22 +107,27 @@ def show_deploy(settings: CliSettings, deploy: str | None, follow: bool) -> int:
 
 @click.command("cancel", cls=MillCommand)
 @click.argument("deploy", metavar="ID")
+@click.option(
+    "--hold", is_flag=True, help="Also hold the source, so that no later commit repeats the changes"
+)
 @pass_settings
-def cancel_deploy(settings: CliSettings, deploy: str) -> None:
+def cancel_deploy(settings: CliSettings, deploy: str, hold: bool) -> None:
     """Cancel a running deploy or build.
 
     A cancelled deploy is rolled back. A later commit that changes the same services counts as a
-    fix and is deployed. Any other commit needs `mill git sync SOURCE --retry`.
+    fix and is deployed. Any other commit needs `mill git release SOURCE`. With --hold, every commit
+    but a revert needs that.
 
     Arguments:
       ID: Deploy ID, from `mill deploys`
 
     Examples:
       mill cancel d-42
+      mill cancel d-42 --hold
     """
     result = send_call_and_print_result(
         settings,
-        CancelDeploy(deploy),
+        CancelDeploy(deploy, hold=hold),
         lambda response: (
             f"{response.id}: cancelled"
             if response.outcome == "cancelled"
@@ -131,7 +136,13 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
         ),
     )
     origin = result.origin
-    if origin.kind == "git" and origin.commit and not settings.json:
+    if hold and not settings.json:
+        print_hint(
+            "the source is held: push a revert, or push a fix and run: "
+            f"mill git release {origin.source or 'SOURCE'}",
+            settings,
+        )
+    elif origin.kind == "git" and origin.commit and not settings.json:
         print_hint(
             "push a revert or a fix: a later commit to the same services, even a waiting one, is "
             f"deployed; to deploy {origin.commit[:SHORT_COMMIT_CHARS]} after all, "

@@ -311,7 +311,7 @@ def _describe_approval(source: GitSourceResponse, commit: str) -> str:
         return f"{name}: approved {commit[:7]}; {sanitize_line(source.outcome)}"
     if source.hold:
         return (
-            f"{name}: approved {commit[:7]}, but the source is held after a rollback; "
+            f"{name}: approved {commit[:7]}, but the source is held after a {source.hold.cause}; "
             f"{describe_next_step(source)}"
         )
     return f"{name}: approved {commit[:7]}; " + (

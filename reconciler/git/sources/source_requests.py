@@ -73,7 +73,7 @@ class SourceRequests:
             )
         if source.hold is not None and options.requires_redeploy:
             raise Conflict(
-                f"source {name} is held after a rollback",
+                f"source {name} is held after a {source.hold.cause}",
                 hint=hint_for_held_source(self._ledger.state, source),
             )
 

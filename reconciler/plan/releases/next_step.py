@@ -44,14 +44,17 @@ def describe_hold(source: Source) -> str:
     if hold is None:
         return ""
     target = f" to {hold.commit[:7]}" if hold.commit else ""
+    if hold.deploy:
+        target = f" of deploy {hold.deploy}"
     author = f" by {hold.by}" if hold.by else ""
-    return f"held after a rollback{target}{author}" + (f" ({hold.reason})" if hold.reason else "")
+    reason = f" ({hold.reason})" if hold.reason else ""
+    return f"held after a {hold.cause}{target}{author}{reason}"
 
 
 def find_undone_hold(state: State, source: Source) -> Deploy | None:
     """Return the rollback that placed a source's hold, if its watch has undone it."""
     undone = find_release_history(state, source.name).undone_rollback
-    return undone if source.hold and undone and undone.hold else None
+    return undone if source.hold and not source.hold.deploy and undone and undone.hold else None
 
 
 def describe_undone_rollback(state: State, source: str, rollback: Deploy) -> str:
@@ -159,6 +162,8 @@ def describe_earlier_rollback(state: State, source: Source, now_ms: int) -> str:
     hold = source.hold
     if hold is None:
         return ""
+    if hold.deploy:
+        return f"{source.name} is already {describe_hold(source)}"
     age_s = max(now_ms - hold.at_ms, 0) // 1000
     unit_s, unit = next(u for u in _AGE_UNITS if age_s >= 2 * u[0] or u[0] == 1)
     return (
@@ -217,7 +222,7 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             f"{cause}push a fix and resume the source",
             f"mill deploy-show {undone.reverted_by}",
         )
-    last = history.rollbacks[-1].target if history.rollbacks else None
+    last = history.rollbacks[-1].target if history.rollbacks and not hold.deploy else None
     needs_fix = not is_new or is_head_rolled_back(state, source)
     if last and needs_fix and (hotfixes := [n for n in hold.services if n in last.hotfixed]):
         # A revert or a resume would deploy the version that needed the hotfix.
@@ -228,7 +233,7 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     if source.head and not is_head_rolled_back(state, source):
         advice = _advise_on_head(source, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")
-    if history.live is not None and history.live.commit == source.head and hold.commit:
+    if history.live and history.live.commit == source.head and (hold.commit or hold.deploy):
         return NextStep(
             situation,
             "change the source's settings back, or correct them and resume the source",

@@ -126,7 +126,7 @@ def list_differences_from_git(state: State, source: Source) -> list[Difference]:
     ]
     differences += [
         Difference(name, "removed")
-        for name in (source.hold.services if source.hold else ())
+        for name in ({*source.hold.services} - {*source.hold.cancelled} if source.hold else ())
         if name not in state.services and name not in state.tasks
         if name not in _list_undone_changes(state, source.name)
     ]

@@ -777,7 +777,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     if verdict := find_gate_verdict_of_waiting_commit(source):
                         gates = sanitize_line(describe_closed_gates(verdict))
                         self.hook.send_message(f"  {name} is gated: {gates}")
-                    return "" if verdict else f"{name} is held after a rollback"
+                    return "" if verdict else f"{name} is held after a {source.hold.cause}"
                 if source.status in ("failing", "held"):
                     return source.reason.splitlines()[0]
                 if source.status == "synced":

@@ -157,10 +157,11 @@ class PipelineRowBuilder:
                 reason=hold.reason,
                 replaced=self._describe_commit(hold.replaced, stages),
                 to=hold.commit,
-                replaced_hotfix=old.id if old and old.base else "",
+                replaced_hotfix=old.id if old and old.base and not hold.deploy else "",
                 to_hotfix=new.id if new and new.base else "",
                 services=() if hold.commit else hold.services,
                 undone_by=undone.reverted_by if undone else "",
+                cancelled_deploy=hold.deploy,
             )
         status, live = find_source_status(state, source), find_live_commit(state, source)
         releases = find_release_history(state, source.name).commit_releases

@@ -325,4 +325,5 @@ def describe_source_deploy_hold(state: State, source: Source) -> SourceDeployHol
         commit=hold.commit,
         services=hold.services,
         undone_by=undone.reverted_by if undone else UNSET,
+        cancelled_deploy=hold.deploy or UNSET,
     )

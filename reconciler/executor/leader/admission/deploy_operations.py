@@ -46,7 +46,7 @@ from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.events import DeployWarningEvent, ImagePullProgressEvent
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure
+from reconciler.fsm.state_records import Deploy, DeployFailure, SourceDeployHold
 from reconciler.fsm.unknown_runs import check_no_blocking_run
 from reconciler.language.read import ManifestReadResult
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -291,7 +291,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
         log.info("preview_evicted", preview=name, needed=needed)
         await evict_preview(self.ledger, start_removal, name)
 
-    async def cancel(self, deploy_id: str) -> None:
+    async def cancel(self, deploy_id: str, hold: SourceDeployHold | None = None) -> None:
         """Roll a running deploy back, or stop a build. Raises Conflict if that is too late."""
         if (build := self.builds.get(deploy_id)) is not None:
             build.cancel()
@@ -309,7 +309,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
                 f"cannot cancel deploy {deploy_id}: it has already finished ({deploy.outcome})"
             )
         failure = make_user_cancellation(self.ledger.state, deploy)
-        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, failure))
+        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, failure, hold))
 
     async def stream_image_pull_progress(
         self, deploy_id: str

@@ -160,17 +160,19 @@ def can_commit_end_hold(
         or any(change.action == "update" for change in plan.secrets)
         or list_moving_workloads(state, source.name) & held
         or any(
-            _changes_workload(state, diff)
+            _changes_workload(state, diff, source.hold.cancelled)
             for diff in diffs
             if not (awaits_build and diff.spec and diff.spec.build and not diff.digest)
         )
     )
 
 
-def _changes_workload(state: State, diff: ServiceDiff | TaskDiff) -> bool:
+def _changes_workload(
+    state: State, diff: ServiceDiff | TaskDiff, cancelled: tuple[str, ...]
+) -> bool:
     """Return True unless a commit describes a rolled-back service or task as it runs.
 
-    A revert may leave a migration in place, since that cannot be undone.
+    A revert may leave a migration in place, since that cannot be undone, unless it was `cancelled`.
     """
     if isinstance(diff, TaskDiff):
         task = state.tasks.get(diff.task)
@@ -179,7 +181,7 @@ def _changes_workload(state: State, diff: ServiceDiff | TaskDiff) -> bool:
         live = state.live_revision(diff.service)
         running = get_version(state, live) if live and diff.keeps_containers else None
     wanted = WorkloadVersion(diff.spec_hash, diff.digest, diff.spec)
-    if wanted.runs_only_in_deploys:
+    if isinstance(diff, TaskDiff) and wanted.runs_only_in_deploys and diff.task not in cancelled:
         return False
     return diff.diverged or running is None or not running.is_same_as(wanted)
 

@@ -30,6 +30,7 @@ from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source
+from reconciler.plan.releases.cancel_holds import build_hold_of_cancel
 from reconciler.plan.releases.commit_progress import (
     find_commit_progress,
     keeps_running_versions,
@@ -156,7 +157,10 @@ async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> Deploy
             f"cannot cancel {deploy.id}: it has already finished ({deploy.outcome})",
             hint="list the deploys with: mill deploys",
         )
-    await ctx.server_dependencies.deploys.cancel(deploy.id)
+    hold = None
+    if call.hold:
+        hold = build_hold_of_cancel(ctx.local_cluster_state, deploy, ctx.caller_name)
+    await ctx.server_dependencies.deploys.cancel(deploy.id, hold)
     state = ctx.local_cluster_state
     return _deploy_response(ctx, state, _find_deploy(ctx, state, deploy.id))
 

@@ -37,7 +37,7 @@ from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
-from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.releases.next_step import describe_hold, hint_for_held_source
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.status import find_live_commit
@@ -134,7 +134,7 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
     outcomes: list[str] = []
     if plan and plan.ends_hold:
         outcomes.append(
-            "the source is held after a rollback, but this is a revert or a committed hotfix, so "
+            "the source is held, but this is a revert or a committed hotfix, so "
             "the hold ends once it has passed the gates"
         )
     if plan and (plan.ends_hold or not source.hold):
@@ -245,7 +245,7 @@ async def bypass_release_gates_for_newest_commit(
     if source.is_suspended or source.hold is not None:
         raise Conflict(
             f"cannot deploy now: source {name} is "
-            + ("suspended" if source.is_suspended else "held after a rollback"),
+            + ("suspended" if source.is_suspended else describe_hold(source)),
             hint=hint_for_held_source(ctx.local_cluster_state, source)
             or f"resume it first with: mill git resume {name}",
         )
