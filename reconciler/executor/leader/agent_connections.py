@@ -330,7 +330,9 @@ class AgentPool:
         self._agents: dict[str, AgentConnection] = {}
         self._next_report = asyncio.Event()
         self.report_count = 0
-        self.failed_work = FailedWorkTracker(clock)
+        self.failed_work = FailedWorkTracker(
+            clock, lambda: sum(node.status == "ready" for node in ledger.state.nodes.values())
+        )
         self.http_failed_ms: dict[str, int] = {}
         """The newest results of `HttpErrorRecorder`, for the alarm rules."""
         self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
@@ -402,6 +404,7 @@ class AgentPool:
                 return
             work = (spec_of_container(self._ledger.state, record), record.digest)
             if is_created:
+                agent.images.add((record.image, record.digest))  # a start pulls without a report
                 self.failed_work.record_success(work, agent.node)
             else:
                 reason = f"it could not start {record.id}: {report.error}"

@@ -6,7 +6,7 @@ leader's memory, so a new leader knows only the reported faults.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 import msgspec
 
@@ -61,10 +61,12 @@ class WorkFailure(msgspec.Struct, frozen=True):
 class FailedWorkTracker(msgspec.Struct):
     """Finds the nodes on which work failed that later succeeded on another node.
 
-    `work` is a key that identifies a build, a pull, or the containers of one spec.
+    `work` is a string that identifies a build or a pull, or a tuple for the containers of one spec.
+    A failure that most of the ready nodes share has a common cause, and confirms no suspicion.
     """
 
     clock: Clock
+    count_ready_nodes: Callable[[], int]
     _failures: dict[Hashable, dict[str, WorkFailure]] = msgspec.field(default_factory=dict)
     _confirmed: dict[str, tuple[Hashable, WorkFailure, float]] = msgspec.field(default_factory=dict)
     """By node: the work, its failure, and the end of the suspicion."""
@@ -72,7 +74,12 @@ class FailedWorkTracker(msgspec.Struct):
     def record_failure(self, work: Hashable, node: str, reason: str) -> None:
         self._forget_old_failures()
         failure = WorkFailure(reason[:MAX_REASON_CHARS], self.clock.monotonic())
-        self._failures.setdefault(work, {})[node] = failure
+        failures = self._failures.setdefault(work, {})
+        failures[node] = failure
+        earlier = {name for name, entry in self._confirmed.items() if entry[0] == work}
+        if self._is_majority({*failures, *earlier}):
+            for name in earlier:
+                failures.setdefault(name, self._confirmed.pop(name)[1])
 
     def record_success(self, work: Hashable, node: str) -> None:
         self._forget_old_failures()
@@ -83,6 +90,14 @@ class FailedWorkTracker(msgspec.Struct):
         if node not in failures and len(failures) <= MAX_FAILED_NODES:
             for other, failure in failures.items():
                 self._confirmed[other] = (work, failure, self.clock.monotonic() + SUSPICION_S)
+        # One outage fails the pulls of different images, so all work of this kind counts.
+        alike = {name for name, entry in self._confirmed.items() if type(entry[0]) is type(work)}
+        if self._is_majority(alike):
+            for name in alike:
+                del self._confirmed[name]
+
+    def _is_majority(self, nodes: set[str]) -> bool:
+        return len(nodes) > max(1, self.count_ready_nodes() // 2)
 
     def list_failed_nodes(self, work: Hashable) -> set[str]:
         """Return the nodes on which `work` has failed since it last succeeded on any node."""
@@ -98,6 +113,11 @@ class FailedWorkTracker(msgspec.Struct):
 
     def _forget_old_failures(self) -> None:
         """Expire all failures of the same work together, so that it cannot cycle through nodes."""
+        self._confirmed = {
+            node: entry
+            for node, entry in self._confirmed.items()
+            if self.find_confirmed_failure(node)
+        }
         since_s = self.clock.monotonic() - SUSPICION_S
         self._failures = {
             work: failures
