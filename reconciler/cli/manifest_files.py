@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,7 +35,8 @@ def _list_manifest_files(path: Path) -> list[Path]:
         if path.suffix in _YAML_SUFFIXES and path.is_file():
             raise Malformed(
                 f"{path} is not a .mill file",
-                hint=f"convert a Compose file with: mill import {path} -o {path.stem}.mill",
+                hint="convert a Compose file with: "
+                + shlex.join(["mill", "import", str(path), "-o", f"{path.stem}.mill"]),
             )
         return [path]
     files = sorted(file for file in path.glob("*.mill") if is_manifest_file(file))
@@ -45,7 +47,8 @@ def _list_manifest_files(path: Path) -> list[Path]:
             f"no .mill file found {location}",
             hint="specify one with -f PATH"
             if compose_file is None
-            else f"convert {compose_file} with: mill import -o app.mill {path / compose_file}",
+            else f"convert {compose_file} with: mill import -o app.mill "
+            + shlex.quote(str(path / compose_file)),
         )
     return files
 

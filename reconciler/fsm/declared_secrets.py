@@ -8,6 +8,7 @@ stored when its deploy starts and is never taken back, because a database may ha
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
@@ -47,7 +48,8 @@ def reject_manual_change_of_declared_secret(state: State, name: str, action: str
             f"cannot {action} secret {name}: source {secret.source} manages it in {secret.file}",
             f"remove its `secret` block from {secret.file} and push first; the value is kept"
             if secret.generated
-            else f"change it with `sops edit {secret.file}` and push, or remove its `secret` block",
+            else f"change it with `sops edit {shlex.quote(secret.file)}` and push, "
+            "or remove its `secret` block",
         )
     for deploy in state.running_deploys():
         if any(change.name == name for change in deploy.secrets) and not deploy.committed:

@@ -7,6 +7,7 @@ anything that is running. Inside the preview the original names still work: DNS 
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -292,7 +293,7 @@ def _find_forbidden_references(
                     "secret",
                     f"previews are not allowed to use secret {name}",
                     f"allow it with: mill git previews {namespace.parent_source} --secrets "
-                    + ",".join((*namespace.secrets, name)),
+                    + shlex.quote(",".join((*namespace.secrets, name))),
                 )
         if namespace.environment:
             yield from unshared_build_secret_problems(

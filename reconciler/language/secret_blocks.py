@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import shlex
 from collections.abc import Iterable
 from typing import get_args
 
@@ -74,8 +75,9 @@ def describe_file_encrypted_as_whole(path: str) -> tuple[str, str]:
     return (
         f"{path} has no entries: SOPS encrypted it as one value, because it chooses the format by "
         "the last extension",
-        f"encrypt it under another name: sops decrypt {path} | sops encrypt --filename-override "
-        f"{new_path} > {new_path}. To use the whole file as one secret, give that secret a name "
+        f"encrypt it under another name: sops decrypt {shlex.quote(path)} | sops encrypt "
+        f"--filename-override {shlex.quote(new_path)} > {shlex.quote(new_path)}. "
+        "To use the whole file as one secret, give that secret a name "
         "that is not a key in the file",
     )
 
@@ -198,7 +200,7 @@ def _check_entry(
 ) -> None:
     """Raise DiagnosticError unless the file has exactly one encrypted value for the secret."""
     name, path = declaration.sops_entry, declaration.sops_file
-    values, edit = values_by_name.get(name, []), f"sops edit {path}"
+    values, edit = values_by_name.get(name, []), f"sops edit {shlex.quote(path)}"
     entry = f"entry `{name}` of {path}"
     if not values and any(other.startswith(f"{name}.") for other in values_by_name):
         message = f"{entry} is a mapping, not a single value"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import math
 import re
+import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from decimal import Decimal
@@ -89,7 +90,8 @@ def parse_sops_file(path: str, data: bytes) -> SopsFile:
         raise SopsFileError(
             "it is not encrypted with SOPS: it has no `sops` section",
             hint="add the key that `mill git key SOURCE` prints to the recipients in .sops.yaml, "
-            f"beside your own, then run: sops encrypt --in-place {path}. Replace any value that "
+            f"beside your own, then run: sops encrypt --in-place {shlex.quote(path)}. "
+            "Replace any value that "
             "was committed in plain text",
         )
     data_keys = _read_data_keys(metadata)
@@ -133,7 +135,7 @@ def _decode_text(path: str, data: bytes) -> str:
         raise SopsFileError(
             f"it has an unresolved git merge conflict at line {line}",
             hint="check out one side of the merge, and repeat the other side's change with: "
-            f"sops edit {path}",
+            f"sops edit {shlex.quote(path)}",
         )
     return text.removeprefix("\ufeff")
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
+import shlex
 from collections.abc import Iterator
 from functools import partial
 
@@ -359,7 +360,8 @@ class _DeclaredSecretsPlanner:
         if kind := _NORMALIZED_TYPES.get(value.type):
             self._warnings.append(
                 f"entry `{entry}` of {path} is {kind}, so SOPS may have changed its spelling, "
-                f"such as a leading zero; check it and put it in quotes with: sops edit {path}"
+                f"such as a leading zero; check it and put it in quotes with: "
+                f"sops edit {shlex.quote(path)}"
             )
 
     def hash_entries(self) -> tuple[tuple[str, str], ...]:
@@ -536,7 +538,7 @@ class _DeclaredSecretsPlanner:
         if is_dotenv and re.fullmatch(rb"([\"']).*\1", data, re.DOTALL):
             self._warnings.append(
                 f"{entry} is in quotes, which SOPS treats as part of the value; if they are not, "
-                f"remove them with: sops edit {path}"
+                f"remove them with: sops edit {shlex.quote(path)}"
             )
         if len(data) > MAX_SECRET_VALUE_BYTES:
             self._report(
@@ -563,7 +565,8 @@ class _DeclaredSecretsPlanner:
                 declaration,
                 f"cannot decrypt {path}: source {self._source} has no age key yet; create it with: "
                 f"mill git key {self._source}",
-                f"add that key to the recipients in .sops.yaml, then run: sops updatekeys {path}",
+                "add that key to the recipients in .sops.yaml, then run: "
+                f"sops updatekeys {shlex.quote(path)}",
             )
             return None
         try:
