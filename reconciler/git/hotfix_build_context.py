@@ -52,7 +52,7 @@ class HotfixBuildContext(LocalBuildContext):
         entries = super()._hash_files()
         self.git_ids = _find_git_ids(self._root, [entry.path for entry in entries])
         self._converted: dict[str, bytes] = {}
-        return list(map(self._convert_entry, entries))
+        return _restore_file_modes(self._root, list(map(self._convert_entry, entries)))
 
     def _convert_entry(self, entry: BuildContextEntry) -> BuildContextEntry:
         git_id = self.git_ids.get(entry.path, entry.blob)
@@ -71,6 +71,25 @@ class HotfixBuildContext(LocalBuildContext):
         if data := self._converted.get(entry.path):
             return ContextFileContent(len(data), iter([data]))
         return super()._open_entry(entry)
+
+
+def _restore_file_modes(
+    directory: str, entries: list[BuildContextEntry]
+) -> list[BuildContextEntry]:
+    """Give tracked files the executable bits of the index, if git ignores those on the disk."""
+    root = repository_root(Path(directory))
+    modes: dict[str, int] = {}
+    with suppress(OSError, subprocess.SubprocessError):
+        if root and run_git(root, ["config", "--bool", "core.fileMode"]) == b"false\n":
+            for name, tracked in _read_index(root).items():
+                if stat.S_ISREG(tracked.mode):
+                    modes[os.path.relpath(root / name, directory)] = tracked.mode
+    return [
+        entry._replace(mode=modes.get(entry.path, entry.mode))
+        if stat.S_ISREG(entry.mode)
+        else entry
+        for entry in entries
+    ]
 
 
 def restore_line_endings(path: str, data: bytes) -> bytes:
@@ -119,6 +138,7 @@ def _iter_git_ids(root: Path, names: set[str]) -> Iterator[tuple[str, str]]:
             names.remove(name)
             yield name, entry.blob
     names = {name for name in names if "\n" not in name and not (root / name).is_symlink()}
+    names = {name for name in names if not name.endswith("\r")}  # git would read that as CRLF
     # Git does not auto-convert a file that was committed with CRLF, but hash-object would.
     spared = {
         name

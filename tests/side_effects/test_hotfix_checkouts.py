@@ -146,3 +146,19 @@ def test_untracked_directory_is_listed_once_after_the_tracked_files(shop: World)
         names = dict.fromkeys(re.findall(r"shop/web/([\w./]+)", output))
         assert list(names) == ["src/cart.py", "cache/", "src/a.sql", "src/b.sql"]
     assert len(shop.reader.get_json("/v1/hotfixes")["hotfixes"][0]["record"]["files"]) == 63
+
+
+def test_context_has_gits_modes_and_line_endings_beside_a_folder_icon(tmp_path: Path) -> None:
+    for name in ("Dockerfile", "start", "Icon\r"):
+        (tmp_path / name).write_text("text\n")
+    (tmp_path / "start").chmod(0o755)
+    run_git(tmp_path, "init", "-q")
+    run_git(tmp_path, "add", "Dockerfile", "start")
+    (tmp_path / "start").write_bytes(b"fixed\n")
+    pushed = LocalBuildContext(tmp_path, ["Dockerfile"]).content_hash
+    run_git(tmp_path, "config", "core.fileMode", "false")
+    run_git(tmp_path, "config", "core.autocrlf", "true")
+    (tmp_path / "start").write_bytes(b"fixed\r\n")
+    (tmp_path / "start").chmod(0o644)
+    (tmp_path / "Dockerfile").chmod(0o755)
+    assert HotfixBuildContext(tmp_path, ["Dockerfile"]).content_hash == pushed
