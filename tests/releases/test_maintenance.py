@@ -8,11 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Unavailable
+from reconciler.executor.leader.image_replication import RunningImageReplicator
+from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.rpc.messages import PullReport
 from reconciler.executor.storage.image_rpc_messages import REPLICATE_IMAGE_RPC, ReplicationProgress
 from reconciler.fsm.commands import SetImageNodes
+from reconciler.fsm.state_records import HostedRepository
 from tests.releases.maintenance import drain, leave, list_nodes, reboot
 from tests.releases.ordinary_stack import HEALTH, Fault, Stack, running_stack
 
@@ -155,3 +159,21 @@ def test_leave_waits_until_another_node_has_the_rollback_targets_image(stack: St
     is_full = False
     assert leave(stack, node)
     assert image.digest in copied
+
+
+def test_repository_and_external_image_count_until_a_ready_node_has_them(stack: Stack) -> None:
+    (node,) = list_nodes(stack, "blog")
+    stack.push("v2", "blog")
+    stack.wait_until(lambda: stack.is_serving("blog", "v2"), "v2 serves")
+    assert drain(stack, node)
+    leader = stack.cluster.processes[stack.cluster.log.leader].node
+    repositories = {
+        name: HostedRepository(name=name, created_index=1, head="main", nodes=nodes)
+        for name, nodes in (("sole", (node, "removed")), ("copied", (node, leader.config.name)))
+    }
+    state = replace(leader.ledger.state, repositories=repositories)
+    agents = leader.leadership.agents
+    old_image = "registry.test/blog:v1"
+    assert list_sole_copies(state, agents, node) == ["repository sole", f"image {old_image}"]
+    replicator = RunningImageReplicator(leader.ledger, calls=None, agents=agents)
+    assert old_image in {name.split()[0] for name in replicator.names_to_replicate(state)}

@@ -458,6 +458,7 @@ async def test_volume_stays_on_its_node_unless_the_destination_confirms_the_copy
         await w.nodes["node-2"].restart_as_faulty_peer(
             {agent_volumes.FETCH_VOLUME_RPC: copy_a_part}
         )
+        await wait_until(lambda: w.volumes.agents.get_if_connected("node-2"))
         *_, last = await move_volume(w, "node-2")
         assert reason in last.reason
         await w.until(
@@ -656,7 +657,7 @@ async def test_move_leaves_out_a_volume_of_its_service_that_is_on_the_destinatio
 ) -> None:
     logs = Volume(name="logs", path="/logs", size_bytes=10**9)
     async with virtual_time_world(tmp_path, 2) as w:
-        await w.has_ended(await w.deploy(service("db", volumes=(DATA, logs))))
+        await w.has_ended(await w.deploy(service("db", volumes=(DATA, logs), replicas=0)))
         await w.unlead()
         volumes = {
             name: VolumeRecord(name=name, node=node, folder=f"{name}.1")
