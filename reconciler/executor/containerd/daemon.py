@@ -380,7 +380,7 @@ def _is_serving(socket: Path) -> bool:
     return True
 
 
-def _check_database(socket: Path) -> str:
+def _check_database(socket: Path, namespace: str) -> str:
     """Return the error of a call that reads the daemon's database, or "". Blocks.
 
     With a damaged database, containerd 1.6 still answers a version request.
@@ -392,7 +392,7 @@ def _check_database(socket: Path) -> str:
             response_deserializer=grpc_methods.LEASE_LIST.response_type.FromString,
         )
         try:
-            metadata = (("containerd-namespace", "mill-check"),)
+            metadata = (("containerd-namespace", namespace),)
             list_leases(leases_pb2.ListRequest(), metadata=metadata, timeout=DATABASE_TIMEOUT_S)
         except grpc.RpcError as error:
             return error.details() or error.code().name
@@ -462,7 +462,9 @@ class ContainerdSupervisor:
         directory: Path,
         on_change: Callable[[], None] = lambda: None,
         pause_starts: Callable[[], AbstractAsyncContextManager[None]] | None = None,
+        namespace: str = "mill",
     ) -> None:
+        self._namespace = namespace
         self._pause_starts = pause_starts
         self._directory = directory
         self._on_change = on_change
@@ -529,7 +531,9 @@ class ContainerdSupervisor:
         self._on_change()
 
     async def _update_database_error(self) -> None:
-        error = await asyncio.to_thread(_check_database, daemon_paths(self._directory).socket)
+        error = await asyncio.to_thread(
+            _check_database, daemon_paths(self._directory).socket, self._namespace
+        )
         if error != self.database_error:
             self.database_error = error
             self._on_change()

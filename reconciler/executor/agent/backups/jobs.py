@@ -253,6 +253,10 @@ class BackupJobRunner:
                     done=True, error=_format_error(error), problem_type=error.problem_type
                 )
             )
+        except TimeoutError:
+            reason = "a node or its containerd did not respond in time; find it with: mill nodes"
+            log.warning("job_failed", job=request.job, reason=reason, exc_info=True)
+            job.publish(BackupJobReport(done=True, error=reason))
         except Exception as error:
             log.exception("job_broke", job=request.job)
             job.publish(BackupJobReport(done=True, error=f"{type(error).__name__}: {error}"))
