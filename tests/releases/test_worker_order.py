@@ -42,11 +42,11 @@ def test_rejected_commit_leaves_the_old_worker_running_across_a_new_leader(
         stack.cluster.loop.run(stack.cluster.kill_leader(1))
         stack.wait_until(lambda: stack.cluster.is_idle, "the deploy has failed")
         deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
-        text = stack.run(f"mill deploy-show {deploy} -f").text
+        text = stack.run(f"mill deploy-show {deploy}").text
         assert [s.version.tag for s in stack.cluster.starts if s.service == "worker"] == ["v1"]
         assert stack.is_serving("worker", "v1")
         assert "worker was still waiting" in text
-        assert "nothing changed" in text
+        assert "impact: none" in stack.run("mill alarms").text
 
 
 def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: Path) -> None:
