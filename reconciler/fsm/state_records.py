@@ -252,6 +252,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
 
 PLANNED_EXIT_REASON = "exited normally with code 0"
 """The reason of a restart that is no failure. It is stored and compared: do not reword it."""
+MISSING_CONTAINER_REASON = "its container disappeared"
+"""The reason of a restart after a reboot. It is stored and compared too."""
 
 
 class Allocation(
@@ -775,7 +777,8 @@ class WatchedWorker(ImmutableRecord, frozen=True):
     """A service with neither a route nor `watch` that a watched deploy replaces.
 
     `recovered_ms`: when its old version last recovered from repeated failures, or 0.
-    `lacks_pass`: its old version did not pass its watch, so the new version's failures count.
+    `lacks_pass`: its failures count even if its old version was failing: that version did not pass
+    its watch, or the deploy is a rollback or a hotfix.
     """
 
     service: str
@@ -799,7 +802,7 @@ class WorkerExcuses(ImmutableRecord, frozen=True):
     `down`: the services that went down with their node, and are not healthy again yet.
     """
 
-    by_alloc: dict[str, ReplicaExcuse]
+    by_alloc: tuple[tuple[str, ReplicaExcuse], ...]
     down: tuple[str, ...] = ()
 
 

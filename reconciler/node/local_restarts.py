@@ -26,7 +26,12 @@ from reconciler.executor.leader.container_start_request import alloc_start_reque
 from reconciler.executor.rpc.messages import AllocReport, StartRequest
 from reconciler.fsm.allocation_index import copy_allocations_with_update
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, AllocStatus
+from reconciler.fsm.state_records import (
+    MISSING_CONTAINER_REASON,
+    PLANNED_EXIT_REASON,
+    Allocation,
+    AllocStatus,
+)
 from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.dependency_order import is_being_restored
@@ -50,7 +55,6 @@ allocations. In that time it also learns from reachable peers if it was removed.
 """
 POLL_INTERVAL_S = 0.5
 RECOVERY_RETRY_DELAY_S = 30.0
-MISSING_CONTAINER_REASON = "its container disappeared"
 
 _T = TypeVar("_T")
 
