@@ -67,6 +67,8 @@ def reboot(stack: Stack, node: str) -> float:
         cluster.loop.run(handler.prepare_for_exit(process.node.ledger, process.supervisor))
         shutdown_s = cluster.loop.time() - started_s
         stack.note(f"{node} is off")
+        running = cluster.runtimes[node].list_running()
+        stack.killed_tasks += [request.service for request in running if request.once]
         cluster.power_off(node)
         cluster.wait(BOOT_S)
         cluster._start_process(process.peer)

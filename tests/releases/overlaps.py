@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.releases import maintenance
 from tests.releases.ordinary_stack import PARTS, WATCH_S, Changes, Fault, Stack, running_stack
 from tests.releases.world import COMMIT_RE
 
@@ -242,6 +243,22 @@ class CellRun:
             started = [start.service for start in self.stack.cluster.starts[count:]]
             assert service in started, "rule 1: the restart has started no container"
 
+    def maintain_machine(self, operation: Callable[[Stack, str], object]) -> None:
+        """Reboot, drain or remove the machine on which the release's fate is decided."""
+        stack = self.stack
+        workload = FAULTY_WORKLOADS[self.cell.phase].replace("build", "web")
+        if self.cell.phase == "gate":
+            workload += "-staging"
+        nodes = maintenance.list_nodes(stack, workload, "v3")
+        nodes += maintenance.list_nodes(stack, workload)
+        node = nodes[0] if nodes else stack.reader.read_json("mill volume show data")["node"]
+        assert operation(stack, node), f"rule 2: {node} cannot be emptied"
+        if self.cell.fate == "succeed" and self.cell.phase != "rolling-back":
+            self._settle()
+            if self._needs_only_approval():
+                stack.run("mill git approve prod")
+            stack.wait_until(partial(stack.is_serving, self.services[0], "v3"), "v3 is live")
+
     # The events in which a second person acts
 
     def cancel_then_commit(self) -> None:
@@ -375,6 +392,9 @@ EVENTS: dict[str, Callable[[CellRun], object]] = {
     "resolve": CellRun.resolve,
     "cancel": CellRun.cancel,
     "restart": CellRun.restart,
+    "reboot": lambda run: run.maintain_machine(maintenance.reboot),
+    "drain": lambda run: run.maintain_machine(maintenance.drain),
+    "leave": lambda run: run.maintain_machine(maintenance.leave),
     "cancel-then-commit": CellRun.cancel_then_commit,
     "cancel-then-hotfix": CellRun.cancel_then_hotfix,
     "hotfix-then-hotfix": CellRun.queue_two_hotfixes,

@@ -13,6 +13,7 @@ from tests.releases.overlaps import Cell, check_cell
     "cell",
     [
         "single/in-place/hang/rollback-source",
+        "single/in-place/succeed/reboot",
         "gated/gate/succeed/commit-same",
         "gated/gate/succeed/hotfix-hold",
     ],

@@ -151,8 +151,15 @@ class _DrainReporter(msgspec.Struct):
     def _new_waiting_steps(self, removal_wait: str) -> Iterator[NodeDrainProgress]:
         """Yield each preparation once, or at every poll for a shutdown, which ends on silence."""
         loop = self.volume_loop()
-        pulls = [loop.pending_pulls.get(name, "") for name in self._volumes] if loop else []
-        for text in filter(None, (*pulls, removal_wait)):
+        waits = [loop.pending_pulls.get(name, "") for name in self._volumes] if loop else []
+        state = self.ledger.state
+        # A shutdown would fail a deploy that has containers here, or cut off its migration.
+        for deploy in state.running_deploys() if self.is_shutdown else ():
+            names = {change.service for change in deploy.changes}
+            names |= {change.task for change in deploy.tasks}
+            if names.intersection(self._remaining.values()) and not is_only_building(state, deploy):
+                waits.append(f"waiting for deploy {deploy.id}")
+        for text in filter(None, (*waits, removal_wait)):
             if self.is_shutdown or text not in self._reported_waits:
                 self._reported_waits.add(text)
                 yield NodeDrainProgress(phase="waiting", reason=text)
@@ -201,7 +208,7 @@ class _DrainReporter(msgspec.Struct):
         for name in sorted(services_being_deployed(state) & set(self._remaining.values())):
             deploy = state.running_deploy_for_workload(name)
             is_early = self._now() - self._started_at < BUILD_REVISION_TIMEOUT_S
-            if is_early and deploy and is_only_building(state, deploy):
+            if self.is_shutdown or (is_early and deploy and is_only_building(state, deploy)):
                 continue
             yield f"{name}: will move after {deploy.id if deploy else 'its deploy'} has finished"
         for alloc in self._allocs_due_for_capacity_check(state):
