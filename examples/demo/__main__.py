@@ -166,6 +166,7 @@ class Demo:
         """Stop `mill dev`, and delete its containers, mounts and data."""
         with contextlib.suppress(ProcessLookupError):
             dev.send_signal(signal.SIGINT)
+            dev.send_signal(signal.SIGTERM)  # the second signal kills the containers
         await dev.wait()
         await self.run_quietly(MILL, "dev", "--reset", "--volumes", "--data", "dev")
 

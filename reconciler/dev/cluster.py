@@ -37,7 +37,12 @@ from reconciler.executor.containerd.daemon import (
     stop_daemon_if_outdated,
 )
 from reconciler.machine.installation import host_cpu_milli, host_memory_bytes
-from reconciler.machine.teardown import remove_containers, stop_companion_processes, wipe_data_dir
+from reconciler.machine.teardown import (
+    remove_containers,
+    stop_companion_processes,
+    stop_in_waves,
+    wipe_data_dir,
+)
 from reconciler.net import host_uplink_and_routes, network_namespace_setup
 from reconciler.node.config import (
     NodeConfig,
@@ -45,8 +50,10 @@ from reconciler.node.config import (
     load_node_config,
     resource_name_tag_for_data_dir,
 )
+from reconciler.node.dev_stop_order import load_stop_order
 from reconciler.node.membership_tracking import move_raft_log_aside_for_rejoin
 from reconciler.pki.certificates import create_ca, issue_tls_identity, write_ca, write_identity
+from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.files import owner_only_file_opener, write_private_file
 from reconciler.util.processes import iter_command_lines
 
@@ -218,6 +225,8 @@ class DevCluster(msgspec.Struct):
 
     options: DevClusterOptions
     print_message: PrintMessage
+    kill_requested: asyncio.Event | None = None
+    """Ends the orderly stop of the containers. Without this event, they are killed at once."""
     _children: dict[str, asyncio.subprocess.Process] = msgspec.field(default_factory=dict)
     _expected_running: set[str] = msgspec.field(default_factory=set)
     _watchers: set[asyncio.Task[None]] = msgspec.field(default_factory=set)
@@ -387,12 +396,27 @@ class DevCluster(msgspec.Struct):
     async def _shut_down(self) -> None:
         await asyncio.gather(*(self._stop_node(name, signal.SIGTERM) for name in self.node_names))
         configs = [load_node_config(self.data_dir / name / "node.json") for name in self.node_names]
+        await self._stop_containers_in_order(configs)
         await asyncio.gather(*(stop_companion_processes(config) for config in configs))
         await asyncio.gather(*(remove_containers(config) for config in configs))
         await asyncio.to_thread(stop_daemon, self.data_dir / "containerd")
         remove_cgroup(f"/mill-{self.resource_name_tag}")
         await network_namespace_setup.remove_all_namespaces(self.resource_name_tag)
         remove_runtime_dirs(self.resource_name_tag)
+
+    async def _stop_containers_in_order(self, configs: list[NodeConfig]) -> None:
+        """Stop dependents first, while DNS, Envoy and the log processes still serve them."""
+
+        async def stop() -> None:
+            try:
+                await stop_in_waves(configs, load_stop_order(configs))
+            except (MillError, OSError) as error:
+                self.print_message(f"warning: cannot stop the containers in order: {error}")
+
+        if self.kill_requested is not None:
+            stopping = asyncio.create_task(stop())
+            await wait_for_first_completed(stopping, self.kill_requested.wait())
+            await asyncio.wait({stopping})
 
     async def _kill_orphaned_nodes(self) -> None:
         """Kill node processes that outlived a killed `mill dev`. Their containers, Envoy and DNS

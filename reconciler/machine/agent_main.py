@@ -44,7 +44,7 @@ from reconciler.node.process_lifecycle import (
     run_node_until_stopped,
     set_up_node_process,
 )
-from reconciler.plan.dependency_order import group_allocs_by_dependency_level
+from reconciler.plan.alloc_stops import plan_alloc_stop_order
 from reconciler.plan.volumes import volumes_moving_together
 from reconciler.raft import disk_and_quorum_recovery
 from reconciler.raft.settings_and_members import RaftMember
@@ -320,24 +320,6 @@ async def list_small_volumes(state: State, config: NodeConfig) -> list[str]:
         if sum(sizes.get(other, math.inf) for other in volumes_moving_together(state, name))
         <= MAX_MOVED_VOLUME_BYTES
     ]
-
-
-def plan_alloc_stop_order(state: State, node: str) -> list[dict[str, float]]:
-    """Group a node's allocations into the order in which to stop them, with dependents before
-    dependencies.
-
-    Each group maps an allocation id to its seconds from the stop signal to SIGKILL.
-    """
-    levels = group_allocs_by_dependency_level(state, state.active_allocs_on_node(node))
-    waves = (
-        {
-            alloc.id: spec.stop_timeout_ms / 1000
-            for alloc in level
-            if (spec := state.spec_of_alloc(alloc)) is not None
-        }
-        for level in reversed(levels)
-    )
-    return list(filter(None, waves))
 
 
 def count_connections(pid: int, port: int) -> int:

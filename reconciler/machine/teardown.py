@@ -50,13 +50,8 @@ async def tear_down_node(
     waves: StopWaves = (),
     extend_timeout: Callable[[float], None] = lambda _seconds: None,
 ) -> None:
-    """Stop all containers and helper processes of a node whose agent has exited.
-
-    `waves` are groups of containers to stop one after another; containers in no group stop first.
-    `extend_timeout` is called with the seconds that the next step may take.
-    """
-    if find_daemon_pid(config.containerd_dir) is not None:
-        await _stop_in_waves(config, waves, extend_timeout)
+    """Stop all containers and helper processes of a node whose agent has exited."""
+    await stop_in_waves([config], waves, extend_timeout)
     await stop_companion_processes(config)
     await asyncio.to_thread(stop_daemon, config.containerd_dir)
 
@@ -139,28 +134,39 @@ def create_containerd_client(config: NodeConfig) -> ContainerdClient:
     )
 
 
-async def _stop_in_waves(
-    config: NodeConfig, waves: StopWaves, extend_timeout: Callable[[float], None]
+async def stop_in_waves(
+    configs: Sequence[NodeConfig],
+    waves: StopWaves,
+    extend_timeout: Callable[[float], None] = lambda _seconds: None,
 ) -> None:
-    requests = load_start_requests(Path(config.data) / "allocs")
-    async with create_containerd_client(config) as runtime:
-        existing = {state.id for state in await containers.list_containers(runtime)}
-        unplanned = existing.difference(*waves)
-        first_wave = {
-            alloc: requests[alloc].stop_timeout_ms / 1000
-            if alloc in requests
-            else DEFAULT_STOP_TIMEOUT_S
-            for alloc in unplanned
-        }
-        for wave in (first_wave, *waves):
-            remaining = {alloc: grace for alloc, grace in wave.items() if alloc in existing}
+    """Stop and remove the containers of nodes whose agents have exited, one wave after another.
+
+    Containers in no wave stop first. Each gets the longer of its own and its wave's timeout.
+    `extend_timeout` is called with the seconds that the next step may take.
+    """
+    clients: dict[str, ContainerdClient] = {}
+    own_timeouts_s: dict[str, float] = {}
+    async with contextlib.AsyncExitStack() as stack:
+        for config in configs:
+            if find_daemon_pid(config.containerd_dir) is None:
+                continue
+            client = await stack.enter_async_context(create_containerd_client(config))
+            clients |= {state.id: client for state in await containers.list_containers(client)}
+            for alloc, request in load_start_requests(Path(config.data) / "allocs").items():
+                own_timeouts_s[alloc] = request.stop_timeout_ms / 1000
+        for wave in (dict.fromkeys(set(clients).difference(*waves), 0.0), *waves):
+            remaining = {
+                alloc: max(timeout_s, own_timeouts_s.get(alloc, DEFAULT_STOP_TIMEOUT_S))
+                for alloc, timeout_s in wave.items()
+                if alloc in clients
+            }
             if not remaining:
                 continue
             extend_timeout(max(remaining.values()) + SHUTDOWN_MARGIN_S)
             log.info("stopping", allocs=", ".join(sorted(remaining)))
             results = await asyncio.gather(
                 *(
-                    containers.remove_container(runtime, alloc, grace)
+                    containers.remove_container(clients[alloc], alloc, grace)
                     for alloc, grace in remaining.items()
                 ),
                 return_exceptions=True,

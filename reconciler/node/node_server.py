@@ -133,6 +133,7 @@ from reconciler.node import failed_start_tracking
 from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCertificate
 from reconciler.node.config import NodeConfig
+from reconciler.node.dev_stop_order import save_stop_order
 from reconciler.node.diagnostics import (
     HostMonitor,
     NetworkOverlapMonitor,
@@ -465,6 +466,8 @@ class NodeServer:
                     await self._wait_until_stopped(stop)
                     if self.shutdown is not None:
                         await self.shutdown.prepare_for_exit(self.ledger, supervisor)
+                    else:  # a node of `mill dev`
+                        save_stop_order(self.config, self.ledger.state)
                     # Hand over while the API still serves: requests meanwhile wait for the next
                     # leader.
                     await step_down_before_shutdown(

@@ -24,6 +24,7 @@ from reconciler.dev.cluster import NODE_WARNING_RE, STARTUP_WARNING_RE
 from reconciler.node.config import resource_name_tag_for_data_dir
 from tests.cli.conftest import CliRunner
 from tests.end_to_end.conftest import container_skip_reason, eventually, free_base_port, registry
+from tests.images.build import push_image, shell_image
 
 __all__ = ["registry"]
 
@@ -73,7 +74,8 @@ async def running_dev(mill: CliRunner, *arguments: str) -> AsyncIterator[DevProc
         yield running
     finally:
         if process.returncode is None:
-            process.send_signal(signal.SIGTERM)
+            process.send_signal(signal.SIGINT)
+            process.send_signal(signal.SIGTERM)  # the second signal kills the containers
         await process.wait()
         await listener
         await mill.run_async("dev", "--reset", "--data", "data")
@@ -183,6 +185,43 @@ async def test_single_node_dev_cluster_serves_deploys_and_leaves_nothing_behind(
         assert find_leftovers(data) == []
     assert not data.exists()
     assert (await offline.run_async("ps")).code == 3, "its context is forgotten with it"
+
+
+@pytest.mark.containers
+async def test_ctrl_c_stops_containers_in_order_and_a_second_one_kills_them(
+    short_path_mill: CliRunner, registry: str
+) -> None:
+    mill = short_path_mill
+    push_image(f"http://{registry}", "box", "v1", shell_image())
+    manifest = "".join(
+        f"""service "{name}" {{
+          image = "{registry}/box:v1"; user = "0"; cpu = 0.1; memory = "64M"; {settings}
+          entrypoint = ["/bin/busybox", "sh", "-c"]
+          command = ["trap '{handler}' TERM; while :; do busybox sleep 0.1; done"]
+          stop_timeout = "1h"
+          volume "stops" {{ path = "/out"; size = "1Gi"; shared = true }}
+        }}\n"""
+        for name, handler, settings in (
+            ("web", "busybox sleep 1; echo web >> /out/order; exit", 'depends_on = ["db"]'),
+            ("db", "echo db >> /out/order", ""),
+        )
+    )
+    data = mill.work_dir / "data"
+
+    def read_order() -> str:
+        return "".join(path.read_text() for path in data.glob("node-1/volumes/**/order"))
+
+    arguments = ("--nodes", "1", "--data", "data", "--base-port", str(free_base_port()))
+    async with running_dev(mill, *arguments) as dev:
+        await eventually(lambda: dev.has_line("ready"), START_TIMEOUT_S)
+        result = await mill.run_async("deploy", str(mill.write("app.mill", manifest)))
+        assert result.code == 0, result
+        dev.process.send_signal(signal.SIGINT)
+        await eventually(lambda: "db" in read_order())
+        assert (read_order(), dev.process.returncode) == ("web\ndb\n", None)
+        dev.process.send_signal(signal.SIGINT)
+        assert await dev.process.wait() == 0
+        assert find_leftovers(data) == []
 
 
 async def _check_example_service(mill: CliRunner, address: str) -> None:

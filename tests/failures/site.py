@@ -90,6 +90,7 @@ class Site:
         finally:
             self._http.close()
             dev.send_signal(signal.SIGINT)
+            dev.send_signal(signal.SIGTERM)  # the second signal kills the containers
             dev.wait(TIMEOUT_S)
             self.run("dev", "--reset", "--volumes")
 

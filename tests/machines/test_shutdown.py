@@ -9,11 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.machine.agent_main import (
-    count_connections,
-    is_machine_shutting_down,
-    plan_alloc_stop_order,
-)
+from reconciler.machine.agent_main import count_connections, is_machine_shutting_down
+from reconciler.plan.alloc_stops import plan_alloc_stop_order
 from tests.plan.cluster import PlanningCluster, make_service
 
 

@@ -145,7 +145,7 @@ def run_dev_cluster(
     """Run a local development cluster.
 
     Runs real nodes, containers and ingress on this machine. Ctrl-C stops the cluster and its
-    containers; its state is kept for the next start.
+    containers in order, and a second Ctrl-C kills them. Its state is kept for the next start.
 
     Examples:
       mill dev --example
@@ -279,20 +279,24 @@ async def _run_until_signal(
     from reconciler.dev.cluster import DevCluster
 
     loop = asyncio.get_running_loop()
-    work = asyncio.create_task(_run_cluster(DevCluster(options, echo), source_url, echo, example))
+    kill_requested = asyncio.Event()
+    dev = DevCluster(options, echo, kill_requested)
+    work = asyncio.create_task(_run_cluster(dev, source_url, echo, example))
     stop_requested = False
 
-    def stop() -> None:
+    def stop(signum: signal.Signals) -> None:
         nonlocal stop_requested
-        if stop_requested:
-            echo("still stopping...")
-            return
-        stop_requested = True
-        echo("stopping the nodes and their containers...")
-        work.cancel()
+        if not stop_requested:
+            stop_requested = True
+            work.cancel()
+            hint = " (Ctrl-C again kills them)" if sys.stdout.isatty() else ""
+            echo(f"stopping the nodes and their containers...{hint}")
+        elif signum != signal.SIGHUP:  # a terminal that closes may send this twice
+            kill_requested.set()
+            echo("killing the containers...")
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, stop)
+        loop.add_signal_handler(number, stop, number)
     try:
         await work
     except asyncio.CancelledError:
