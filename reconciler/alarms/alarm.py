@@ -46,6 +46,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     evidence shows none."""
     is_planned: bool = False
     """The outage is the expected pause of a move or a drain."""
+    is_unreachable: bool = False
+    """For a source: its repository cannot be read, which says nothing about its commits."""
     healthy_ms: int = 0
     """For a service that is down: when a replica last became healthy."""
     is_crashing: bool = False

@@ -11,7 +11,10 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import LOG_EXPORT_PREFIX
-from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
+from reconciler.plan.releases.migrations import (
+    describe_impact_of_failed_deploys,
+    list_migration_warnings,
+)
 from reconciler.plan.releases.next_step import describe_undone_rollback
 from reconciler.plan.releases.watch_results import describe_interruption, list_interrupted_watches
 from reconciler.plan.rollback import list_lasting_effects
@@ -63,9 +66,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
-                    who=describe_impact_of_failed_deploys([deploy])
-                    if deploy.outcome == "rolled_back"
-                    else "",
+                    who=_describe_impact(deploy) if deploy.outcome == "rolled_back" else "",
                     hint="fix the cause and deploy again",
                     line=f"mill deploy-show {deploy.id}",
                 )
@@ -139,6 +140,12 @@ def _describe_revert(state: State, revert: Deploy) -> str:
     if reverted is not None and reverted.origin.kind == "restart":
         return f"the restart {reverted.id} failed its watch, and the same version runs as before"
     return f"{revert.id} reverted {revert.reverts} after the traffic switch"
+
+
+def _describe_impact(failed: Deploy) -> str:
+    if {change.action for change in failed.changes} == {"create"}:
+        return "; ".join(("the new services are not running", *list_migration_warnings([failed])))
+    return describe_impact_of_failed_deploys([failed])
 
 
 def _is_recent_rollback(deploy: Deploy, now_ms: int) -> bool:

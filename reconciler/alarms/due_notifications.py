@@ -27,7 +27,7 @@ from reconciler.alarms.notifications import (
 )
 from reconciler.alarms.rollback_announcements import RollbackAnnouncement
 from reconciler.fsm.state_records import SentNotification
-from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
+from reconciler.language.alarm_kinds import RELEASE_KIND, AlarmKind, get_alarm_traits
 from reconciler.language.spec import AlarmSpec
 
 RESOLVE_DELAY_S = 300.0
@@ -149,7 +149,11 @@ class ReceiverTracker(msgspec.Struct):
             item
             for item in announcements
             if item.id not in self._records
-            and (_is_subscribed(item.alarm, spec) or (item.is_automatic and "deploy" in spec.only))
+            and (
+                _is_subscribed(item.alarm, spec)
+                or (item.is_automatic and "deploy" in spec.only)
+                or (item.undoes_release and RELEASE_KIND in spec.only)
+            )
             and not is_alarm_silenced(item.alarm, silences)
         ]
         muted = silences | {f"message:{self.receiver}", *(item.alarm.id for item in pending)}
@@ -247,7 +251,11 @@ class ReceiverTracker(msgspec.Struct):
         """Return the unresolved records about `fault` that are at least as severe as `alarm`."""
         severities = list(SEVERITY_RANK)[: _get_rank(alarm) + 1]
         records = self._open_records.get(_get_topic(fault.id), ())
-        return [record for record in records if record.severity in severities]
+        return [
+            record
+            for record in records
+            if record.severity in severities and (fault.is_unreachable or not record.is_unreachable)
+        ]
 
     def _is_outage(self, alarm: Alarm) -> bool:
         """Return True for an outage, or a machine's failure, which may break its ingress unseen."""
@@ -326,6 +334,7 @@ class ReceiverTracker(msgspec.Struct):
             since_ms=origin.since_ms or self._now_ms,
             times=times,
             affected=tuple(sorted(affected)),
+            is_unreachable=origin.is_unreachable,
         )
 
     def _identify_occurrence(self, name: str) -> int:

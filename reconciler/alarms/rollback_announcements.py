@@ -50,6 +50,7 @@ class RollbackAnnouncement(msgspec.Struct, frozen=True):
     deploy: str
     alarm: Alarm
     is_automatic: bool
+    undoes_release: bool = False
 
     @property
     def id(self) -> str:
@@ -76,7 +77,9 @@ def list_rollback_announcements(
                 continue
             with contain("deploy", deploy.id):
                 if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):
-                    yield RollbackAnnouncement(deploy.id, alarm, deploy.origin.kind != "rollback")
+                    yield RollbackAnnouncement(
+                        deploy.id, alarm, deploy.origin.kind != "rollback", deploy.committed
+                    )
                 elif alarm := describe_undone_hotfixes(state, state.sources[name], deploy):
                     yield RollbackAnnouncement(deploy.id, alarm, is_automatic=True)
 

@@ -116,6 +116,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         subject=name,
         severity="failed",
         since_ms=since_ms,
+        is_unreachable=is_unreachable,
         what=f"{summary}: {reason}",
         told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
         failed_ms=0 if source.status == "deploying" else None,

@@ -638,6 +638,8 @@ class SentNotification(
     times: int = 1
     resolved_ms: int = 0
     affected: tuple[str, ...] | None = added_in_format(1, None)
+    is_unreachable: bool = added_in_format(1, False)
+    """It reported an unreachable repository, so it covers no other failure of that source."""
 
     @property
     def key(self) -> str:
