@@ -12,7 +12,7 @@ import msgspec
 
 from reconciler.errors import Conflict, MillError, Unprocessable
 from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
-from reconciler.fsm.state_records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, GateVerdict
 from reconciler.language.spec import Strategy
 
 if TYPE_CHECKING:
@@ -109,6 +109,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `prune`: remove the owner's services that are not in the manifest.
     `key`: the idempotency key.
     `retry`: let a source deploy a version that was rolled back before.
+    `allow_empty`: let a commit remove all services of its source.
+    `verdict`: the state of a commit's gates, which its plan shows.
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
     `rollbacks`: the services whose rollback a resume has ended. That discards no hotfix.
     `resolved`: the workloads whose hotfix a user has resolved with this commit or an ancestor.
@@ -134,6 +136,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     origin: DeployTrigger = DeployTrigger()
     key: str = ""
     retry: bool = False
+    allow_empty: bool = False
+    verdict: GateVerdict | None = None
     discard_hotfix: bool = False
     discards: tuple[str, ...] = ()
     is_untrusted: bool = False

@@ -9,9 +9,6 @@ import msgspec
 
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    VersionAlreadyRolledBackError,
-)
 from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.hosted_git_repositories import (
@@ -97,8 +94,6 @@ class GitPushManifestValidator(msgspec.Struct, frozen=True):
                 f"{first.location}: {first.message}" + (f"; and {more} more" if more else ""),
                 format_problems(error.problems, error.omitted, texts),
             )
-        except VersionAlreadyRolledBackError:
-            return CommitValidationResult()
         except (Unprocessable, Malformed, NotFound, SourceProtectedError) as error:
             return CommitValidationResult(
                 error.what, f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else "")

@@ -100,6 +100,16 @@ class RolledBackPlan(msgspec.Struct, frozen=True):
     needs_retry: bool
 
 
+class ObstacleRow(msgspec.Struct, frozen=True):
+    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it."""
+
+    kind: str
+    text: str
+    command: str
+    workloads: tuple[str, ...] = ()
+    deploy: str = ""
+
+
 class PlanView(msgspec.Struct, frozen=True):
     """The API form of a whole deploy plan: its changes to services, tasks and alarms, and its
     warnings.
@@ -120,6 +130,7 @@ class PlanView(msgspec.Struct, frozen=True):
     takeovers: tuple[str, ...] | UnsetType = UNSET
     log_exports: tuple[LogExportPlan, ...] | UnsetType = UNSET
     hotfix_warnings: tuple[str, ...] | UnsetType = UNSET
+    obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
 
 
 def build_plan_view(

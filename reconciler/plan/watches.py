@@ -29,17 +29,16 @@ from reconciler.fsm.state_records import (
     CarriedWatch,
     Deploy,
     DeployFailure,
-    Revision,
     ServiceChange,
-    SourceDeployHold,
-    Task,
     TaskChange,
 )
 from reconciler.language.spec import Workload
-from reconciler.plan.releases.hotfix_changes import find_hotfix_hold
+from reconciler.plan.releases.hotfix_changes import list_missing_hotfixes
+from reconciler.plan.releases.obstacle_effects import make_failure_of_blocked_deploy
+from reconciler.plan.releases.obstacles import CandidateCommit, list_obstacles
 from reconciler.plan.releases.retention import with_retained_revisions
 from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
-from reconciler.plan.releases.rolled_back import find_rolled_back_build
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
     PARTIAL_WATCH_FORMAT,
@@ -331,40 +330,20 @@ def make_revert_commands(
 def review_built_deploy(state: State, deploy: Deploy) -> list[AnyCommand]:
     """Return the commands that must precede a deploy's first container, once its images are built.
 
-    They cancel a commit that has built a version which was rolled back, or that a hotfix or its
-    source's hold keeps out. Otherwise, they end that hold, and the watches that are in the way.
+    They cancel a commit if its images show an obstacle. Otherwise, they end its source's hold, and
+    the watches that are in the way.
     """
-    source = state.sources.get(deploy.origin.source) if deploy.origin.commit else None
-    hold = source.hold if source and deploy.origin.kind == "git" else None
-    is_held = hold is not None and hold.at_ms <= deploy.started_ms
-    if hold is not None and is_held and _changes_held_workload(state, deploy, hold):
-        reason = f"source {hold.source} is held, and this commit does not build what is running"
-        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, has_external_cause=True))]
-    if failure := find_hotfix_hold(state, deploy):
-        return [RollBackDeploy(deploy.id, failure)]
-    if deploy.checks_builds and (part := find_rolled_back_build(state, deploy)):
-        reason = (
-            f"{part.description}; commit a fix, or retry with: mill git sync "
-            f"{deploy.origin.source} --retry"
-        )
-        return [RollBackDeploy(deploy.id, DeployFailure(reason=reason, cancelled=True))]
-    commands: list[AnyCommand] = [ReleaseSourceHold(deploy.origin.source)] if is_held else []
+    origin = deploy.origin
+    commands: list[AnyCommand] = []
+    if origin.kind == "git" and origin.commit and (source := state.sources.get(origin.source)):
+        hotfixes = list_missing_hotfixes(deploy, "hold")
+        candidate = CandidateCommit(origin.commit, is_started=True, plan=deploy, hotfixes=hotfixes)
+        options = SyncOptions(forced=not deploy.checks_builds)
+        if obstacles := list_obstacles(state, source, candidate, options):
+            return [RollBackDeploy(deploy.id, make_failure_of_blocked_deploy(obstacles))]
+        if source.hold and source.hold.at_ms <= deploy.started_ms:
+            commands.append(ReleaseSourceHold(source.name))
     if endings := _make_room_among_watches(state, deploy):
         # Warnings are emitted in order, so those of the admission come first.
         commands += [WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]]
     return [*commands, *endings]
-
-
-def _changes_held_workload(state: State, deploy: Deploy, hold: SourceDeployHold) -> bool:
-    """Return True if a deploy changes a held workload, except a migration that has already run."""
-    names = hold.services
-    pairs: list[tuple[ServiceChange | TaskChange, Revision | Task | None]] = [
-        *((c, state.live_revision(c.service)) for c in deploy.changes if c.service in names),
-        *((c, state.tasks.get(c.task)) for c in deploy.tasks if c.task in names),
-    ]
-    return any(
-        running is None or not version.is_same_as(get_version(state, running))
-        for change, running in pairs
-        if not (version := get_version(state, change)).runs_only_in_deploys
-        or (version.spec and version.spec.name in hold.cancelled)
-    )

@@ -170,7 +170,7 @@ def table_without_history(patch: pytest.MonkeyPatch) -> None:
 
 
 def table_without_review_of_builds(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(watches, "find_hotfix_hold", lambda *_: None)
+    patch.setattr(watches, "list_missing_hotfixes", lambda *_: [])
 
 
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {

@@ -12,6 +12,7 @@ from reconciler.api.types.releases import ReleaseRow
 from reconciler.plan.plan_json import (
     AlarmPlan,
     LogExportPlan,
+    ObstacleRow,
     RolledBackPlan,
     SecretPlan,
     ServicePlan,
@@ -37,6 +38,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     """True if the commit describes what its held source runs, and so needs no resume."""
     review: ReleaseReview | UnsetType = UNSET
     """For a source's commit, the summary of the release for its approver."""
+    obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
+    """For a source's commit, all that keeps it from being deployed, the most urgent first."""
     hotfix_warnings: tuple[str, ...] | UnsetType = UNSET
     """The warnings about what a hotfix ships or undoes besides its author's edit. For a source's
     commit, those about the hotfixes that it would replace."""

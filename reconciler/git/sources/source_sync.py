@@ -67,7 +67,6 @@ from reconciler.git.sources.sync_memory import (
     substitute_due_retry,
 )
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.changes import list_rollbacks_replaced_by_next_commit
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import (
     RETRY_DELAY_MS,
@@ -76,7 +75,11 @@ from reconciler.plan.releases.delayed_retry import (
 )
 from reconciler.plan.releases.hotfix_changes import needs_redeploy_to_end_hotfix
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
-from reconciler.plan.releases.next_commit import is_retried_by_resume, list_source_corrections
+from reconciler.plan.releases.next_commit import (
+    is_retried_by_resume,
+    list_rollbacks_replaced_by_next_commit,
+    list_source_corrections,
+)
 from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.releases.running_deploys import describe_wait
 

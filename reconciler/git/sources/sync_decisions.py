@@ -14,7 +14,6 @@ from reconciler.errors import MillError
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.commands import RecordSourcePoll
 from reconciler.fsm.images import find_workloads_without_image
-from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source, SourceStatus, hosted_repository_name
@@ -30,6 +29,8 @@ from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, find_deploy_to_retry
 from reconciler.plan.releases.hotfix_changes import list_missing_hotfixes
+from reconciler.plan.releases.obstacles import services_owned_by_source
+from reconciler.plan.releases.sync_requests import SyncOptions
 
 MAX_REASON_CHARS = 2_000
 MAX_BACKOFF_S = 300.0
@@ -114,43 +115,6 @@ SyncResult = (
     | WouldDiscardHotfix
     | HeldByHotfix
 )
-
-
-class SyncOptions(msgspec.Struct, frozen=True):
-    """A user's options for the next sync of a source.
-
-    `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
-    `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
-    `no_cache` builds every image again, without cached steps. `rollbacks` are the services whose
-    rollback a resume has ended. `ends_hotfix` deploys the live commit again after a resolve.
-    """
-
-    forced: bool = False
-    allow_empty: bool = False
-    discard_hotfix: bool = False
-    discards: tuple[str, ...] = ()
-    no_cache: bool = False
-    rollbacks: tuple[str, ...] = ()
-    ends_hotfix: bool = False
-
-    def __or__(self, other: SyncOptions) -> SyncOptions:
-        """Combine two sets of options."""
-        return SyncOptions(
-            self.forced or other.forced,
-            self.allow_empty or other.allow_empty,
-            self.discard_hotfix or other.discard_hotfix,
-            tuple(sorted({*self.discards, *other.discards})),
-            self.no_cache or other.no_cache,
-            tuple(sorted({*self.rollbacks, *other.rollbacks})),
-            self.ends_hotfix or other.ends_hotfix,
-        )
-
-    @property
-    def requires_redeploy(self) -> bool:
-        """True if the branch must be deployed again even though it has not moved."""
-        return any(
-            (self.discard_hotfix, self.discards, self.rollbacks, self.no_cache, self.ends_hotfix)
-        )
 
 
 class NoDeployDecision(msgspec.Struct, frozen=True):
@@ -390,16 +354,6 @@ def find_running_deploy(state: State, source: str) -> Deploy | None:
         ),
         None,
     )
-
-
-def services_owned_by_source(state: State, source: str) -> list[str]:
-    """Return the sorted names of the live services that the source owns, except those that are
-    moving to another source.
-    """
-    owned = {
-        name for name, service in state.services.items() if service.owner == source and service.live
-    }
-    return sorted(owned - list_moving_workloads(state, source))
 
 
 def make_source_status_command(

@@ -12,7 +12,7 @@ or a hotfix makes one. A scaling or a single service's rollback is a difference 
 | Has a commit passed its watch? | `watch_results` |
 | What has changed in the cluster? | `change_history` |
 | What runs, and how does it differ from git? | `running` |
-| What would deploying a commit change? | `changes` |
+| Why is a commit not deployed, and what frees it? | `obstacles`, with `sync_requests` |
 | Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |
 | Has any part of a commit been rolled back before? | `rolled_back` |
 | Which migrations stay applied? | `migrations` |

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
-    DeployFailure,
     FieldChange,
     HotfixFile,
     HotfixRecord,
     MissingHotfix,
+    Obstacle,
     Source,
 )
 from reconciler.language.service_and_task_blocks import render_spec_fields
@@ -203,28 +203,16 @@ def list_missing_hotfixes(deploy: Deploy, outcome: HotfixOutcome) -> list[Missin
     return matches
 
 
-def find_hotfix_hold(state: State, deploy: Deploy) -> DeployFailure | None:
-    """Return why a built commit must be cancelled for the sake of a hotfix, or None."""
-    reason = describe_hotfix_hold(state, list_missing_hotfixes(deploy, "hold"))
-    if not reason:
-        return None
-    # An external cause keeps the commit out of quarantine, also under an older leader.
-    return DeployFailure(
-        reason=reason,
-        cancelled=True,
-        has_external_cause=True,
-        is_held_by_hotfix=True,
-    )
-
-
-def describe_hotfix_hold(state: State, held: Sequence[MissingHotfix]) -> str:
-    """Describe the hotfixes that hold a commit and how to release the commit, or return ""."""
+def list_hotfix_obstacles(state: State, held: Sequence[MissingHotfix]) -> list[Obstacle]:
+    """Return an obstacle for each running hotfix that holds a commit."""
     comparisons = {missing.workload: missing.comparison for missing in held}
-    texts = []
+    obstacles = []
     for group in group_by_hotfix(
         filter(None, (find_running_hotfix(state, n) for n in comparisons))
     ):
-        name = describe_hotfix(group[0].deploy, [hotfix.workload for hotfix in group])
-        advice, command = advise_on_hotfix(group, comparisons[group[0].workload])
-        texts.append(f"it would undo {name}; {advice}" + (f": {command}" if command else ""))
-    return "; ".join(texts)
+        deploy = group[0].deploy
+        names = tuple(hotfix.workload for hotfix in group)
+        advice, command = advise_on_hotfix(group, comparisons[names[0]])
+        text = f"it would undo {describe_hotfix(deploy, names)}; {advice}"
+        obstacles.append(Obstacle("hotfix", text, command, names, deploy.id))
+    return obstacles

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.change_requests import RollbackRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    HotfixWouldBeLostError,
-    VersionAlreadyRolledBackError,
-)
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, WorkloadMoveBetweenSources
+from reconciler.plan.releases.obstacle_effects import (
+    HotfixWouldBeLostError,
+    VersionAlreadyRolledBackError,
+)
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.built_images import NEW, OLD, SAME, WEB, admit_built, set_format

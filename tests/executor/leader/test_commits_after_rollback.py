@@ -7,9 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    VersionAlreadyRolledBackError,
-)
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     DeployTrigger,
@@ -23,6 +20,7 @@ from reconciler.plan.releases.next_commit import (
     list_source_corrections,
     make_command_to_keep_suspension,
 )
+from reconciler.plan.releases.obstacle_effects import VersionAlreadyRolledBackError
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.promotion_sources import add_sources, commit, digest, stage
 from tests.executor.leader.release_shop import ADA, Shop, app, shop  # noqa: F401

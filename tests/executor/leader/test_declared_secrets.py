@@ -12,9 +12,6 @@ from msgspec.structs import replace
 from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    VersionAlreadyRolledBackError,
-)
 from reconciler.executor.leader.container_start_request import image_pull_request_for
 from reconciler.executor.leader.previews import preview_namespace
 from reconciler.executor.requests import DeployRequest
@@ -41,6 +38,7 @@ from reconciler.node.hosted_git_access import GitPushManifestValidator
 from reconciler.pki.age_keys import age_public_key
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.plan_json import SecretPlan
+from reconciler.plan.releases.obstacle_effects import VersionAlreadyRolledBackError
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
 from tests.executor.leader.built_images import SAME, build_in_deploy, install
@@ -386,7 +384,7 @@ async def test_secret_of_a_preview_is_not_backed_up_and_ends_with_it(
     kept = cluster.state.secrets.keys() - {"api.key-shop-pay"}
     assert "api.key" in kept < cluster.state.secrets.keys()
     assert extract_backup_contents(cluster.state).secrets.keys() == kept
-    await earlier_source.push("")
+    await earlier_source.push("", allow_empty=True)
     assert cluster.submit(c.EndPreview("shop-pay")).secrets.keys() == kept
 
 

@@ -7,17 +7,13 @@ from msgspec.structs import replace
 
 from reconciler.alarms.service_rules import evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
+from reconciler.api.server.commit_plans import is_commit_on_source_branch
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.admission.change_requests import (
     RestartRequest,
     RollbackRequest,
     ScaleRequest,
     SourceRollbackRequest,
-)
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    HotfixWouldBeLostError,
-    VersionAlreadyRolledBackError,
-    images_of_rolled_back_versions,
 )
 from reconciler.executor.leader.admission.rollbacks import check_request_not_overtaken
 from reconciler.executor.leader.control_loops import trim_history_command
@@ -32,7 +28,6 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.git.forges.commit_status_reporter import find_commit_status
 from reconciler.plan.plan_json import SecretPlan
-from reconciler.plan.releases.changes import is_commit_on_source_branch
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_commit import (
     find_pending_resume,
@@ -43,12 +38,17 @@ from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     would_resume_deploy_rolled_back_head,
 )
+from reconciler.plan.releases.obstacle_effects import (
+    HotfixWouldBeLostError,
+    VersionAlreadyRolledBackError,
+)
 from reconciler.plan.releases.retention import list_task_versions_to_keep
 from reconciler.plan.releases.rollback_targets import (
     find_previous_revision,
     list_earlier_good_releases,
     list_good_revisions,
 )
+from reconciler.plan.releases.rolled_back import images_of_rolled_back_versions
 from reconciler.plan.releases.running import list_workloads_running_release
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest

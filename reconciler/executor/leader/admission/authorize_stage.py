@@ -18,9 +18,6 @@ from reconciler.executor.leader.admission.environments import (
     environment_collision_problems,
     foreign_secret_problems,
 )
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    check_git_commit_is_deployable,
-)
 from reconciler.executor.leader.admission.log_exports import (
     check_log_export_secrets,
     find_invalid_log_exports,
@@ -45,14 +42,17 @@ from reconciler.executor.leader.admission.stage_types import (
     SubmittedManifest,
 )
 from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FORMAT
+from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.service_handover_between_sources import is_workload_handed_over_to_source
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import RELEASE_KIND, RELEASE_KIND_FORMAT
+from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.read import required_data_format
 from reconciler.language.spec import TaskSpec
 from reconciler.plan.capacity import check_preview_limits
-from reconciler.plan.deploy_plan import find_dangling_references
+from reconciler.plan.deploy_plan import DeployPlan, find_dangling_references
 from reconciler.plan.diff import services_to_prune
 from reconciler.plan.releases.next_step import describe_earlier_rollback
 from reconciler.versioned_structs import DataFormatRequirement
@@ -89,7 +89,7 @@ def authorize_changes(planned: PlannedDeploy, before: State, *, is_dry_run: bool
         if not request.privileged:
             check_privileged_host_access_allowed(reading, plan, request.owner)
         if request.origin.kind == "git" and not request.is_untrusted:
-            check_git_commit_is_deployable(plan, state, request)
+            _check_host_access_of_moved_workloads(plan, state, request)
         if request.preview is not None:
             check_preview_limits(plan, state, request.preview)
     if not is_dry_run:
@@ -153,3 +153,21 @@ def _check_nodes_support(intent: DeployIntent, state: State) -> None:
         for export in intent.manifest.reading.manifest.log_exports:
             require(LOG_EXPORTS_FORMAT, f"the log export {export.name}")
         check_nodes_support_build_options(intent.specs, state, intent.origin)
+
+
+def _check_host_access_of_moved_workloads(
+    plan: DeployPlan, state: State, request: DeployRequest
+) -> None:
+    """Reject a commit that moves a workload with host access into an unprivileged source."""
+    specs = [*(diff.spec for diff in plan.diffs), *(diff.spec for diff in plan.task_diffs)]
+    for spec in () if request.privileged else specs:
+        if (
+            spec is not None
+            and is_workload_handed_over_to_source(state, spec.name, request.owner)
+            and (attribute := attribute_granting_host_access(spec))
+        ):
+            raise Unprocessable(
+                f"cannot move {spec.name} to source {request.owner}: `{attribute}` gives it access "
+                "to the host, and that source is not privileged",
+                hint=f"ask an admin to run: mill git set {request.owner} --privileged",
+            )

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Literal
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.executor.leader.admission.authorize_stage import authorize, authorize_changes
@@ -20,14 +19,8 @@ from reconciler.executor.leader.admission.deploy_commands import (
     AdmittedDeploy,
     build_admitted_deploy,
 )
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    can_commit_end_hold,
-    list_rolled_back_parts_of_request,
-)
-from reconciler.executor.leader.admission.hotfix_protection import (
-    add_resolved_hotfixes,
-    protect_hotfixes,
-)
+from reconciler.executor.leader.admission.git_commit_safety_checks import review_commit
+from reconciler.executor.leader.admission.hotfix_protection import add_resolved_hotfixes
 from reconciler.executor.leader.admission.hotfix_recording import record_hotfix
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
 from reconciler.executor.leader.admission.plan_stage import plan
@@ -46,8 +39,6 @@ from reconciler.fsm.state import State
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import describe_evictions, state_without_previews
-from reconciler.plan.releases.cancellations import describe_returning_changes
-from reconciler.plan.releases.changes import add_release_to_plan
 
 NO_BUILT_IMAGES: Mapping[str, str] = MappingProxyType({})
 
@@ -78,15 +69,18 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         # Only the plan tells which of the requested workloads change.
         scope.check_plan(planned.plan)
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
+        # These come last, so that no repository is read for a request that is refused.
+        manifest = (
+            request if isinstance(request, DeployRequest) and purpose != "rehearsal" else None
+        )
+        if manifest and manifest.origin.kind == "git":
+            looked_up = resolved.looked_up
+            planned = await review_commit(planned, manifest, self, looked_up, is_dry_run=is_dry_run)
         if previews and not is_dry_run:
             raise PreviewsInTheWayError(before, previews)
-        # This comes last, so that no repository is read for a request that is refused.
-        if not isinstance(request, DeployRequest) or purpose == "rehearsal":
-            return planned
-        if request.origin.kind == "git":
-            planned = _warn_of_cancelled_changes(planned, request.origin.source)
-            return await protect_hotfixes(planned, request, self, resolved.looked_up)
-        return await record_hotfix(planned, request, self)
+        if manifest and manifest.origin.kind != "git":
+            return await record_hotfix(planned, manifest, self)
+        return planned
 
     async def admit(
         self,
@@ -119,21 +113,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         await parse_manifest(request, self)  # parsing may be slow, so read the state after it
         state = await self.read_state()
         deploy_plan = (await self._run_stages(state, request, "plan")).plan
-        view = add_git_commits_to_plan(deploy_plan.view, state, request.origin)
-        source = state.sources.get(request.origin.source) if request.origin.kind == "git" else None
-        if source is None:
-            return view
-        parts = list_rolled_back_parts_of_request(deploy_plan, state, request)
-        ends_hold = can_commit_end_hold(deploy_plan, state, source)
-        view = replace(view, ends_hold=ends_hold or UNSET)
-        return add_release_to_plan(view, state, source, parts, request.origin.commit)
-
-
-def _warn_of_cancelled_changes(planned: PlannedDeploy, source: str) -> PlannedDeploy:
-    old = planned.plan
-    warnings = tuple(describe_returning_changes(planned.state, source, old))
-    view = replace(old.view, warnings=(*warnings, *old.view.warnings))
-    return replace(planned, plan=replace(old, warnings=(*warnings, *old.warnings), view=view))
+        return add_git_commits_to_plan(deploy_plan.view, state, request.origin)
 
 
 def _list_preconditions(state: State, request: AnyDeployRequest) -> tuple[object, ...]:

@@ -1,7 +1,7 @@
-"""Hold a commit's deploy if it would undo a protected hotfix, or report its effect on the hotfix.
+"""Find the hotfixes that a commit would undo, and warn of its effect on the others.
 
 A build may still show that the commit keeps a hotfix, or produces the hotfix's image. So the deploy
-stores the comparison, and `find_hotfix_hold` decides again after the builds.
+stores the comparison, and `review_built_deploy` decides again after the builds.
 """
 
 from __future__ import annotations
@@ -11,20 +11,14 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, Unavailable
-from reconciler.executor.leader.admission.git_commit_safety_checks import (
-    HotfixWouldBeLostError,
-    HotfixWouldBeUndoneError,
-)
 from reconciler.executor.leader.admission.hotfix_comparison import HotfixComparer, HotfixEvidence
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import MissingHotfix, Source
 from reconciler.plan.diff import UNLESS_SAME_IMAGE, ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
-from reconciler.plan.releases.hotfix_changes import describe_hotfix_hold, is_resolution_pending
+from reconciler.plan.releases.hotfix_changes import is_resolution_pending
 from reconciler.plan.releases.hotfix_outcome import HotfixOutcome, decide_hotfix_outcome
 from reconciler.plan.releases.hotfixes import (
     MAX_CHANGES_IN_ADVICE,
@@ -59,7 +53,7 @@ async def add_resolved_hotfixes(
     return replace(request, resolved=names)
 
 
-async def protect_hotfixes(
+async def compare_with_hotfixes(
     planned: PlannedDeploy,
     request: DeployRequest,
     dependencies: AdmissionDependencies,
@@ -67,8 +61,7 @@ async def protect_hotfixes(
 ) -> PlannedDeploy:
     """Return a commit's deploy with the hotfixes whose changes it lacks.
 
-    Raises Conflict if the commit is held, and Unavailable if the repository cannot tell. A request
-    that is only planned gets warnings instead.
+    Raises MillError if the repository cannot tell.
     """
     state = planned.state
     diffs = _list_diffs_of_hotfixes(planned, request)
@@ -77,42 +70,33 @@ async def protect_hotfixes(
     source = state.sources[request.origin.source]
     comparer = HotfixComparer(dependencies, state, source, request.origin.commit)
     results: dict[HotfixOutcome, list[HotfixEvidence]] = defaultdict(list)
-    try:
-        for hotfix, diff in diffs:
-            evidence = await comparer.compare(
-                hotfix, diff.spec, diff.digest, is_looked_up=hotfix.workload in looked_up
-            )
-            facts = replace(
-                evidence.facts,
-                has_changes=evidence.facts.has_changes or diff.action == "unchanged",
-                unchanged_digest=diff.keeps_hotfix_if_digest,
-            )
-            outcome = decide_hotfix_outcome(facts, diff.digest)
-            if evidence.failure and outcome in ("hold", "build") and dependencies.repositories:
-                raise evidence.failure
-            results[outcome].append(replace(evidence, facts=facts))
-    except MillError as error:
-        reason = f"cannot tell whether the commit undoes a hotfix: {error.what}"
-        if request.is_untrusted:
-            return _add_warnings(planned, [reason], is_held=True)
-        raise Unavailable(reason, hint="check that the repository can be read") from error
+    for hotfix, diff in diffs:
+        evidence = await comparer.compare(
+            hotfix, diff.spec, diff.digest, is_looked_up=hotfix.workload in looked_up
+        )
+        facts = replace(
+            evidence.facts,
+            has_changes=evidence.facts.has_changes or diff.action == "unchanged",
+            unchanged_digest=diff.keeps_hotfix_if_digest,
+        )
+        outcome = decide_hotfix_outcome(facts, diff.digest)
+        if evidence.failure and outcome in ("hold", "build") and dependencies.repositories:
+            raise evidence.failure
+        results[outcome].append(replace(evidence, facts=facts))
     holding = results["hold"] + results["build"]
     is_head = bool(holding) and await _is_head(request, source, dependencies)
     held = _list_missing(comparer, holding, is_head=is_head)
-    is_certain = results["hold"] or not state.all_nodes_support_format(SOURCE_STATE_FORMAT)
-    if held and request.is_untrusted:
-        condition = "" if is_certain else " if it builds another image"
-        reason = _make_hold_error(state, holding, held).what
-        return _add_warnings(planned, [f"this commit is held{condition}: {reason}"], is_held=True)
-    if held and is_certain:
-        raise _make_hold_error(state, holding, held)
     replaced = _list_missing(comparer, results["replace"], is_head=False)
-    planned = replace(planned, missing_hotfixes=(*held, *replaced))
+    missing = (*held, *replaced)
+    planned = replace(planned, missing_hotfixes=missing, may_build_hotfix=not results["hold"])
+    if held and request.is_untrusted:
+        return planned
     if request.is_untrusted:
         texts = [_describe_ending(item) for item in results["end"] if not item.differences]
-        planned = _add_warnings(planned, texts, needs_review=False)
+        planned = add_warnings(planned, texts)
     texts = [_describe_ending(item) for item in results["end"] if item.differences]
-    return _add_warnings(planned, [*texts, *map(_describe_replacement, results["replace"])])
+    texts += map(_describe_replacement, results["replace"])
+    return add_warnings(planned, texts, needs_review=True)
 
 
 def _is_discarded(request: DeployRequest, name: str) -> bool:
@@ -158,21 +142,12 @@ def _list_missing(
                 workload=item.hotfix.workload,
                 hotfix=hotfix,
                 unless_digest=item.facts.fixed_digest,
-                is_held=item.facts.is_protected,
+                is_held=item.facts.is_protected or item.facts.is_removed,
                 comparison=comparison,
             )
             for item in group
         ]
     return missing
-
-
-def _make_hold_error(
-    state: State, results: Sequence[HotfixEvidence], held: Sequence[MissingHotfix]
-) -> MillError:
-    if removed := tuple(item.hotfix.workload for item in results if item.facts.is_removed):
-        return HotfixWouldBeLostError(removed)
-    names = tuple(missing.workload for missing in held)
-    return HotfixWouldBeUndoneError(describe_hotfix_hold(state, held), names)
 
 
 def _describe_ending(evidence: HotfixEvidence) -> str:
@@ -188,22 +163,13 @@ def _describe_replacement(evidence: HotfixEvidence) -> str:
     return f"this commit replaces the hotfix of {evidence.hotfix.workload}{by}{condition}"
 
 
-def _add_warnings(
-    planned: PlannedDeploy, texts: list[str], *, is_held: bool = False, needs_review: bool = True
+def add_warnings(
+    planned: PlannedDeploy, texts: Sequence[str], *, needs_review: bool = False
 ) -> PlannedDeploy:
-    if not texts:
-        return planned
+    """Put warnings before a plan's others. With `needs_review`, they are its hotfix warnings."""
     plan = planned.plan
     added = merge_warnings(texts, {*planned.state.services, *planned.state.tasks})
-    if is_held and _needs_approval(planned):
-        added += (NO_DISCARD_WARNING,)
-    warnings = (*added, *plan.warnings)
-    view = replace(plan.view, warnings=warnings)
-    if needs_review:
+    view = replace(plan.view, warnings=(*added, *plan.view.warnings))
+    if needs_review and added:
         view = replace(view, hotfix_warnings=added)
-    return replace(planned, plan=replace(plan, warnings=warnings, view=view))
-
-
-def _needs_approval(planned: PlannedDeploy) -> bool:
-    gates = planned.state.sources[planned.intent.origin.source].gates
-    return gates is not None and gates.approval
+    return replace(planned, plan=replace(plan, warnings=(*added, *plan.warnings), view=view))

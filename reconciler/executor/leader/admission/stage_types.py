@@ -137,3 +137,4 @@ class PlannedDeploy(msgspec.Struct, frozen=True):
     plan: DeployPlan
     hotfixes: tuple[HotfixRecord, ...] = ()
     missing_hotfixes: tuple[MissingHotfix, ...] = ()
+    may_build_hotfix: bool = False

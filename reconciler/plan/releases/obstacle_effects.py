@@ -1,0 +1,112 @@
+"""Convert between obstacles and a source's status, an error, or a deploy's failure. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.fsm.state_records import DeployFailure, Obstacle, ObstacleKind, SourceStatus
+from reconciler.plan.plan_json import ObstacleRow
+
+
+class CommitBlockedError(Unprocessable):
+    """Admission has refused a commit because of `obstacles` (422)."""
+
+    problem_type = "commit-blocked"
+
+    def __init__(self, obstacles: Sequence[Obstacle]) -> None:
+        super().__init__(obstacles[0].text, hint=_format_advice(obstacles[0]))
+        self.obstacles = obstacles
+
+
+class VersionAlreadyRolledBackError(CommitBlockedError):
+    """The commit has a version or a secret that has failed or was cancelled (422)."""
+
+    problem_type = "rolled-back-before"
+
+
+class HotfixWouldBeLostError(CommitBlockedError):
+    """The commit removes workloads that have manual changes (409)."""
+
+    problem_type = "hotfix-lost"
+    status = Conflict.status
+
+
+class HotfixWouldBeUndoneError(CommitBlockedError):
+    """The commit lacks the changes of a hotfix that it may not replace (409)."""
+
+    problem_type = "hotfix-undone"
+    status = Conflict.status
+
+
+class ObstacleEffect(NamedTuple):
+    """What a commit's first obstacle does to its source.
+
+    `retry` says when the source tries again by itself. `prefix` follows the commit in the status,
+    and `advice` precedes the obstacle's command.
+    """
+
+    status: SourceStatus
+    retry: Literal["never", "poll", "backoff"]
+    prefix: str = ""
+    advice: str = ""
+    error: type[CommitBlockedError] = CommitBlockedError
+
+
+_GATED = ObstacleEffect("gated", "poll", "is waiting")
+_REFUSED = "is not deployed"
+EFFECTS: dict[ObstacleKind, ObstacleEffect] = {
+    "suspended": ObstacleEffect("suspended", "poll"),
+    "hold": ObstacleEffect("held", "backoff"),
+    "empty": ObstacleEffect("held", "never", "", "to confirm, run"),
+    "removal": ObstacleEffect("held", "never", _REFUSED, "to confirm, run", HotfixWouldBeLostError),
+    "failed": ObstacleEffect("failing", "never"),
+    "cancelled": ObstacleEffect("failing", "never"),
+    "repeat": ObstacleEffect(
+        "failing", "never", _REFUSED, "commit a fix, or retry with", VersionAlreadyRolledBackError
+    ),
+    "hotfix": ObstacleEffect("held", "never", _REFUSED, "", HotfixWouldBeUndoneError),
+    "checks": _GATED,
+    "after": _GATED,
+    "window": _GATED,
+    "approval": _GATED,
+    "invalid": ObstacleEffect("failing", "backoff"),
+    "unreachable": ObstacleEffect("unreachable", "backoff"),
+    "busy": ObstacleEffect("waiting", "poll"),
+    "outage": ObstacleEffect("waiting", "backoff"),
+}
+
+
+def _format_advice(obstacle: Obstacle) -> str:
+    advice = EFFECTS[obstacle.kind].advice
+    return advice and f"{advice}: {obstacle.command}"
+
+
+def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
+    """Describe the first obstacle with its advice, or else all that have the same effect."""
+    first = obstacles[0]
+    if advice := _format_advice(first):
+        return f"{first.text}; {advice}"
+    return "; ".join(
+        f"{item.text}: {item.command}" if item.kind == "hotfix" and item.command else item.text
+        for item in obstacles
+        if EFFECTS[item.kind] is EFFECTS[first.kind]
+    )
+
+
+def build_obstacle_rows(obstacles: Sequence[Obstacle]) -> tuple[ObstacleRow, ...]:
+    return tuple(ObstacleRow(o.kind, o.text, o.command, o.workloads, o.deploy) for o in obstacles)
+
+
+def make_failure_of_blocked_deploy(obstacles: Sequence[Obstacle]) -> DeployFailure:
+    """Return the failure that ends a deploy whose built images have shown these obstacles."""
+    # An external cause keeps a held commit out of quarantine, also under an older leader.
+    holds = [item for item in obstacles if EFFECTS[item.kind].status == "held"]
+    kind = (holds or obstacles)[0].kind
+    return DeployFailure(
+        reason=describe_obstacles(holds or obstacles),
+        cancelled=kind != "hold",
+        has_external_cause=bool(holds),
+        is_held_by_hotfix=kind == "hotfix",
+    )

@@ -1,0 +1,172 @@
+"""List everything that keeps a source from deploying a commit. Pure.
+
+The poll, admission and the review after a build call `list_obstacles` with growing knowledge, and
+enforce the result. Plans, the API and alarms display it. `obstacle_effects` says what each kind
+does to the source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.fsm.service_handover_between_sources import list_moving_workloads
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, GateVerdict, MissingHotfix, Obstacle, Source
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.releases.cancellations import is_cancelled_by_user
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.hold_endings import can_commit_end_hold, changes_held_workload
+from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles
+from reconciler.plan.releases.next_step import describe_hold
+from reconciler.plan.releases.rolled_back import list_rolled_back_parts
+from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.releases.versions import list_changes
+
+GATE_KINDS = ("checks", "after", "window", "approval")
+RETRY_KINDS = ("failed", "cancelled", "repeat")
+"""The commit itself has failed or was cancelled, or it repeats such a version or secret."""
+_SYNC_FLAGS = {"empty": "--allow-empty", "removal": "--discard-hotfix"}
+_SYNC_FLAGS |= dict.fromkeys(RETRY_KINDS, "--retry")
+
+
+class CandidateCommit(msgspec.Struct, frozen=True):
+    """A commit, and what is known about it so far.
+
+    - `is_started`: the poll has let it pass, so a suspension or a quarantine no longer stops it.
+    - `plan`: its changes; once its images are built, its deploy.
+    - `hotfixes`: the protected hotfixes whose changes it lacks.
+    - `may_build_revert`, `may_build_hotfix`: its build may still produce the images that run.
+    - `found`: the obstacles that only reading or deploying it could show.
+    """
+
+    commit: str
+    is_started: bool = False
+    has_manifests: bool = True
+    verdict: GateVerdict | None = None
+    plan: DeployPlan | Deploy | None = None
+    hotfixes: Sequence[MissingHotfix] = ()
+    may_build_revert: bool = False
+    may_build_hotfix: bool = False
+    found: Sequence[Obstacle] = ()
+
+
+def list_obstacles(
+    state: State, source: Source, candidate: CandidateCommit, options: SyncOptions
+) -> list[Obstacle]:
+    """Return the obstacles that remain for a commit with a user's `options`, most urgent first."""
+    obstacles = []
+    if source.is_suspended and not candidate.is_started:
+        text = f"source {source.name} is suspended"
+        obstacles.append(Obstacle("suspended", text, f"mill git resume {source.name}"))
+    obstacles += _iter_holds(state, source, candidate)
+    obstacles += _iter_removals(state, source, candidate, options)
+    if not options.forced:
+        obstacles += _list_earlier_failures(state, source, candidate, options)
+    removed = {name for item in obstacles if item.kind == "removal" for name in item.workloads}
+    undone = [item for item in candidate.hotfixes if item.workload not in removed]
+    for obstacle in list_hotfix_obstacles(state, undone):
+        obstacles.append(replace(obstacle, is_undecided=candidate.may_build_hotfix))
+    obstacles += _iter_closed_gates(source, candidate)
+    obstacles += candidate.found
+    # A refusal uses up the options of a sync, so one command must free all of these obstacles.
+    flags = sorted({_SYNC_FLAGS[item.kind] for item in obstacles if item.kind in _SYNC_FLAGS})
+    sync = " ".join(("mill git sync", source.name, *flags))
+    return [replace(item, command=sync) if item.kind in _SYNC_FLAGS else item for item in obstacles]
+
+
+def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Iterator[Obstacle]:
+    hold = source.hold
+    plan = candidate.plan
+    if hold is None or (candidate.is_started and not candidate.commit):
+        return  # the removal of a source has no commit
+    text = f"source {source.name} is {describe_hold(source)}"
+    obstacle = Obstacle("hold", text, f"mill git resume {source.name}", hold.services)
+    if plan is None:
+        yield replace(obstacle, is_undecided=True)
+    elif isinstance(plan, Deploy):
+        if hold.at_ms <= plan.started_ms and changes_held_workload(state, plan, hold):
+            text = f"source {source.name} is held, and this commit does not build what is running"
+            yield replace(obstacle, text=text)
+    elif not can_commit_end_hold(plan, state, source):
+        may_end = can_commit_end_hold(plan, state, source, awaits_build=candidate.may_build_revert)
+        yield replace(obstacle, is_undecided=may_end)
+
+
+def _iter_removals(
+    state: State, source: Source, candidate: CandidateCommit, options: SyncOptions
+) -> Iterator[Obstacle]:
+    plan = candidate.plan if isinstance(candidate.plan, DeployPlan) else None
+    cause = "" if candidate.has_manifests else f"no .mill file found in {source.path}"
+    if plan and candidate.commit and all(diff.action == "remove" for diff in plan.diffs):
+        cause = "its manifests define no service"
+    if cause and not options.allow_empty and services_owned_by_source(state, source.name):
+        text = f"{candidate.commit[:7]} would remove every service of this source: {cause}"
+        yield Obstacle("empty", text)
+    if plan is None or options.discard_hotfix:
+        return
+    replaced = {*options.discards, *options.rollbacks} - {h.workload for h in candidate.hotfixes}
+    lost = tuple(
+        name
+        for name, change in list_changes(plan).items()
+        if change.action == "remove" and name not in replaced
+        if (state.services.get(name) or state.tasks[name]).diverged
+    )
+    if lost:
+        text = f"{', '.join(lost)} would be removed, and manual changes would be lost"
+        yield Obstacle("removal", text, workloads=lost)
+
+
+def _list_earlier_failures(
+    state: State, source: Source, candidate: CandidateCommit, options: SyncOptions
+) -> list[Obstacle]:
+    commit = candidate.commit
+    repeats = [
+        Obstacle("repeat", part.description, workloads=(part.name,), deploy=part.deploy.id)
+        for part in list_rolled_back_parts(state, source.name, candidate.plan, commit, options)
+        if part.needs_retry
+    ]
+    if candidate.is_started or commit not in source.quarantined:
+        return repeats
+    last = find_last_git_deploy(state, source.name, commit)
+    if last and last.failure:
+        return [describe_failed_deploy(last), *(item for item in repeats if item.deploy != last.id)]
+    recorded = [
+        item for item in source.obstacles if item.kind == "repeat" and commit == source.head
+    ]
+    unknown = Obstacle("failed", f"{commit[:7]} was rolled back: it was rolled back before")
+    return repeats or recorded or [unknown]
+
+
+def describe_failed_deploy(deploy: Deploy) -> Obstacle:
+    """Return the obstacle that a commit's failed, reverted or cancelled deploy leaves behind."""
+    reason = deploy.failure.reason if deploy.failure else deploy.outcome.replace("_", " ")
+    rollback = deploy.reverted_by or deploy.id
+    text = f"{deploy.origin.commit[:7]} was rolled back by {rollback}: {reason}"
+    return Obstacle(
+        "cancelled" if is_cancelled_by_user(deploy) else "failed", text, deploy=deploy.id
+    )
+
+
+def _iter_closed_gates(source: Source, candidate: CandidateCommit) -> Iterator[Obstacle]:
+    commit = candidate.commit
+    if candidate.verdict is None or candidate.verdict.commit != commit:
+        return
+    for gate in candidate.verdict.states:
+        command = f"mill git sync {source.name} --now"
+        if gate.gate == "approval":
+            command = f"mill git approve {source.name} --commit {commit[:7]}"
+        if not gate.is_open:
+            yield Obstacle(gate.gate, gate.detail, command)
+
+
+def services_owned_by_source(state: State, source: str) -> list[str]:
+    """Return the sorted names of the live services that the source owns, except those that are
+    moving to another source.
+    """
+    owned = {
+        name for name, service in state.services.items() if service.owner == source and service.live
+    }
+    return sorted(owned - list_moving_workloads(state, source))
