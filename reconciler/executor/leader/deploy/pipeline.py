@@ -28,6 +28,7 @@ from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.alloc_stops import get_stop_timeout_ms
 from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
@@ -471,22 +472,17 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """Return the extra seconds that a rollback may take to stop the new containers and start
         the old ones.
 
-        This is the longest stop timeout of the new specs plus the longest health deadline of the
-        old ones.
+        This is the longest stop timeout of the new containers plus the longest health deadline of
+        the old ones.
         """
         state = self.ctx.ledger.state
         restored_specs = [
             state.live_spec(service) for service, _ in self.ctx.current_deploy_record.vacated
         ]
         healthy_ms = max((spec.health.deadline_ms for spec in restored_specs if spec), default=0)
-        return healthy_ms / 1000 + max(
-            (
-                self.ctx.get_service_spec(change).stop_timeout_ms / 1000
-                for change in self.ctx.current_deploy_record.changes
-                if change.action in ("create", "update")
-            ),
-            default=0.0,
-        )
+        allocs = state.allocs_of_deploy(self.ctx.deploy_id)
+        stop_ms = max((get_stop_timeout_ms(state, alloc) for alloc in allocs), default=0)
+        return (healthy_ms + stop_ms) / 1000
 
 
 def _first_failure(failures: BaseExceptionGroup[DeployFailedError]) -> DeployFailedError:
