@@ -13,6 +13,7 @@ from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.api.types.rows import DeployPlanResponse
 from reconciler.cli.output import format_plan
+from reconciler.cli.terminal_summary import TranscriptSummary
 from reconciler.fsm.state_records import FieldChange
 from reconciler.plan.plan_json import Placement, ServicePlan
 
@@ -29,6 +30,24 @@ def render_transcript(*events: DeployEvent, actions: dict[str, str] | None = Non
     transcript = DeployProgressFormatter()
     transcript.actions = actions or {}
     return [line for deploy_event in events for line in transcript.format_event(deploy_event)]
+
+
+def test_terminal_keeps_the_output_of_only_the_build_that_failed() -> None:
+    transcript = DeployProgressFormatter()
+    summary = TranscriptSummary()
+    events = (
+        build_event(phase="build_output", service="api", message="COPY . ."),
+        build_event(phase="build_output", service="web", message="no such module"),
+        build_event(phase="built", service="api", elapsed=1.0),
+        build_event("failed", service="web", reason="exit code 1", logs=["no such module"]),
+    )
+    lines = [
+        line
+        for e in events
+        for line in summary.select_lines(e, transcript.format_event(e), creates=False)
+    ]
+    assert lines[:3] == ["  api: built (1.0s)", "    no such module", "  web: failed: exit code 1"]
+    assert summary.take_unfinished_build_lines() == []
 
 
 def test_first_deploy_transcript_matches_the_documented_format() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -170,6 +171,32 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
     status = shop.cluster.forge.statuses[commit, "mill/prod"]
     assert status["state"] == "success"
     assert status["description"].startswith(f"deployed, with hotfix {hotfix['id']}")
+
+
+def run_on_terminal(shop: Shop, command: str) -> list[str]:
+    """Confirm a command on a terminal, and return its lines without the progress bars."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TERM", "xterm")
+        patch.setenv("COLUMNS", "200")
+        patch.setattr(io, "TextIOWrapper", Terminal)
+        patch.setattr("sys.stdin", Terminal(io.BytesIO(b"y\n")))
+        text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", shop.run(command))
+    lines = text.replace("[y/N]: ", "\n").splitlines()
+    return [line for line in lines if line.strip() and "━" not in line]
+
+
+def test_hotfix_and_rollback_say_each_thing_once_on_a_terminal(shop: Shop) -> None:
+    shop.write({"shop/cart.py": "fixed cart"})
+    hotfix = run_on_terminal(shop, "mill plan") + run_on_terminal(shop, "mill deploy")
+    piped = shop.run("mill git rollback prod --dry-run")
+    rollback = run_on_terminal(shop, "mill git rollback prod")
+    assert "  web: update to another build" in hotfix
+    assert not re.search("scheduled on|building on|running on|pulling", "".join(hotfix + rollback))
+    (warning,) = (line for line in rollback if "migration" in line)
+    assert "is not undone" in warning
+    assert "must keep" in warning
+    assert sum("migration" in line for line in piped.splitlines()) == 2
+    assert "web: scheduled on" in shop.run("mill deploy")
 
 
 def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:

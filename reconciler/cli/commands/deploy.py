@@ -48,7 +48,7 @@ from reconciler.cli.output import (
 from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
-from reconciler.cli.terminal_summary import WARNING_PREFIX, format_warning
+from reconciler.cli.terminal_summary import WARNING_PREFIX, TranscriptSummary, format_warnings
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 
     from reconciler.api.client import Client
     from reconciler.api.sse import DeployEvent
+    from reconciler.api.types.rows import DeployRecord
     from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
     DeployEventStream = AsyncGenerator[DeployEvent, None]
@@ -162,7 +163,7 @@ def deploy_manifests(
         if can_ask(settings) and not yes:
             plan = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value
             if plan.hotfix_warnings:
-                lines = [format_warning(sanitize_line(warning)) for warning in plan.hotfix_warnings]
+                lines = format_warnings(map(sanitize_line, plan.hotfix_warnings))
                 confirm_plan(lines, "Continue?")
             if settings.is_interactive:
                 _confirm_takeovers(plan)
@@ -542,10 +543,10 @@ def _deploy_detached(
     # Nobody follows the stream that has a hotfix's warnings.
     if options.listings is not None or options.hold:
         with contextlib.suppress(MillError):  # the deploy has started all the same
-            for warning in send_call(settings, ShowDeploy(response.id)).value.warnings or ():
-                line = format_warning(sanitize_line(warning))
+            warnings = send_call(settings, ShowDeploy(response.id)).value.warnings or ()
+            for line in format_warnings(map(sanitize_line, warnings)):
                 if line.startswith(WARNING_PREFIX) or not settings.shows_progress:
-                    warn(warning, settings)
+                    warn(line.removeprefix(WARNING_PREFIX).lstrip(), settings)
                 else:
                     click.echo(line)
     started_message = f"  {response.id} started; follow it with: mill deploy-show {response.id} -f"
@@ -599,17 +600,20 @@ async def _print_deploy_events(
     transcript: DeployProgressFormatter,
 ) -> int:
     code = 1
-    with open_deploy_progress_display(settings) as draw:
+    with open_deploy_progress_display(settings, transcript) as draw:
         async with contextlib.aclosing(
             iter_deploy_events_with_formatted_text(client, stream, transcript)
         ) as events:
             async for event, event_lines in events:
                 lines = event_lines
                 if event.step.phase == "warning":
-                    line = format_warning(sanitize_line(event.step.message))
-                    lines = [] if line in get_shown_lines() else [line]
+                    lines = format_warnings([sanitize_line(event.step.message)])
+                    lines = [line for line in lines if line not in get_shown_lines()]
                 if settings.is_interactive and event.step.phase == "started":
-                    lines += await _describe_rollback(client, event.step.deploy)
+                    with contextlib.suppress(MillError):  # the stream reports any error
+                        record = await client.call(ShowDeploy(event.step.deploy))
+                        transcript.actions = _list_actions(record)
+                        lines += _describe_rollback(record)
                 if settings.is_interactive and event.event == "done":
                     lines += await _fetch_address_lines(client, transcript)
                 if settings.json:
@@ -632,14 +636,10 @@ async def iter_deploy_events_with_formatted_text(
             yield event, transcript.format_event(event)
 
 
-async def _describe_rollback(client: Client, deploy_id: str) -> list[str]:
-    """If the deploy is a rollback, return lines that name its old and new versions. Otherwise
-    return an empty list.
-    """
-    try:
-        record = await client.call(ShowDeploy(deploy_id))
-    except MillError:
-        return []  # the deploy's own stream reports any error
+def _describe_rollback(record: DeployRecord) -> list[str]:
+    """Return lines that name a rollback's versions, unless its plan or its warnings do."""
+    if get_shown_lines() or f"rolling {record.origin.subject}" in (record.warnings or ()):
+        return []
     if record.origin.kind != "rollback" or not record.origin.subject:
         return []
     if len(record.services) > 1:
@@ -674,10 +674,12 @@ async def _fetch_deploy_actions(client: Client, deploy_id: str) -> dict[str, str
         except MillError:
             await asyncio.sleep(1.0)
         else:
-            return {
-                workload.name: workload.action for workload in (*record.services, *record.tasks)
-            }
+            return _list_actions(record)
     return {}
+
+
+def _list_actions(record: DeployRecord) -> dict[str, str]:
+    return {workload.name: workload.action for workload in (*record.services, *record.tasks)}
 
 
 def _event_to_dict(event: DeployEvent) -> dict[str, object]:
@@ -697,6 +699,8 @@ CONTAINER_LOG_PREFIX = "    "
 """The prefix that marks a container's log line in a transcript."""
 
 REDRAWS_PER_S = 10
+BAR_COLUMNS_CHARS = 25
+"""The width that a build's last line leaves for its spinner, bar and time."""
 
 
 def print_plain_deploy_lines(_event: DeployEvent, lines: list[str]) -> None:
@@ -710,7 +714,9 @@ def print_plain_deploy_lines(_event: DeployEvent, lines: list[str]) -> None:
 
 
 @contextlib.contextmanager
-def open_deploy_progress_display(settings: CliSettings) -> Iterator[DrawEvent]:
+def open_deploy_progress_display(
+    settings: CliSettings, transcript: DeployProgressFormatter
+) -> Iterator[DrawEvent]:
     """Yield a function that displays deploy events: as plain lines, or on a terminal with progress
     bars that disappear at the end.
     """
@@ -731,12 +737,23 @@ def open_deploy_progress_display(settings: CliSettings) -> Iterator[DrawEvent]:
         transient=True,
         refresh_per_second=REDRAWS_PER_S,
     )
-    with progress:
-        yield DeployProgressView(console, progress).render_event
+    view = DeployProgressView(console, progress)
+    summary = TranscriptSummary()
+
+    def draw(event: DeployEvent, lines: list[str]) -> None:
+        creates = "create" in transcript.actions.values()
+        view.render_event(event, summary.select_lines(event, lines, creates=creates))
+
+    try:
+        with progress:
+            yield draw
+    finally:  # a build that precedes its deploy fails without an event
+        for line in summary.take_unfinished_build_lines():
+            click.echo(line)
 
 
 class DeployProgressView:
-    """Progress bars for image pulls and for allocations that are not healthy yet."""
+    """Progress bars for builds, image pulls and allocations that are not healthy yet."""
 
     def __init__(self, console: Console, progress: Progress) -> None:
         self._console = console
@@ -756,6 +773,13 @@ class DeployProgressView:
                 self._ensure_bar(f"waiting for {step.waits_for}", "line")
             case "started":
                 self._remove_all_bars()
+            case "building" | "build_output":
+                bar = self._ensure_bar(f"{step.service}: building", f"build {step.service}")
+                text = f"  {step.service}: {step.message or 'building'}"
+                width = max(20, self._console.width - BAR_COLUMNS_CHARS)
+                self._progress.update(bar, description=sanitize_line(text)[:width].ljust(width))
+            case "built":
+                self._remove_bar(f"build {step.service}")
             case "pulling" if step.image:
                 self._update_pull_bar(f"{step.image} on {step.node}", step.bytes, step.total)
             case "pulled" if step.image:

@@ -139,7 +139,7 @@ def _format_rollback_plan(plan: SourceRollbackPlanResponse) -> list[str]:
     others = tuple(text for text in plan.warnings if text != plan.earlier_rollback)
     return [
         *map(sanitize_line, (*earlier, f"  commit: {old} → {new}")),
-        *format_plan(replace(plan, warnings=others)),
+        *format_plan(replace(plan, warnings=others), has_named_commit=True),
     ]
 
 
