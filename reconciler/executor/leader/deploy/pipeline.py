@@ -29,6 +29,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, DeployFailure
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
+from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
@@ -122,6 +123,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         deploy = self.ctx.current_deploy_record
         failure = attribute_failure(self.ctx.ledger, self.ctx.agents, deploy, failure)
         failure = decide_delayed_retry(self.ctx.ledger.state, deploy, failure)
+        now_ms = self.ctx.ledger.clock.wall_ms()
+        failure = add_advice_on_failing_worker(self.ctx.ledger.state, deploy, failure, now_ms)
         log.warning(
             "deploy_failed",
             deploy=self.ctx.deploy_id,
