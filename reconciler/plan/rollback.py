@@ -41,7 +41,7 @@ from reconciler.plan.releases.recorded_digests import describe_digest_change
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
-from reconciler.plan.releases.watch_scope import list_changes_to_revert
+from reconciler.plan.releases.watch_scope import is_hotfix_change, list_changes_to_revert
 from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.tasks import DesiredTask
 
@@ -401,6 +401,28 @@ def list_deploys_after(
     )
     first = deploy_number(deploy_id)
     return sorted((d for d in deploys if deploy_number(d.id) > first), key=deploy_order)
+
+
+def list_hotfixes_undone_by_revert(
+    state: State, failed: Deploy, changes: Sequence[ServiceChange]
+) -> list[str]:
+    """Return the ids of the hotfixes that the reverted workloads did not run before `failed`."""
+    owners = {change.service: change.owner for change in changes}
+    owners |= {task.name: task.owner for task in failed.before_tasks}
+
+    def list_running(then: State) -> Iterator[str]:
+        for name, owner in owners.items():
+            live = find_release_history(then, owner).live
+            if live and (version := live.workloads.get(name)):
+                yield from version.hotfixes
+
+    ids = set(list_running(state))
+    if any(is_hotfix_change(failed, change) for change in failed.changes):
+        ids.add(failed.id)  # also if a commit has taken it over meanwhile
+    if ids:
+        earlier = {k: d for k, d in state.deploys.items() if deploy_order(d) < deploy_order(failed)}
+        ids.difference_update(list_running(replace(state, deploys=earlier)))
+    return sorted(ids, key=deploy_number)
 
 
 def list_warnings_of_revert(

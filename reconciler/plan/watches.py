@@ -57,7 +57,7 @@ from reconciler.plan.resource_reservations import (
     overcommitted_nodes,
     resource_claims_for_reverting_deploy,
 )
-from reconciler.plan.rollback import list_warnings_of_revert
+from reconciler.plan.rollback import list_hotfixes_undone_by_revert, list_warnings_of_revert
 from reconciler.plan.rollout_strategy import (
     WATCH_RESULT_FORMAT,
     old_allocs_kept_for_revert,
@@ -301,6 +301,10 @@ def make_revert_commands(
     deploy would restore the failed version.
     """
     changes = plan_deploy_revert(state, failed, healthy_ids, failure.service)
+    if hotfixes := list_hotfixes_undone_by_revert(state, failed, changes):
+        # Every message about the revert quotes this reason, and some shorten it at the end.
+        gone = " and ".join(f"the hotfix {key} is gone" for key in hotfixes)
+        failure = replace(failure, reason=f"{gone}, because {failure.reason}")
     warnings: tuple[str, ...] = ()
     if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
         warnings = list_warnings_of_revert(state, failed, changes, failure.service)

@@ -8,10 +8,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, ServiceChange, WatchedWorker
+from reconciler.fsm.state_records import (
+    Allocation,
+    Deploy,
+    DeployTrigger,
+    ReplicaExcuse,
+    ServiceChange,
+    WatchedWorker,
+)
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.watch_results import list_interrupted_watches
-from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS
+from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS, is_emergency, list_carried_watches
 
 MAX_WORKER_FAILURES = 3
 OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
@@ -57,16 +64,33 @@ def _find_recovery_ms(state: State, service: str) -> int:
     return max(times_ms) if is_most_of_service(state, service, len(times_ms)) else 0
 
 
+def get_excuses(deploy: Deploy) -> dict[str, ReplicaExcuse]:
+    return dict(deploy.worker_excuses.by_alloc) if deploy.worker_excuses else {}
+
+
+def was_excused_since_start(state: State, alloc: Allocation) -> bool:
+    """Return True if a watch has begun to count a replica's failures anew since its last start."""
+    watches = (*state.deploys_in_post_deploy_watch(), *list_carried_watches(state))
+    excuses = (get_excuses(deploy).get(alloc.id) for deploy in watches)
+    return any(excuse and excuse.ended_ms > alloc.started_ms for excuse in excuses)
+
+
 def select_workers_to_watch(
-    state: State, changes: Sequence[ServiceChange], specs: Mapping[str, ServiceSpec | None]
+    state: State,
+    origin: DeployTrigger,
+    changes: Sequence[ServiceChange],
+    specs: Mapping[str, ServiceSpec | None],
 ) -> tuple[WatchedWorker, ...]:
     """Return the workers that a deploy's watch will cover.
 
-    A worker that is already down is skipped, unless its previous watch was interrupted.
+    A worker that is already down is skipped, unless its previous watch was interrupted, or the
+    deploy is a rollback or a hotfix. Its failures then keep the watch from passing.
     """
     if not any(change.watch_ms for change in changes):
         return ()
     unproven = {name for watch in list_interrupted_watches(state) for name in watch.services}
+    if is_emergency(origin, changes):
+        unproven.update(change.service for change in changes)
     workers = []
     for change in changes:
         name = change.service

@@ -200,6 +200,14 @@ class Stack:
             for request in runtime.list_running()
         )
 
+    def crash(self, service: str, change: str = "v1") -> None:
+        """End the containers of a service that run a change, with exit code 1."""
+        for runtime in self.cluster.runtimes.values():
+            for request in runtime.list_running():
+                changes = runtime.versions[request.alloc].tag.split(".")
+                if request.service == service and change in changes:
+                    runtime.by_alloc[request.alloc].mark_exited(ContainerExit(1, oom=False))
+
     def wait_until(self, condition: Callable[[], object], description: str) -> None:
         deadline_s = self.cluster.loop.time() + MAX_WAIT_S
         while not condition():

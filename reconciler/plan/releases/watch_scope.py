@@ -10,9 +10,17 @@ the services that still run the watched version.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import CarriedWatchFailure, Deploy, ServiceChange, TaskChange
+from reconciler.fsm.state_records import (
+    CarriedWatchFailure,
+    Deploy,
+    DeployTrigger,
+    ServiceChange,
+    TaskChange,
+)
 from reconciler.plan.releases.versions import get_version
 
 PARTIAL_WATCH_FORMAT = 14
@@ -84,6 +92,24 @@ def was_already_failing(deploy: Deploy, service: str) -> bool:
         worker.service == service and worker.recovered_ms and worker.recovered_ms >= since_ms
         for worker in deploy.watched_workers
     )
+
+
+def is_emergency(origin: DeployTrigger, changes: Iterable[ServiceChange]) -> bool:
+    """Return True for a user's rollback or hotfix, which leaves a version known to be bad."""
+    if origin.kind == "manual":
+        return any(change.action == "update" and change.diverged for change in changes)
+    return origin.kind == "rollback"
+
+
+def explain_failure_without_revert(deploy: Deploy, service: str) -> str:
+    """Return why a worker's failures only keep a watch from passing, or "" if they revert it."""
+    is_worker = any(worker.service == service for worker in deploy.watched_workers)
+    if is_worker and is_emergency(deploy.origin, deploy.changes):
+        action = "rollback" if deploy.origin.kind == "rollback" else "hotfix"
+        return f"{service} keeps failing, which does not undo a {action}"
+    if was_already_failing(deploy, service):
+        return f"{service} still fails, as in its previous watch"
+    return ""
 
 
 def is_replacement(change: ServiceChange) -> bool:

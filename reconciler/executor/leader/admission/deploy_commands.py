@@ -120,7 +120,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         stack=plan.stack,
         inputs=manifest.inputs if manifest else None,
         hold=planned.intent.hold,
-        watched_workers=select_workers_to_watch(state, changes, specs),
+        watched_workers=select_workers_to_watch(state, origin, changes, specs),
         hotfixes=planned.hotfixes,
         missing_hotfixes=planned.missing_hotfixes,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,

@@ -49,6 +49,7 @@ from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
+    MISSING_CONTAINER_REASON,
     PLANNED_EXIT_REASON,
     Allocation,
     AllocStatus,
@@ -76,7 +77,7 @@ from reconciler.plan.volumes import (
     is_volume_used_by_rolling_back_deploy,
 )
 from reconciler.plan.watches import make_standby_stop
-from reconciler.plan.worker_failures import is_program_failure
+from reconciler.plan.worker_failures import is_program_failure, was_excused_since_start
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
 
@@ -285,7 +286,7 @@ class AllocHealingController(msgspec.Struct):
         if current == "unheard":
             self._send_start(alloc, agent)
             if alloc.status == "healthy":
-                await self._set_status(alloc, "running", "its container disappeared")
+                await self._set_status(alloc, "running", MISSING_CONTAINER_REASON)
             return
         assert report is not None, "it was heard of"
         await self._limit_recorder.record(self.ledger, alloc, report)
@@ -361,6 +362,10 @@ class AllocHealingController(msgspec.Struct):
     def _is_backoff_over(self, alloc: Allocation) -> bool:
         """Return whether a failed allocation may start again. The first call starts the wait."""
         now, now_ms = self.ledger.clock.monotonic(), self.ledger.clock.wall_ms()
+        if was_excused_since_start(self.ledger.state, alloc):
+            # With its old backoff, a broken worker could not fail three times in the new period.
+            self._restart_baseline[alloc.id] = alloc.restarts + 1
+            return True
         if alloc.id not in self._restart_baseline or was_stable(alloc, now_ms):
             self._restart_baseline[alloc.id] = alloc.restarts
         wait_s = restart_delay_s(

@@ -38,10 +38,10 @@ from reconciler.fsm.state_records import (
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.releases.next_commit import make_command_to_keep_suspension
 from reconciler.plan.releases.watch_scope import (
+    explain_failure_without_revert,
     list_carried_watches,
     list_watched_services,
     list_watched_workers,
-    was_already_failing,
 )
 from reconciler.plan.revert_preparation import (
     describe_obstacle_to_revert,
@@ -162,6 +162,7 @@ class PostDeployWatchController(msgspec.Struct):
         def needs_action(state: State) -> bool:
             return (
                 self._find_watched_deploy(state, deploy.id) != deploy
+                or evidence.make_excuse_update(state, deploy) is not None
                 or evidence.find_failed_alloc(state, deploy) is not None
                 or find_watch_end_ms(state, deploy) != recorded_end_ms
                 or awaits_later_deploy(state, deploy) != is_waiting
@@ -175,6 +176,8 @@ class PostDeployWatchController(msgspec.Struct):
 
         if deploy.pending_revert:
             await self._fail(deploy, deploy.pending_revert.failure, errors)
+        elif update := evidence.make_excuse_update(state, deploy):
+            await self.ledger.propose_command(update)
         elif failed_alloc := evidence.find_failed_alloc(state, deploy):
             await self._fail(deploy, failed_alloc, errors)
         elif standby := next(
@@ -183,6 +186,8 @@ class PostDeployWatchController(msgspec.Struct):
             await self.ledger.propose_command(make_standby_stop(standby))
         elif is_waiting:
             await wait(MAX_OVERTIME_MS / 1000)
+        elif left_s <= 0 and evidence.list_excused_replicas(deploy):
+            await self._interrupt(deploy, "a node's fault kept a worker from being judged", errors)
         elif end_ms is not None and end_ms <= now_ms:
             has_passed = await evidence.probe_replicas(deploy)
             if needs_action(self.ledger.state):
@@ -357,8 +362,8 @@ class PostDeployWatchController(msgspec.Struct):
             name in list_watched_workers(state, current) and still_counts
         ):
             reason = f"{name} failed after a later deploy had ended its automatic rollback"
-            if was_already_failing(current, name):
-                reason = f"{name} still fails, as in its previous watch"
+            if explanation := explain_failure_without_revert(current, name):
+                reason = explanation
                 if not current.carried_watch:  # the next step records the failure
                     await self._end_watch(make_watch_carry(state, current, reason), errors)
                     return

@@ -10,20 +10,27 @@ from reconciler.executor.leader.alloc_status import (
     alloc_condition_from_report,
     describe_alloc_failure,
 )
+from reconciler.executor.leader.lifecycle.worker_excuses import (
+    has_node_fault,
+    list_services_down_with_node,
+    may_have_unnoticed_outage,
+)
 from reconciler.executor.rpc.messages import ProbeRequest
+from reconciler.fsm.commands import ExtendDeployWatch
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.fsm.state_records import Allocation, Deploy, ReplicaExcuse, WorkerExcuses
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.watch_scope import (
+    explain_failure_without_revert,
     list_watched_services,
     list_watched_workers,
-    was_already_failing,
 )
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
 from reconciler.plan.watches import get_healthy_since_ms
 from reconciler.plan.worker_failures import (
     MAX_WORKER_FAILURES,
+    get_excuses,
     is_most_of_service,
     is_program_failure,
     list_replicas,
@@ -49,21 +56,73 @@ class WatchEvidence:
             return alloc
         for name in list_watched_workers(state, deploy):
             is_early = self._ledger.clock.wall_ms() < deploy.watch_until_ms
-            if is_early and was_already_failing(deploy, name):
+            if is_early and explain_failure_without_revert(deploy, name):
                 continue  # the other services keep their rollback for the whole period
-            replicas = list_replicas(state, name)
-            failed = [a for a in replicas if self._count_failures(a) >= MAX_WORKER_FAILURES]
+            excuses = get_excuses(deploy)
+            failed = [
+                alloc
+                for alloc in list_replicas(state, name)
+                if self._count_failures(alloc, excuses.get(alloc.id)) >= MAX_WORKER_FAILURES
+            ]
             if is_most_of_service(state, name, len(failed)):
+                if may_have_unnoticed_outage(state, self._agents, deploy):
+                    return None
                 return max(failed, key=lambda alloc: alloc.status != "healthy")
         return None
 
+    def make_excuse_update(self, state: State, deploy: Deploy) -> ExtendDeployWatch | None:
+        """Return the command that records the start or end of a fault that excuses workers."""
+        workers = list_watched_workers(state, deploy)
+        if not workers or not state.all_nodes_support_format(ExtendDeployWatch.__since__):
+            return None
+        was_down = deploy.worker_excuses.down if deploy.worker_excuses else ()
+        down = list_services_down_with_node(state, self._agents, deploy, was_down)
+        recorded = get_excuses(deploy)
+        excuses = {}
+        for name in workers:
+            lacks_service = any(other != name for other in down)
+            for alloc in list_replicas(state, name):
+                excuse = recorded.get(alloc.id)
+                if lacks_service or self._is_excused_by_own_node(state, alloc, excuse):
+                    excuses[alloc.id] = ReplicaExcuse()
+                    del self._probes_failed_while_unhealthy[alloc.id]
+                elif excuse and excuse.ended_ms:
+                    excuses[alloc.id] = excuse
+                elif excuse:
+                    count = self._count_failures(alloc, None)
+                    excuses[alloc.id] = ReplicaExcuse(self._ledger.clock.wall_ms(), count)
+        if excuses == recorded and down == was_down:
+            return None
+        ended_ms = max((excuse.ended_ms for excuse in excuses.values()), default=0)
+        record = WorkerExcuses(tuple(excuses.items()), down)
+        return ExtendDeployWatch(deploy.id, ended_ms + deploy.watch_period_ms, record)
+
+    def _is_excused_by_own_node(
+        self, state: State, alloc: Allocation, excuse: ReplicaExcuse | None
+    ) -> bool:
+        has_fault = has_node_fault(state, self._agents, alloc.node)
+        if excuse and not excuse.ended_ms:
+            return has_fault or not self._agents.get_if_connected(alloc.node)
+        # A replica that works in spite of the fault needs no excuse, and delays no watch.
+        return has_fault and self._count_failures(alloc, excuse) > 0
+
+    def list_excused_replicas(self, deploy: Deploy) -> set[str]:
+        """Return the ids of the replicas that have not had a whole period since their excuse."""
+        since_ms = self._ledger.clock.wall_ms() - deploy.watch_period_ms
+        excuses = get_excuses(deploy)
+        return {key for key, excuse in excuses.items() if not 0 < excuse.ended_ms <= since_ms}
+
     def has_observed_workers(self, state: State, deploy: Deploy) -> bool:
         """Return False while a move or a node's outage may hide that a worker fails the watch."""
+        excuses = get_excuses(deploy)
+        excused = self.list_excused_replicas(deploy)
         for name in list_watched_workers(state, deploy):
             spec = state.live_spec(name)
             cleared = sum(
                 self._was_observed(alloc, deploy.watch_period_ms)
-                and self._count_failures(alloc) < MAX_WORKER_FAILURES
+                and alloc.id not in excused
+                and (alloc.id not in excuses or get_healthy_since_ms(alloc) is not None)
+                and self._count_failures(alloc, excuses.get(alloc.id)) < MAX_WORKER_FAILURES
                 for alloc in list_replicas(state, name)
             )
             if spec and is_most_of_service(state, name, state.desired_replicas(spec) - cleared):
@@ -87,13 +146,15 @@ class WatchEvidence:
         # No failure is counted while the agent is disconnected.
         return clock.monotonic() >= agent.connected_at + period_ms / 1000
 
-    def _count_failures(self, alloc: Allocation) -> int:
+    def _count_failures(self, alloc: Allocation, excuse: ReplicaExcuse | None) -> int:
+        if excuse and not excuse.ended_ms:
+            return 0
         count = alloc.failures + self._probes_failed_while_unhealthy[alloc.id]
         if self._get_condition(alloc) in ("sick", "ended") and not has_served_since_start(alloc):
             # A failed start is recorded only after its backoff.
             report = self._agents[alloc.node].allocs[alloc.id]
             count += is_program_failure(describe_alloc_failure(report))
-        return count
+        return count - (excuse.failures if excuse else 0)
 
     def _get_condition(self, alloc: Allocation) -> AllocCondition:
         agent = self._agents.get_if_connected(alloc.node)
@@ -137,9 +198,8 @@ class WatchEvidence:
             timeout_ms / 1000 + PROBE_GRACE_S,
             lambda: all(map(has_passed, names)) or not any(map(is_pending, probed)),
         )
-        self._probes_failed_while_unhealthy.update(
-            a.id for a in probed if get_result(a) is False and self._get_condition(a) == "sick"
-        )
+        sick = {a.id for a in probed if get_result(a) is False and self._get_condition(a) == "sick"}
+        self._probes_failed_while_unhealthy.update(sick - self.list_excused_replicas(deploy))
         return all(map(has_passed, names))
 
     def _has_lasted(self, deploy: Deploy, alloc: Allocation) -> bool:

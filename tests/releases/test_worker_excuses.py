@@ -1,0 +1,97 @@
+"""A watch does not blame a commit for the failures that a node's fault causes in a worker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from reconciler.executor.leader.lifecycle import post_deploy_watch
+from tests.releases.cluster import PEERS
+from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Fault, Stack, running_stack
+
+NODES = {"app.mill": "node-2", "blog.mill": "node-2", "db.mill": "node-3"}
+PINNED = {k: FILES[k].replace(HEALTH, f'{HEALTH}; nodes = ["{v}"]') for k, v in NODES.items()}
+soak = pytest.mark.soak
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    """Yield a stack in the watch of v2, whose worker has just begun to crash at each start."""
+    with running_stack(tmp_path, files=PINNED) as stack:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.is_serving("web", "v2") and stack.cluster.is_idle, "v2")
+        stack.faults["worker", "v2"] = Fault("crash", 0.1)
+        stack.crash("worker")
+        yield stack
+
+
+def get_result(stack: Stack) -> str:
+    return stack.show()["watch"]["result"] if stack.is_serving("web", "v2") else "failed"
+
+
+@pytest.mark.parametrize(
+    ("outage_s", "is_bad"),
+    [
+        (20, False),
+        (2, True),
+        pytest.param(2, False, marks=soak),
+        pytest.param(60, True, marks=soak),
+    ],
+)
+def test_worker_is_judged_anew_once_the_database_has_recovered_from_a_reboot(
+    stack: Stack, outage_s: int, is_bad: bool
+) -> None:
+    cluster = stack.cluster
+    cluster.power_off("node-3")
+    cluster.wait(outage_s)
+    stack.faults["db", "v1"] = Fault("sick", 0)  # a long crash recovery
+    cluster._start_process(PEERS[2])
+    cluster.wait(3)
+    cluster.loop.run(cluster.kill_leader(0))
+    cluster.wait(12)
+    assert get_result(stack) == "running"
+    stack.faults = {("worker", "v2"): Fault("crash", 3)} if is_bad else {}
+    stack.crash("db")
+    stack.wait_until(lambda: "service:db" not in str(stack.reader.get_json("/v1/alarms")), "db")
+    if not is_bad:
+        cluster.loop.run(cluster.kill_leader(1))
+    cluster.wait(WATCH_S - 2)
+    assert get_result(stack) == ("failed" if is_bad else "running")
+    stack.settle()
+    assert get_result(stack) == ("failed" if is_bad else "passed")
+
+
+def test_watch_is_interrupted_if_the_database_does_not_return(
+    stack: Stack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(post_deploy_watch, "MAX_OVERTIME_MS", -1000 * WATCH_S)
+    stack.cluster.power_off("node-3")
+    stack.settle()
+    assert get_result(stack) == "interrupted"
+    assert "a node's fault" in stack.show()["watch"]["reason"]
+
+
+def test_neither_a_crashing_database_nor_an_unused_node_excuses_a_worker(stack: Stack) -> None:
+    stack.faults["db", "v1"] = Fault("crash")
+    stack.crash("db")
+    stack.cluster.power_off("node-1")
+    stack.cluster.wait(14)
+    assert not stack.is_serving("web", "v2")
+
+
+@pytest.mark.parametrize("node", ["node-2", pytest.param("node-3", marks=soak)])
+def test_only_a_fault_of_its_own_node_excuses_a_worker(stack: Stack, node: str) -> None:
+    process = stack.cluster.processes[node]
+    healthy = process.agent._build_heartbeat
+    process.agent._build_heartbeat = lambda: msgspec.structs.replace(
+        healthy(), runtime_error="hung"
+    )
+    stack.cluster.wait(WATCH_S + 5)
+    assert get_result(stack) == ("running" if node == "node-2" else "failed")
+    process.agent._build_heartbeat = healthy
+    stack.faults.clear()
+    stack.settle()
+    assert get_result(stack) == ("passed" if node == "node-2" else "failed")
