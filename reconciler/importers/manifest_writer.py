@@ -667,6 +667,8 @@ class ImportOptions(msgspec.Struct, frozen=True):
     folder: str = ""
     project: str = ""
     mill_project: str | None = None
+    adjust_block: Callable[[ManifestOutputBlock], None] | None = None
+    """Changes each converted service or task before it is written."""
 
 
 class ImportResult(msgspec.Struct, frozen=True):

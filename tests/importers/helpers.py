@@ -119,8 +119,8 @@ def stack(*services: str) -> str:
     return "services:\n" + "".join(f"  {service}\n" for service in services)
 
 
-def generate(project_dir: Path, files: dict[str, str]) -> str:
-    result = run_mill_new(project_dir, files)
+def generate(project_dir: Path, files: dict[str, str], *options: str) -> str:
+    result = run_mill_new(project_dir, files, *options)
     assert result.exit_code == 0, result.exception
     return result.output
 

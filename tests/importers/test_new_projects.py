@@ -153,7 +153,8 @@ def test_sveltekit_follows_the_configured_adapter(adapter: str, text: str, tmp_p
 def test_sqlite_database_is_kept_on_a_volume(
     files: dict[str, str], mount: str, text: str, tmp_path: Path
 ) -> None:
-    assert "TODO" not in generate(tmp_path, files)
+    todos = re.findall("TODO: (.*)", generate(tmp_path, files))
+    assert [todo for todo in todos if not re.search("the ingress|without DEBUG", todo)] == []
     manifest = read_generated_manifest(tmp_path)
     for workload in (*manifest.services, *manifest.tasks):
         assert [volume.path for volume in workload.volumes] == [mount]

@@ -37,7 +37,7 @@ LAYERS = [
 """From the bottom up. Packages in the same layer do not import each other."""
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
 PURE = {"language", "importers", "fsm", "plan"}
-PURE_MODULES = {"net.addresses", "oci.build_context", "oci.image_name_limits"}
+PURE_MODULES = {"net.addresses", "oci.build_context", "oci.dockerignore", "oci.image_name_limits"}
 """The modules of other packages that pure packages may import."""
 AGENT_MODULES_FOR_LEADER = {"health_probes", "http_error_counts", "volumes"}
 

@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +24,7 @@ from reconciler.util.files import decode_text
 
 if TYPE_CHECKING:
     from reconciler.importers.manifest_writer import ImportResult
-    from reconciler.importers.project.scaffold import ProjectScaffold
+    from reconciler.importers.project.scaffold import ProjectScaffold, ScaffoldOptions
 
 
 DEFAULT_IMPORT_FILES = (*COMPOSE_FILE_NAMES, "config/deploy.yml")
@@ -282,10 +284,16 @@ def _print_import_summary(result: ImportResult, output: str | None, settings: Cl
     show_default=True,
     help="Domain of the route, whose host is NAME.DOMAIN",
 )
+@click.option(
+    "--databases",
+    is_flag=True,
+    help="Add the detected databases as services, and connect the app to them",
+)
+@click.option("--tls", is_flag=True, help="Serve the route over HTTPS")
 @click.option("--force", is_flag=True, help="Overwrite existing files")
 @pass_settings
 def generate_project_manifest(
-    settings: CliSettings, folder: Path, domain: str, force: bool
+    settings: CliSettings, folder: Path, domain: str, databases: bool, tls: bool, force: bool
 ) -> None:
     """Generate a manifest and a Dockerfile for a project.
 
@@ -298,22 +306,27 @@ def generate_project_manifest(
 
     Examples:
       mill new
-      mill new ./shop --domain example.org
+      mill new ./shop --domain example.org --databases --tls
 
     See also:
       docs/reference/new.md
     """
     from reconciler.importers.project.beside_compose import complete_import
     from reconciler.importers.project.detection import describe_undetected_project
-    from reconciler.importers.project.scaffold import MANIFEST_FILENAME, generate_scaffold
+    from reconciler.importers.project.scaffold import (
+        MANIFEST_FILENAME,
+        ScaffoldOptions,
+        generate_scaffold,
+    )
 
+    options = ScaffoldOptions(domain, databases, tls)
     files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
     compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
-    imported = None if compose is None else _import_for_new(folder / compose, domain)
+    imported = None if compose is None else _import_for_new(folder / compose, options)
     result = (
-        generate_scaffold(files, folder.resolve().name, domain)
+        generate_scaffold(files, folder.resolve().name, options)
         if imported is None
-        else complete_import(imported, files, folder.resolve().name, domain)
+        else complete_import(imported, files, folder.resolve().name, options)
     )
     if result is None:
         raise NotFound(
@@ -335,20 +348,27 @@ def generate_project_manifest(
         return
     if imported is not None:
         _print_import_summary(imported, str(folder / MANIFEST_FILENAME), settings)
-    _print_scaffold_summary(result, folder)
+    _print_scaffold_summary(result, folder, options)
 
 
-def _import_for_new(compose: Path, domain: str) -> ImportResult:
+def _import_for_new(compose: Path, scaffold_options: ScaffoldOptions) -> ImportResult:
     from reconciler.importers.kamal.importer import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
+    from reconciler.importers.project.beside_compose import apply_options
 
     root = compose.absolute().parent
-    options = ImportOptions(domain, project=_compose_project_name(root))
+    options = ImportOptions(
+        scaffold_options.domain,
+        project=_compose_project_name(root),
+        adjust_block=partial(apply_options, LocalProjectDirectory(root), scaffold_options),
+    )
     texts = [(compose.name, _read_input(str(compose)))]
     return import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
 
 
-def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
+def _print_scaffold_summary(
+    result: ProjectScaffold, directory: Path, options: ScaffoldOptions
+) -> None:
     from reconciler.importers.manifest_writer import TODO_PREFIX
     from reconciler.importers.project.scaffold import MANIFEST_FILENAME
 
@@ -359,10 +379,20 @@ def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
         click.echo(f"  guessed: {sanitize_line(guess)}")
     for todo in result.todos:
         click.echo(f"  {TODO_PREFIX}{sanitize_line(todo)}")
-    steps = [
-        *(f"mill secret set {name}" for name in result.secrets),
-        f"mill deploy {sanitize_line(str(directory))}",
-    ]
+    if result.new_databases:
+        click.echo(f"  note: new databases start empty: {', '.join(result.new_databases)}")
+    elif options.databases:
+        click.echo("  note: --databases added no service. It looks for drivers, such as psycopg")
+    hints = [] if options.databases else ["--databases to add the app's databases"]
+    hints += [] if options.tls else ["--tls for HTTPS"]
+    if hints:
+        click.echo(f"  note: run it again with --force and {', or '.join(hints)}")
+    steps = [f"mill secret set {name}" for name in result.secrets]
+    if result.new_databases:
+        steps.append("mill volume store LOCATION   # once, for backups")
+    if options.tls:
+        steps.append("mill certificates set letsencrypt --email ADDRESS --agree-tos   # once")
+    steps.append(f"mill deploy {sanitize_line(shlex.quote(str(directory)))}")
     if todo_count := result.files[MANIFEST_FILENAME].count(f"# {TODO_PREFIX}"):
         steps.insert(0, f"resolve {format_count(todo_count, 'TODO')} in {MANIFEST_FILENAME}")
     click.echo("  next: " + "\n        ".join(steps))

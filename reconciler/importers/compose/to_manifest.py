@@ -115,6 +115,9 @@ def assemble_manifest(
 ) -> ImportResult:
     """Assemble the manifest: setup instructions first, then variables, then all blocks."""
     blocks = [item.block for item in services]
+    if project.wishes.adjust_block:
+        for block in blocks:
+            project.wishes.adjust_block(block)
     merge_repeated_todos(blocks)
     manifest_text = "\n".join(
         line

@@ -13,25 +13,40 @@ from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportResult,
+    ManifestOutputBlock,
     render_manifest,
     to_valid_mill_name,
 )
+from reconciler.importers.project.databases import omit_queue_backup
 from reconciler.importers.project.detection import describe_undetected_project, detect_app
 from reconciler.importers.project.scaffold import (
     MANIFEST_FILENAME,
     ProjectScaffold,
+    ScaffoldOptions,
     generate_scaffold,
     inspect_storage,
 )
 from reconciler.importers.project.storage import uses_sqlite
 from reconciler.importers.yaml_loader import ProjectFiles
+from reconciler.language.spec import ServiceSpec
 
 _LANGUAGE_IMAGES = ("node", "bun", "python", "ruby", "golang", "php")
 """A service with such an image runs code that is mounted from the project."""
 
 
+def apply_options(
+    directory: ProjectFiles, options: ScaffoldOptions, block: ManifestOutputBlock
+) -> None:
+    """Apply the options of `mill new` to an imported service."""
+    if options.databases:
+        omit_queue_backup(block, directory)
+    for route in block.blocks:
+        if options.tls and route.kind == "route":
+            route.attributes["tls"] = True
+
+
 def complete_import(
-    imported: ImportResult, directory: ProjectFiles, directory_name: str, domain: str
+    imported: ImportResult, directory: ProjectFiles, directory_name: str, options: ScaffoldOptions
 ) -> ProjectScaffold:
     """Return the files for an imported project, with its app if no service runs it.
 
@@ -66,12 +81,12 @@ def complete_import(
     )
     if may_run_app:
         return _add_todo(imported, name, missing if detect_app(directory) else "")
-    neighbours: dict[str, int | None] = {
+    neighbours: dict[str, ServiceSpec | None] = {
         **{task.name: None for task in manifest.tasks},
         **{volume.name: None for spec in services for volume in spec.volumes},
-        **{spec.name: spec.port for spec in services},
+        **{spec.name: spec for spec in services},
     }
-    scaffold = generate_scaffold(directory, directory_name, domain, neighbours)
+    scaffold = generate_scaffold(directory, directory_name, options, neighbours)
     if scaffold is None:
         reason, is_app = describe_undetected_project(directory)
         if is_app and has_only_databases:

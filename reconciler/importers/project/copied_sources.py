@@ -26,11 +26,11 @@ def find_missing_sources(directory: ProjectDirectory, dockerfile: str) -> list[s
         path
         for path in dict.fromkeys(paths)
         if posixpath.basename(path) not in (directory.list_directory(posixpath.dirname(path)) or ())
-        or _is_ignored_by_git(directory, path)
+        or is_ignored_by_git(directory, path)
     ]
 
 
-def _is_ignored_by_git(directory: ProjectDirectory, path: str) -> bool:
+def is_ignored_by_git(directory: ProjectDirectory, path: str) -> bool:
     """Apply the root's `.gitignore`. The last match wins."""
     parts = path.split("/")
     prefixes = ["/".join(parts[: count + 1]) for count in range(len(parts))]

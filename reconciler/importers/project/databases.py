@@ -13,27 +13,51 @@ from reconciler.importers.manifest_writer import (
     generated_secret_block,
     secret_placeholder,
 )
+from reconciler.importers.project.directory import ProjectDirectory, list_dependencies
+from reconciler.importers.project.procfiles import read_procfile
+from reconciler.language.spec import SecretRef, ServiceSpec
 
-_SQL_VARIABLE_PATTERN = r"(SQLALCHEMY_)?(DATABASE|DB|{})_(URL|URI|DSN|CONNECTION_STRING)"
-_PLACEHOLDER = "PASSWORD"
-"""Stands for the generated password in a server's `env` and `url`."""
+REDIS_QUEUES = frozenset(
+    {"celery", "rq", "django-rq", "dramatiq", "huey", "arq", "sidekiq", "resque"}
+    | {"bull", "bullmq", "bee-queue", "github.com/hibiken/asynq"}
+)
+DATABASE_QUEUES = frozenset(
+    {"solid_queue", "good_job", "delayed_job_active_record", "que", "procrastinate", "django-q2"}
+    | {"django-tasks", "django-tasks-db", "pg-boss", "graphile-worker", "agenda"}
+    | {"github.com/riverqueue/river"}
+)
+"""Packages that keep jobs in the app's main database."""
+
+
+class DatabaseLogin(NamedTuple):
+    """The parts of a database's URL."""
+
+    host: str
+    user: str
+    password: str
+    database: str
 
 
 class DatabaseServer(NamedTuple):
     """A kind of database server.
 
-    `drivers` matches the client packages, and `variable` the names of variables for its URL.
+    `drivers` matches its client packages, `hosted` those of providers that host it, and `prefixes`
+    the start of the variables that describe it. `url` and `env` are templates for a DatabaseLogin.
     """
 
     name: str
     image: str
     port: int
     drivers: str
-    variable: str
+    hosted: str
+    prefixes: str
     url: str
     data_dir: str
-    env: Mapping[str, str] = {}
+    env: Mapping[str, str]
     dump: str = ""
+    user: str = "app"
+    database: str = "app"
+    conventional_variable: str = "DATABASE_URL"
     driver_urls: Mapping[str, str] = {}
     """Replacements for `url` that some drivers need, by the end of the driver's name."""
     is_primary: bool = True
@@ -45,50 +69,67 @@ DATABASE_SERVERS = (
         "PostgreSQL",
         "postgres:17",
         5432,
-        r"pg|pg-promise|postgres(ql)?|psycopg2?(-binary)?|asyncpg|pg8000|@vercel/postgres"
+        r"pg|pg-promise|pg-boss|postgres(ql)?|psycopg2?(-binary)?|asyncpg|pg8000|@vercel/postgres"
         r"|.*/(lib/pq|jackc/pgx|driver/postgres)",
-        _SQL_VARIABLE_PATTERN.format("POSTGRES|POSTGRESQL|PG"),
-        "postgresql://app:PASSWORD@HOST:5432/app",
+        r"@vercel/postgres|@neondatabase/.*|@?supabase.*|.*cloud-sql.*",
+        "DATABASE|DB|POSTGRES|POSTGRESQL|PG",
+        "postgresql://{user}:{password}@{host}:5432/{database}",
         "/var/lib/postgresql/data",
-        {"POSTGRES_USER": "app", "POSTGRES_PASSWORD": _PLACEHOLDER},
+        {"POSTGRES_USER": "{user}", "POSTGRES_PASSWORD": "{password}"},
         "postgres",
         # lib/pq requires TLS by default.
-        {"/lib/pq": "postgresql://app:PASSWORD@HOST:5432/app?sslmode=disable"},
+        driver_urls={
+            "/lib/pq": "postgresql://{user}:{password}@{host}:5432/{database}?sslmode=disable"
+        },
     ),
     DatabaseServer(
         "MySQL",
         "mysql:8.4",
         3306,
         r"mysql2?|mariadb|trilogy|mysqlclient|pymysql|aiomysql|mysql-connector-python|.*driver/mysql",
-        _SQL_VARIABLE_PATTERN.format("MYSQL"),
-        "mysql://root:PASSWORD@HOST:3306/app",
+        r"@?planetscale.*|.*cloud-sql.*",
+        "DATABASE|DB|MYSQL",
+        "mysql://{user}:{password}@{host}:3306/{database}",
         "/var/lib/mysql",
-        {"MYSQL_DATABASE": "app", "MYSQL_ROOT_PASSWORD": _PLACEHOLDER},
+        {"MYSQL_DATABASE": "{database}", "MYSQL_ROOT_PASSWORD": "{password}"},
         "mysql",
-        driver_urls={"driver/mysql": "root:PASSWORD@tcp(HOST:3306)/app"},
+        user="root",
+        driver_urls={"driver/mysql": "{user}:{password}@tcp({host}:3306)/{database}"},
     ),
     DatabaseServer(
         "MongoDB",
         "mongo:8",
         27017,
         r"mongodb|mongoose|mongoid|(flask-)?pymongo|motor|mongoengine|.*/mongo-driver",
-        _SQL_VARIABLE_PATTERN.format("MONGO|MONGODB"),
-        "mongodb://app:PASSWORD@HOST:27017/app?authSource=admin",
+        r"mongodb-atlas.*",
+        "DATABASE|DB|MONGO|MONGODB",
+        "mongodb://{user}:{password}@{host}:27017/{database}?authSource=admin",
         "/data/db",
-        {"MONGO_INITDB_ROOT_USERNAME": "app", "MONGO_INITDB_ROOT_PASSWORD": _PLACEHOLDER},
+        {"MONGO_INITDB_ROOT_USERNAME": "{user}", "MONGO_INITDB_ROOT_PASSWORD": "{password}"},
         "mongodb",
+        conventional_variable="MONGODB_URI",
     ),
     DatabaseServer(
         "Redis",
         "redis:8",
         6379,
-        r"(io|django-)?redis|rq|bull(mq)?|sidekiq|resque|.*/(go-redis|redis|redigo)",
-        r"(REDIS|CELERY_BROKER)_(URL|URI)",
-        "redis://HOST:6379/0",
+        r"(io|django-)?redis|(django-)?rq|bull(mq)?|sidekiq|resque|.*/(go-redis|redis|redigo)",
+        r"@?upstash.redis|@vercel/kv",
+        "REDIS",
+        "redis://{user}:{password}@{host}:6379/{database}",
         "/data",
+        {"REDIS_PASSWORD": "{password}"},
+        user="",
+        database="0",
+        conventional_variable="REDIS_URL",
         is_primary=False,
     ),
 )
+_REDIS_COMMAND = (
+    "exec $(command -v docker-entrypoint.sh) redis-server --appendonly yes "
+    '--requirepass "$REDIS_PASSWORD"'
+)
+"""The image's entrypoint drops root. The append-only file keeps recent jobs through a crash."""
 
 
 def find_database_servers(dependencies: set[str]) -> list[DatabaseServer]:
@@ -107,26 +148,86 @@ def _choose_url(server: DatabaseServer, dependencies: set[str]) -> str:
     return server.url
 
 
-def describe_service(server: DatabaseServer, name: str) -> tuple[list[ManifestOutputBlock], str]:
-    """Return the blocks that run a server as the service `name`, and the URL that reaches it."""
-    password = secret_placeholder(f"{name}.password")
+def describe_service(
+    server: DatabaseServer, name: str
+) -> tuple[list[ManifestOutputBlock], DatabaseLogin]:
+    """Return the blocks that run a server as the service `name`, and the login for it."""
+    login = DatabaseLogin(
+        name, server.user, secret_placeholder(f"{name}.password"), server.database
+    )
     backup = create_backup_block()
     if server.dump:
         backup.attributes["dump"] = server.dump
-    volume = ManifestOutputBlock(
-        "volume", name, {"path": server.data_dir, "size": "10Gi"}, [backup]
-    )
-    service = ManifestOutputBlock(
-        "service", name, {"image": server.image, "port": server.port, "memory_max": "2G"}, [volume]
-    )
-    url = server.url.replace(_PLACEHOLDER, password).replace("HOST", name)
-    if not server.env:
-        return [service], url
     env: dict[str, OutputValue] = {
-        key: value.replace(_PLACEHOLDER, password) for key, value in server.env.items()
+        key: value.format_map(login._asdict()) for key, value in server.env.items()
     }
-    service.blocks.insert(0, ManifestOutputBlock("env", attributes=env))
-    return [generated_secret_block(f"{name}.password", 32), service], url
+    service = ManifestOutputBlock(
+        "service",
+        name,
+        {"image": server.image, "port": server.port, "memory_max": "2G"},
+        [
+            ManifestOutputBlock("env", attributes=env),
+            ManifestOutputBlock(
+                "volume", name, {"path": server.data_dir, "size": "10Gi"}, [backup]
+            ),
+        ],
+    )
+    if server.name == "Redis":
+        service.attributes["command"] = ("sh", "-c", _REDIS_COMMAND)
+    return [generated_secret_block(f"{name}.password", 32), service], login
+
+
+def read_login(server: DatabaseServer, service: ServiceSpec) -> DatabaseLogin | None:
+    """Return the login of an imported server, or None if its variables do not show it."""
+    env = {
+        variable.key.replace("MARIADB_", "MYSQL_"): "".join(
+            secret_placeholder(part.name)
+            if isinstance(part, SecretRef)
+            else getattr(part, "text", "")
+            for part in variable.value
+        )
+        for variable in service.env
+    }
+    if any(key.endswith("_FILE") for key in env):
+        return None
+    match server.name:
+        case "PostgreSQL":
+            user = env.get("POSTGRES_USER", "postgres")
+            password = env.get("POSTGRES_PASSWORD", "")
+            database = env.get("POSTGRES_DB", user)
+            is_known = bool(user and (password or "POSTGRES_HOST_AUTH_METHOD" in env))
+        case "MySQL":
+            user = env.get("MYSQL_USER", "root")
+            password = env.get("MYSQL_ROOT_PASSWORD" if user == "root" else "MYSQL_PASSWORD", "")
+            database = env.get("MYSQL_DATABASE", "")
+            is_known = bool(user and password)
+        case "MongoDB":
+            user = env.get("MONGO_INITDB_ROOT_USERNAME", "")
+            password = env.get("MONGO_INITDB_ROOT_PASSWORD", "")
+            database = env.get("MONGO_INITDB_DATABASE", server.database)
+            is_known = not any(key.startswith("MONGODB_") for key in env)
+        case _:
+            option = re.search(r"requirepass\W+(\w+)", " ".join(service.command or ()))
+            user = ""
+            password = env.get(option[1] if option else "REDIS_PASSWORD", "")
+            database = server.database
+            is_known = bool(password or not option) and not service.files
+    return DatabaseLogin(service.name, user, password, database) if is_known and database else None
+
+
+def omit_queue_backup(service: ManifestOutputBlock, directory: ProjectDirectory) -> None:
+    """Remove the backups of a service if it is a Redis that may hold an app's jobs."""
+    has_worker = read_procfile(directory).keys() - {"web", "release"}
+    has_queue = has_worker or list_dependencies(directory) & REDIS_QUEUES
+    if service.attributes.get("port") != 6379 or not has_queue:
+        return
+    for volume in service.blocks:
+        if volume.kind == "volume" and volume.blocks:
+            volume.blocks.clear()
+            volume.attributes["backup"] = False
+            volume.add_comment(
+                "A preview would run production's queued jobs from a backup.", "backup"
+            )
 
 
 def create_backup_block() -> ManifestOutputBlock:

@@ -8,20 +8,27 @@ from collections.abc import Iterator
 import msgspec
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
+from reconciler.importers.project.checklist import Checklist
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import (
+    SOURCE_SUFFIXES,
     ProjectDirectory,
     get_section,
     list_project_root,
+    read_code,
     read_json_object,
 )
 from reconciler.importers.project.existing_dockerfile import detect_app_from_dockerfile
-from reconciler.importers.project.languages.go import detect_go
+from reconciler.importers.project.languages.django import check_django
+from reconciler.importers.project.languages.go import check_go, detect_go
 from reconciler.importers.project.languages.javascript import detect_nodejs
+from reconciler.importers.project.languages.javascript_frameworks import check_javascript
 from reconciler.importers.project.languages.python import detect_python
-from reconciler.importers.project.languages.ruby import detect_ruby
+from reconciler.importers.project.languages.python_frameworks import check_python
+from reconciler.importers.project.languages.ruby import check_ruby, detect_ruby
 from reconciler.importers.project.languages.static_sites import detect_static_site
 from reconciler.importers.project.procfiles import read_procfile
+from reconciler.importers.project.storage import StorageProject
 
 _LOOPBACK_SERVER_RE = re.compile(r"(?<![\w.])(uvicorn|hypercorn|daphne|runserver|flask run)(\s|$)")
 """Servers that listen only on 127.0.0.1 by default."""
@@ -61,6 +68,25 @@ def detect_app(directory: ProjectDirectory) -> DetectedApp | None:
     if app is None or not app.dockerfile or app.is_static:
         return app
     return msgspec.structs.replace(app, notes=(*app.notes, *_list_start_todos(directory, app)))
+
+
+def fill_checklist(
+    project: StorageProject, app: DetectedApp, host: str, *, has_tls: bool
+) -> Checklist:
+    """Return what an app's frameworks need in production."""
+    directory = project.directory
+    scripts = get_section(read_json_object(directory, "package.json"), "scripts")
+    start = [app.command or read_procfile(directory).get("web", "")]
+    for word in re.findall(r"[\w.:/-]+", start[0]):
+        path = word.removeprefix(app.workdir).lstrip("/")
+        start.append(str(scripts.get(word, "")))
+        if not path.endswith(SOURCE_SUFFIXES):
+            start.append(read_code(directory, path))
+    checklist = Checklist(project, "\n".join(start), host, has_tls)
+    if not app.is_static:
+        for check in (check_django, check_ruby, check_python, check_javascript, check_go):
+            check(checklist)
+    return checklist
 
 
 def _list_start_todos(directory: ProjectDirectory, app: DetectedApp) -> Iterator[str]:

@@ -15,6 +15,7 @@ _NON_APP_NAME_RE = re.compile(
     r"|scripts?|e2e|_*tests?_*|specs?|tests?\.py|conftest\.py|test_.*|.*[._](test|spec|min)\.\w+"
 )
 _COMMENT_LINE_RE = re.compile(r"(?m)^[ \t]*(#|//).*$")
+_TRIPLE_QUOTED_RE = re.compile(r'(?ms)(^[ \t]*)?"{3}.*?"{3}')
 
 
 class ProjectDirectory(Protocol):
@@ -37,8 +38,13 @@ def list_project_root(directory: ProjectDirectory) -> tuple[str, ...]:
 
 
 def read_code(directory: ProjectDirectory, path: str) -> str:
-    """Return a file's text without comment lines and carriage returns, or "" if it is missing."""
-    return _COMMENT_LINE_RE.sub("", (directory.read_text(path) or "").replace("\r\n", "\n"))
+    """Return a file's text with comment lines and docstrings left blank, or "" if it is missing."""
+    text = (directory.read_text(path) or "").replace("\r\n", "\n")
+    if path.endswith(".py"):
+        text = _TRIPLE_QUOTED_RE.sub(
+            lambda match: match[0] if match[1] is None else "\n" * match[0].count("\n"), text
+        )
+    return _COMMENT_LINE_RE.sub("", text)
 
 
 def read_sources(directory: ProjectDirectory) -> dict[str, str]:
@@ -98,6 +104,7 @@ def list_dependencies(directory: ProjectDirectory) -> set[str]:
     )
     return {
         *(name.replace("_", "-") for name in re.findall(r"""(?m)(?:^|["'])([\w-]+)""", python)),
+        *re.findall(r"\w\[[\w, ]*\b(redis)\b", python),  # an extra, as in celery[redis]
         *list_npm_dependencies(read_json_object(directory, "package.json")),
         *list_gems(directory),
         *go_modules,

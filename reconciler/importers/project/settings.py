@@ -15,7 +15,7 @@ from reconciler.importers.project.directory import (
 )
 from reconciler.language.env_lines import split_env_lines
 
-_ENV_EXAMPLE_RE = re.compile(
+ENV_EXAMPLE_RE = re.compile(
     r"\.?env(\.\w+)?[.-](example|sample|template|dist)|(example|sample)\.env"
 )
 VARIABLE_READ_PATTERN = (
@@ -59,7 +59,7 @@ def find_declared_variables(
     Values from `.env` are left out, because they are real.
     """
     variables: dict[str, DeclaredVariable] = {}
-    for file in (*filter(_ENV_EXAMPLE_RE.fullmatch, list_project_root(directory)), ".env"):
+    for file in (*filter(ENV_EXAMPLE_RE.fullmatch, list_project_root(directory)), ".env"):
         for line in split_env_lines(read_code(directory, file)):
             if line.separator == "=" and re.fullmatch(r"[A-Za-z_]\w*", line.name):
                 example = "" if file == ".env" else line.value
@@ -109,17 +109,6 @@ def has_root_route(sources: Mapping[str, str], dependencies: set[str]) -> bool:
     )
 
 
-class DjangoSettings(NamedTuple):
-    """What Django's settings need in order to serve a host.
-
-    `env` holds values to set, and `secret_key` names the variable for SECRET_KEY, if there is one.
-    """
-
-    env: dict[str, str]
-    secret_key: str
-    todos: list[str]
-
-
 def find_django_settings(sources: Mapping[str, str]) -> dict[str, str]:
     """Return the code of Django's settings files by path."""
     if "manage.py" not in sources:
@@ -129,57 +118,3 @@ def find_django_settings(sources: Mapping[str, str]) -> dict[str, str]:
         for path, code in sources.items()
         if "settings" in path and path.endswith(".py") and re.search(r"(?m)^[A-Z_]+ *=", code)
     }
-
-
-def _find_assignments(code: str, setting: str) -> list[tuple[str, str]]:
-    """Return the indentation and the value of each assignment to a setting."""
-    return re.findall(rf"(?m)^([ \t]*){setting}\s*=\s*((?:[^\n\[(]|\[[^\]]*\]|\([^)]*\))*)", code)
-
-
-def _is_host_always_allowed(files: Mapping[str, str], host: str) -> bool:
-    """Return True if every ALLOWED_HOSTS that may apply in production accepts a host."""
-    values: list[str] = []
-    for path in sorted(files, key=lambda path: "prod" in path):
-        if re.search(r"(dev\w*|local|test\w*)\.py$", path) and len(files) > 1:
-            continue
-        for indent, value in _find_assignments(files[path], "ALLOWED_HOSTS"):
-            values = [*values, value] if indent else [value]
-    return bool(values) and all(
-        re.search(VARIABLE_READ_PATTERN, value)
-        or any(
-            pattern in ("*", host, f".{host}") or (pattern[0] == "." and host.endswith(pattern))
-            for pattern in re.findall(r"""["']([\w.*-]+)["']""", value)
-        )
-        for value in values
-    )
-
-
-def inspect_django_settings(sources: Mapping[str, str], host: str) -> DjangoSettings:
-    """Work out how to give a Django app its host and secret key, and what is left to the user."""
-    if "manage.py" not in sources:
-        return DjangoSettings({}, "", [])
-    files = find_django_settings(sources)
-    code, location = "\n".join(files.values()), " or ".join(files) or "the settings"
-    env: dict[str, str] = {}
-    todos = []
-
-    def read_assignments(setting: str) -> str:
-        return "\n".join(value for _, value in _find_assignments(code, setting))
-
-    def find_variable(setting: str) -> str:
-        return next(iter(re.findall(VARIABLE_READ_PATTERN, read_assignments(setting))), "")
-
-    if variable := find_variable("ALLOWED_HOSTS"):
-        env[variable] = host
-    if not _is_host_always_allowed(files, host):
-        todos.append(f'add "{host}" to ALLOWED_HOSTS in {location}, or Django responds with 400.')
-    if variable := find_variable("CSRF_TRUSTED_ORIGINS"):
-        env[variable] = f"https://{host}"
-    if re.search(r"""True|["']1["']""", read_assignments("DEBUG").partition("==")[0]):
-        todos.append(f"DEBUG is on in {location}, so error pages show the code. Turn it off.")
-    module = re.search(
-        r"""SETTINGS_MODULE["'],\s*["']([\w.]+\.(?:dev\w*|local))["']""", sources["manage.py"]
-    )
-    if module:
-        todos.append(f"manage.py uses {module[1]}. Set DJANGO_SETTINGS_MODULE for production.")
-    return DjangoSettings(env, find_variable("SECRET_KEY"), todos)

@@ -18,7 +18,7 @@ from reconciler.importers.project.settings import (
 )
 
 DATA_DIR = "/data"
-_SQLITE_DRIVER_RE = re.compile(r"(.*[/@-])?(aio)?(sqlite3?|libsql)(/client|-wasm)?")
+SQLITE_DRIVER_RE = re.compile(r"(.*[/@-])?(aio)?(sqlite3?|libsql)(/client|-wasm)?")
 _SQLITE_USE_RE = re.compile(
     r"""(?m)^\s*(import (\w+, *)*|from )sqlite3\b|["'](node|bun):sqlite["']|backends\.sqlite3"""
     r"""|["']sqlite(\+\w+)?:/"""
@@ -74,7 +74,7 @@ def uses_sqlite(project: StorageProject) -> bool:
         adapters = re.findall(r"adapter:\s*(\w+)", _production_section(settings) or settings)
         return "sqlite3" in (adapters or re.findall(r"adapter:\s*(\w+)", settings))
     return (
-        any(_SQLITE_DRIVER_RE.fullmatch(name) for name in project.dependencies)
+        any(SQLITE_DRIVER_RE.fullmatch(name) for name in project.dependencies)
         or any(_SQLITE_USE_RE.search(code) for code in project.sources.values())
         or any(row.example.startswith("sqlite") for row in project.variables.values())
     )
@@ -134,6 +134,13 @@ def _keep_rails_sqlite(project: StorageProject, plan: StoragePlan) -> bool:
     plan.env["DATABASE_URL"] = f"sqlite3:{DATA_DIR}/production.sqlite3"
     plan.add_mount(DATA_DIR)
     return "migrations_paths" not in production  # the variable sets only the primary database
+
+
+def list_further_rails_databases(project: StorageProject) -> list[str]:
+    """Return the names of a Rails app's databases other than `primary`, such as `queue`."""
+    production = _production_section(_read_rails_database_settings(project))
+    sections = re.findall(r"(?m)^  (\w+):.*((?:\n   .*)+)", production)
+    return [name for name, body in sections if name != "primary" and "migrations_paths" in body]
 
 
 def _read_rails_database_settings(project: StorageProject) -> str:

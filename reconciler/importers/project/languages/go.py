@@ -7,6 +7,7 @@ import re
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project import versions
+from reconciler.importers.project.checklist import Checklist
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import ProjectDirectory, read_sources
 from reconciler.importers.project.procfiles import read_procfile
@@ -84,3 +85,8 @@ def _is_go_main_file(directory: ProjectDirectory, name: str) -> bool:
     return name.endswith(".go") and bool(
         re.search(r"(?m)^package main\b", directory.read_text(name) or "")
     )
+
+
+def check_go(checklist: Checklist) -> None:
+    """Fill in the checklist for Go, whose server is concurrent and logs panics by itself."""
+    checklist.check_client_address(r"\b(RemoteAddr|ClientIP|RealIP)\b", 'r.Header.Get("X-Real-IP")')

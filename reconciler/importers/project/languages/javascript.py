@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterator
 
 from reconciler.errors import NotFound
+from reconciler.importers.project.databases import find_database_servers
 from reconciler.importers.project.detected_app import (
     DetectedApp,
     missing_entry_point_hint,
@@ -14,13 +16,15 @@ from reconciler.importers.project.detected_app import (
 from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
+    list_dependencies,
     list_npm_dependencies,
     list_project_root,
     read_code,
     read_json_object,
+    read_sources,
 )
 from reconciler.importers.project.languages.javascript_packages import plan_installation
-from reconciler.importers.project.languages.static_sites import render_site_dockerfile
+from reconciler.importers.project.languages.static_sites import SiteLayout, render_site_dockerfile
 from reconciler.importers.project.procfiles import read_procfile
 from reconciler.importers.project.stop_signals import SCRIPT_SHELL_SETTING
 
@@ -34,31 +38,32 @@ _JAVASCRIPT_ENTRY_POINTS = tuple(
 _TYPESCRIPT_ENTRY_POINTS = ("index.ts", "server.ts", "src/index.ts", "src/server.ts")
 """Bun runs these without a compile step."""
 _START_COMMAND_BY_FRAMEWORK = {
-    "@astrojs/node": "env HOST=0.0.0.0 node dist/server/entry.mjs",
+    "@astrojs/node": "node dist/server/entry.mjs",
     "@sveltejs/adapter-node": "node build",
     "next": "node_modules/.bin/next start",
     "nuxt": "node .output/server/index.mjs",
 }
 """The command that starts each framework's build output, if package.json has no start script."""
-_OUTPUT_DIR_BY_SITE_TOOL = {
-    "@angular/cli": "dist/*/browser",
-    "@docusaurus/core": "build",
-    "@sveltejs/adapter-static": "build",
-    "@vue/cli-service": "dist",
-    "astro": "dist",
-    "gatsby": "public",
-    "next": "out",
-    "react-scripts": "build",
-    "vite": "dist",
+_LAYOUT_BY_SITE_TOOL = {
+    "@angular/cli": SiteLayout("dist/*/browser", "index.html", r"/[\w.-]+-[A-Z0-9]{8}\.(js|css)$"),
+    "@docusaurus/core": SiteLayout("build"),
+    "@sveltejs/adapter-static": SiteLayout("build", hashed="/_app/immutable/"),
+    "@vue/cli-service": SiteLayout("dist", "index.html"),
+    "astro": SiteLayout("dist", hashed="/_astro/"),
+    "gatsby": SiteLayout("public"),
+    "next": SiteLayout("out", hashed="/_next/static/"),
+    "react-scripts": SiteLayout("build", "index.html"),
+    # A word or a date of eight characters is no hash.
+    "vite": SiteLayout("dist", "index.html", r"/assets/[^/]+-(?![a-z-]+\.|[\d-]+\.)[\w-]{8}\.\w+$"),
 }
-"""The directory to which each tool writes a static site."""
+_NUXT_SITE_LAYOUT = SiteLayout(".output/public", "200.html", "/_nuxt/(?!builds/)")
 _NODEJS_SERVER_PACKAGES = frozenset(
     {"express", "fastify", "koa", "hono"}
     | {"@remix-run/node", "@react-router/node", "@solidjs/start", "@tanstack/react-start"}
 )
 """With one of these, Vite builds only a part of the app."""
 _DEV_SERVER_RE = re.compile(
-    r"\b(astro dev|next dev|docusaurus start|gatsby develop|ng serve|react-scripts start"
+    r"\b((astro|next|nux[ti]) dev|docusaurus start|gatsby develop|ng serve|react-scripts start"
     r"|vite(?= (?:dev|preview|serve|-)|\s*$))"
 )
 """Development servers, which the `start` script of a static site usually runs."""
@@ -72,6 +77,7 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
     scripts = get_section(package, "scripts")
     manager, base, install = plan_installation(directory, package)
     steps = [
+        *_list_build_placeholders(directory),
         *install,
         *(["COPY . ."] if "COPY . ." not in install else []),
         *(
@@ -88,20 +94,20 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         "",
     )
     is_exported = "next" in list_npm_dependencies(package) and re.search(
-        r"""output:\s*["']export""", _read_config(directory, "next")
+        r"""output:\s*["']export""", read_tool_config(directory, "next")
     )
-    output = _static_site_output_dir(directory, package) if is_exported or not start_command else ""
+    site = _find_site_layout(directory, package) if is_exported or not start_command else None
     if re.search(r"\bnux[ti] generate\b", str(scripts.get("build"))):
-        output = ".output/public"
-    if output:
+        site = _NUXT_SITE_LAYOUT
+    if site:
         return DetectedApp(
             description=f"static site built with {manager}, detected from package.json",
             port=80,
             is_port_known=True,
             is_static=True,
             dockerignore=_NODEJS_DOCKERIGNORE,
-            notes=(f"{manager} run build writes the site to {output}/",),
-            dockerfile=render_site_dockerfile(base, steps, output),
+            notes=(f"{manager} run build writes the site to {site.output}/",),
+            dockerfile=render_site_dockerfile(base, steps, site),
         )
     if not start_command:
         name, exists = _find_nodejs_entry_point(
@@ -119,6 +125,7 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
     steps += [
         "# Run scripts with bash, which passes the stop signal on. sh and Yarn 1 lose it.",
         f"ENV {SCRIPT_SHELL_SETTING}" + f" p{SCRIPT_SHELL_SETTING}" * (manager == "pnpm"),
+        "# In production mode, error pages show no code.",
     ]
     # A Procfile may name the programs of packages, as scripts do.
     path = " PATH=/app/node_modules/.bin:$PATH" if read_procfile(directory) else ""
@@ -138,7 +145,7 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
     )
 
 
-def _read_config(directory: ProjectDirectory, tool: str) -> str:
+def read_tool_config(directory: ProjectDirectory, tool: str) -> str:
     return "".join(read_code(directory, f"{tool}.config.{kind}") for kind in ("js", "mjs", "ts"))
 
 
@@ -156,7 +163,7 @@ def _read_package(directory: ProjectDirectory) -> dict[str, object]:
     dependencies = list_npm_dependencies(package)
     if "astro" in dependencies and (
         adapter := re.search(
-            r"@astrojs/(vercel|netlify|cloudflare)", _read_config(directory, "astro")
+            r"@astrojs/(vercel|netlify|cloudflare)", read_tool_config(directory, "astro")
         )
     ):
         raise NotFound(
@@ -166,7 +173,7 @@ def _read_package(directory: ProjectDirectory) -> dict[str, object]:
     if "@sveltejs/kit" not in dependencies:
         return package
     installed = {name for name in dependencies if "adapter-" in name}
-    config = _read_config(directory, "svelte") + _read_config(directory, "vite")
+    config = read_tool_config(directory, "svelte") + read_tool_config(directory, "vite")
     used = set(re.findall(r"@sveltejs/adapter-\w+", config)) or installed
     scripts = get_section(package, "scripts")
     has_start = read_procfile(directory).get("web") or not _DEV_SERVER_RE.search(
@@ -226,15 +233,38 @@ def _find_nodejs_entry_point(
     return existing or declared or "index.js", bool(existing)
 
 
-def _static_site_output_dir(directory: ProjectDirectory, package: dict[str, object]) -> str:
-    """Return the directory to which a static site is built, or "" if the project is not one."""
+def _find_site_layout(directory: ProjectDirectory, package: dict[str, object]) -> SiteLayout | None:
+    """Return the layout of the static site that a project builds, or None if it builds none."""
     dependencies = list_npm_dependencies(package)
-    if "build" not in get_section(package, "scripts"):
-        return ""
-    tool = next((name for name in _OUTPUT_DIR_BY_SITE_TOOL if name in dependencies), "")
+    tool = next((name for name in _LAYOUT_BY_SITE_TOOL if name in dependencies), "")
+    if not tool or "build" not in get_section(package, "scripts"):
+        return None
     if tool == "vite" and dependencies & _NODEJS_SERVER_PACKAGES:
-        return ""
-    configured = re.search(r"""outDir:\s*["']([\w./-]+)["']""", _read_config(directory, tool))
-    return (
-        posixpath.normpath(configured[1]) if configured else _OUTPUT_DIR_BY_SITE_TOOL.get(tool, "")
+        return None
+    site = _LAYOUT_BY_SITE_TOOL[tool]
+    config = read_tool_config(directory, tool)
+    if tool == "@sveltejs/adapter-static":
+        config = read_tool_config(directory, "svelte") + read_tool_config(directory, "vite")
+        if fallback := re.search(r"""\bfallback:\s*["'](?!404)([\w.-]+)["']""", config):
+            site = site._replace(fallback=fallback[1])
+    elif output := re.search(r"""(?:out|dist)Dir:\s*["']([\w./-]+)["']""", config):
+        site = site._replace(output=posixpath.normpath(output[1]))
+    if tool == "vite" and directory.list_directory("public/assets"):
+        # These files keep their names, which may look hashed, as Inter-SemiBold.woff2 does.
+        site = site._replace(hashed=site.hashed.replace(r"\w+$", "(js|css)$"))
+    return site
+
+
+def _list_build_placeholders(directory: ProjectDirectory) -> Iterator[str]:
+    """Yield a build argument for DATABASE_URL if the build loads code that fails without it."""
+    code = "\n".join(read_sources(directory).values())
+    is_required = re.search(r"![\w.]*\bDATABASE_URL\)\s*\{?\s*throw", code)
+    is_required = is_required or re.search(
+        r"env\(.DATABASE_URL", read_tool_config(directory, "prisma")
     )
+    # A static import would keep the placeholder at run time.
+    if is_required and not re.search(r"DATABASE_URL[^;]*\$env/static", code):
+        servers = find_database_servers(list_dependencies(directory))
+        schemes = [server.url.partition(":")[0] for server in servers if server.is_primary]
+        yield "# The build needs a value, but no database. The running app does not get this one."
+        yield f"ARG DATABASE_URL={f'{schemes[0]}://build.invalid/app' if schemes else ':memory:'}"

@@ -69,10 +69,7 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
     version = versions.find_python_version(
         directory, str(project.get("requires-python") or project.get("python") or "")
     )
-    dependencies = "\n".join(
-        read_code(directory, path)
-        for path in (*_PYTHON_DEPENDENCY_FILES, *_PYTHON_PRODUCTION_FILES)
-    ).lower()
+    dependencies = read_requirements(directory)
     kind, start, assumption, extra_steps = _python_start_command(directory, dependencies)
     settings = "".join(find_django_settings(read_sources(directory)).values())
     if "STATIC_ROOT" in settings and "collectstatic" not in start:
@@ -93,6 +90,7 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
         *extra_steps,
         "COPY . .",
         *_project_install_steps(directory, dependency_file),
+        "# Unbuffered output reaches `mill logs` at once.",
     ]
     return DetectedApp(
         description=f"Python{kind}, detected from {dependency_file or 'its files'}",
@@ -104,10 +102,15 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
             f"python:{version}{slim}",
             steps,
             port=PYTHON_PORT,
-            # Unbuffered output reaches the logs immediately.
             settings=f"PYTHONUNBUFFERED=1{' PYTHONPATH=/app/src' if 'src' in root_files else ''}",
         ),
     )
+
+
+def read_requirements(directory: ProjectDirectory) -> str:
+    """Return the text of all dependency and lock files, in lower case."""
+    paths = (*_PYTHON_DEPENDENCY_FILES, *_PYTHON_PRODUCTION_FILES)
+    return "\n".join(read_code(directory, path) for path in paths).lower()
 
 
 def _read_pyproject(directory: ProjectDirectory) -> dict[str, object]:
@@ -205,7 +208,7 @@ def _python_start_command(
         text = directory.read_text(path) or ""
         kind, name = _find_web_application(path, text)
         if kind:
-            target = f"{_import_name(path, text)}:{name}"
+            target = f"{to_import_name(path, text)}:{name}"
             return (
                 f" ({kind})",
                 _python_server_command(kind, path, target),
@@ -255,7 +258,7 @@ def _candidate_app_modules(directory: ProjectDirectory) -> Iterator[str]:
         )
 
 
-def _import_name(path: str, text: str) -> str:
+def to_import_name(path: str, text: str) -> str:
     """Return the module name for a path.
 
     `src` is treated as a package only if the file imports it.

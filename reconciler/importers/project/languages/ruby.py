@@ -5,6 +5,13 @@ from __future__ import annotations
 import re
 
 from reconciler.importers.project import versions
+from reconciler.importers.project.checklist import (
+    INGRESS_NETWORKS,
+    NETWORKS_ADVICE,
+    Checklist,
+    Migration,
+    format_step,
+)
 from reconciler.importers.project.detected_app import (
     DetectedApp,
     missing_entry_point_hint,
@@ -23,6 +30,14 @@ RACK_SERVER_COMMANDS = {
 """The command that serves `config.ru`, by gem. Rack 3 does not include a server."""
 _RUBY_ENTRY_POINTS = ("app.rb", "server.rb", "main.rb", "web.rb")
 """A Sinatra app may be a single file that starts its own server."""
+_NETWORKS_CODE = f"%w[{INGRESS_NETWORKS.replace(',', ' ')}].map {{ |net| IPAddr.new(net) }}"
+_WORKER_BY_GEM = {
+    "sidekiq": "bundle exec sidekiq",
+    "good_job": "bundle exec good_job start",
+    "delayed_job_active_record": "bundle exec rake jobs:work",
+    "solid_queue": "bundle exec ruby bin/jobs",
+}
+"""The command that runs a Rails app's jobs. Solid Queue is last, because every new app has it."""
 
 
 def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
@@ -45,7 +60,10 @@ def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
     steps.insert(0, "ENV BUNDLE_WITHOUT=development:test")
     start = read_procfile(directory).get("web", "")
     if rails:
-        steps[:0] = ["ENV RAILS_ENV=production RAILS_LOG_TO_STDOUT=1 RAILS_SERVE_STATIC_FILES=1"]
+        steps[:0] = [
+            "# Hide the code on error pages, log to `mill logs`, and serve public/.",
+            "ENV RAILS_ENV=production RAILS_LOG_TO_STDOUT=1 RAILS_SERVE_STATIC_FILES=1",
+        ]
         if re.search(r"sprockets|propshaft", gems):
             steps.append("RUN SECRET_KEY_BASE=none bundle exec rails assets:precompile")
         start = start or "bundle exec rails server -b 0.0.0.0 -p $PORT"
@@ -83,7 +101,7 @@ def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
         notes=(assumption,) if assumption else (),
         secrets=(secret,) if secret else (),
         health_path=health,
-        dockerignore=("log/*", "tmp/*", "!tmp/pids", "vendor/bundle", "config/master.key"),
+        dockerignore=("log/*", "tmp/*", "!tmp/pids", "vendor/bundle"),
         dockerfile=render_dockerfile(f"ruby:{version}", steps, port=3000),
         command=start,
     )
@@ -99,3 +117,67 @@ def read_rails_settings(directory: ProjectDirectory) -> tuple[str, str, str]:
     if "credentials.yml.enc" in (directory.list_directory("config") or ()):
         return "RAILS_MASTER_KEY", "the secret's value is the content of config/master.key", health
     return "SECRET_KEY_BASE", "", health
+
+
+def check_ruby(checklist: Checklist) -> None:
+    """Fill in the checklist if the app uses Rails or another Rack framework."""
+    gems = list_gems(checklist.project.directory)
+    if not gems:
+        return
+    if "rails" in gems:
+        _check_rails(checklist, gems)
+    elif re.search(r"\b(bundle|ruby|puma|rackup)\b", checklist.start):
+        _check_rack(checklist)
+    if "unicorn" in checklist.start:
+        checklist.add_todo("each slow client blocks a process of Unicorn. Start Puma instead.")
+
+
+def _check_rails(checklist: Checklist, gems: list[str]) -> None:
+    directory = checklist.project.directory
+    checklist.migrations.append(Migration("bundle exec rails db:prepare", is_certain=True))
+    queue = next((gem for gem in _WORKER_BY_GEM if gem in gems), "")
+    if queue == "solid_queue" and directory.read_text("bin/jobs") is None:
+        checklist.add_todo(
+            "Solid Queue lacks bin/jobs.", format_step("Run", "bin/rails solid_queue:install")
+        )
+    if queue and not checklist.find_code(r"^plugin :solid_queue *$"):
+        checklist.workers["jobs"] = _WORKER_BY_GEM[queue]
+    config = "config/environments/production.rb"
+    if directory.read_text(config) and not checklist.find_code("trusted_proxies"):
+        checklist.add_todo(
+            "Rails lets any client in a private network forge its address.",
+            NETWORKS_ADVICE,
+            format_step(
+                f"Add to the end of {config}",
+                "Rails.application.config.action_dispatch.trusted_proxies =",
+                f"  {_NETWORKS_CODE}",
+            ),
+        )
+
+
+def _check_rack(checklist: Checklist) -> None:
+    checklist.set_default(
+        "RACK_ENV",
+        "production",
+        "Otherwise, error pages show the code and secrets, and Sinatra rejects the host.",
+    )
+    library = checklist.find_code(r"""^require ["']sinatra(/base)?["']$""")
+    if not library:
+        checklist.check_client_address(r"\breq(uest)?\.ip\b", 'env["HTTP_X_REAL_IP"]')
+        return
+    if not checklist.find_code("ip_filter"):
+        checklist.add_todo(
+            "Rack lets any client in a private network forge its address.",
+            NETWORKS_ADVICE,
+            library.format_insertion(
+                'require "ipaddr"',
+                f"proxies = {_NETWORKS_CODE}",
+                "Rack::Request.ip_filter = ->(ip) { proxies.any? { _1 === ip rescue false } }",
+            ),
+        )
+    has_files = checklist.project.directory.list_directory("public")
+    if has_files and not checklist.find_code("static_cache_control"):
+        checklist.add_todo(
+            "Sinatra sends no Cache-Control, so browsers keep the previous release's files.",
+            library.format_insertion("Sinatra::Base.set :static_cache_control, [:no_cache]"),
+        )

@@ -2,10 +2,25 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import ProjectDirectory
 
 _STATIC_SITE_DIRS = ("public", "dist", "site", "www", "html", "docs")
+_ASSET_SUFFIXES = "m?js|css|map|json|wasm|png|jpe?g|gif|svg|webp|avif|ico|woff2?|ttf"
+
+
+class SiteLayout(NamedTuple):
+    """The files of a static site.
+
+    `output` is their directory. `fallback` is the page that a single-page app shows for any other
+    path. `hashed` matches the start of the paths whose content never changes.
+    """
+
+    output: str
+    fallback: str = ""
+    hashed: str = r"/.*[.-](?!\d+\.)[0-9a-f]{8,}(\.chunk)?\.(js|css)$"
 
 
 def detect_static_site(directory: ProjectDirectory) -> DetectedApp | None:
@@ -27,27 +42,55 @@ def detect_static_site(directory: ProjectDirectory) -> DetectedApp | None:
         is_port_known=True,
         is_static=True,
         dockerignore=(".*", "!.well-known"),
-        dockerfile=f"FROM nginx:alpine\nCOPY {site_dir} /usr/share/nginx/html\n",
+        dockerfile=_render_nginx_stage(SiteLayout(site_dir), site_dir),
     )
 
 
-def render_site_dockerfile(base: str, steps: list[str], output: str) -> str:
-    """Render a two-stage Dockerfile that serves a built site with nginx. Unknown paths fall back to
-    index.html.
-    """
+def render_site_dockerfile(base: str, steps: list[str], site: SiteLayout) -> str:
+    """Render a two-stage Dockerfile that builds a site and serves it with nginx."""
+    server = _render_nginx_stage(site, f"--from=build /app/{site.output}")
+    return "\n".join((f"FROM {base} AS build", "WORKDIR /app", *steps, "", server))
+
+
+def _render_nginx_stage(site: SiteLayout, source: str) -> str:
+    if site.fallback:
+        missing = [
+            "  # The app handles any other path, but a missing asset must not get its page.",
+            f"  location @missing {{ try_files /{site.fallback} =404; }}",
+            rf"  location ~* \.({_ASSET_SUFFIXES})$ {{ try_files $uri $uri.html =404; }}",
+        ]
+    else:
+        missing = [
+            "  # Show the error page of the site, if it has one.",
+            "  location @missing { try_files /404.html =404; }",
+        ]
     config = (
-        "server { listen 80; root /usr/share/nginx/html; "
-        "location / { try_files $uri $uri/ /index.html; } }"
+        "# Browsers keep files with a hash in their name, and check all others for a new release.",
+        "map $status$uri $cache_control {",
+        f'  "~^(20.|304){site.hashed}" "public, max-age=31536000, immutable";',
+        "  default no-cache;",
+        "}",
+        "server {",
+        "  listen 80;",
+        "  root /usr/share/nginx/html;",
+        "  add_header Cache-Control $cache_control always;",
+        "  # A relative redirect keeps HTTPS and the port.",
+        "  absolute_redirect off;",
+        "  # /about is about.html or about/index.html. A directory without an index is no page.",
+        "  location / {",
+        "    try_files $uri $uri.html $uri/ =404;",
+        f"    error_page 403 404 ={'' if site.fallback else 404} @missing;",
+        "  }",
+        *missing,
+        "}",
     )
     return "\n".join(
         (
-            f"FROM {base} AS build",
-            "WORKDIR /app",
-            *steps,
-            "",
             "FROM nginx:alpine",
-            f"RUN echo '{config}' > /etc/nginx/conf.d/default.conf",
-            f"COPY --from=build /app/{output} /usr/share/nginx/html",
+            "RUN printf '%s\\n' \\",
+            *(f"  '{line}' \\" for line in config),
+            "  > /etc/nginx/conf.d/default.conf",
+            f"COPY {source} /usr/share/nginx/html",
             "",
         )
     )

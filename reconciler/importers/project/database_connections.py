@@ -1,0 +1,151 @@
+"""Find out how an app reaches its database, and whether that database is already elsewhere."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from reconciler.importers.project.databases import (
+    DatabaseLogin,
+    DatabaseServer,
+    find_database_servers,
+)
+from reconciler.importers.project.directory import list_project_root, read_code
+from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, list_quoted_variables
+from reconciler.importers.project.storage import (
+    SQLITE_DRIVER_RE,
+    StorageProject,
+    list_further_rails_databases,
+    uses_sqlite,
+)
+
+_URL_SUFFIXES = "URL|URI|DSN|CONNECTION_STRING"
+_LOGIN_PART_BY_SUFFIX = {
+    "HOST|HOSTNAME|SERVER": "{host}",
+    "PORT": "{port}",
+    "USER|USERNAME": "{user}",
+    "PASS|PASSWORD": "{password}",
+    "NAME|DB|DATABASE": "{database}",
+}
+_SQLALCHEMY_DRIVERS = ("psycopg", "psycopg2", "pg8000", "pymysql", "asyncpg", "aiomysql")
+"""SQLAlchemy needs the driver's name in a URL. The asynchronous drivers are last."""
+_REMOTE_HOST_PATTERN = r"(?!127\.|0\.0\.0\.0|host\.docker\.|[\w-]+\.localhost)[\w-]+\.[\w.-]+"
+
+
+def find_connection_variables(project: StorageProject, server: DatabaseServer) -> dict[str, str]:
+    """Return the variables that the app reads for a server, each with the template of its value."""
+    code = "\n".join(
+        (*project.sources.values(), read_code(project.directory, "config/database.yml"))
+    )
+    names = [
+        *project.variables,
+        *re.findall(VARIABLE_READ_PATTERN, code),
+        *re.findall(r"\$\{?(\w+)", read_code(project.directory, "Procfile")),
+    ]
+    if project.dependencies & {"rails", "dj-database-url"} or re.search(
+        r"\benv\.db(_url)?\(|dj_database_url", code
+    ):
+        names.append("DATABASE_URL")
+    if "BaseSettings" in code:  # Pydantic reads a variable for each field
+        names += map(str.upper, re.findall(r"(?m)^    (\w+): ", code))
+    if "sidekiq" in project.dependencies:
+        names.append("REDIS_URL")
+    url_pattern = rf"(SQLALCHEMY_)?({server.prefixes})_({_URL_SUFFIXES})"
+    examples = " ".join(row.example for row in project.variables.values())
+    if server.name == "Redis" and not re.search(r"(amqps?|sqs)://", code + examples):
+        url_pattern += "|(CELERY_)?BROKER_UR[LI]|CELERY_RESULT_BACKEND"
+        if "celery" in project.dependencies:
+            names.append("CELERY_BROKER_URL")  # Celery reads it without the app's help
+    url = choose_url(project, server)
+    variables = {name: url for name in names if re.fullmatch(url_pattern, name)}
+    parts = {
+        name: template
+        for suffixes, template in _LOGIN_PART_BY_SUFFIX.items()
+        for name in names
+        if re.fullmatch(f"({server.prefixes})_?({suffixes})", name)
+    }
+    if "{host}" in parts.values():
+        variables |= parts
+    # A key that the code assigns to, as in Flask's `config`, is no variable.
+    quoted = [
+        name for name in list_quoted_variables(project.sources) if re.fullmatch(url_pattern, name)
+    ]
+    variables = variables or dict.fromkeys(quoted, url)
+    return {
+        name: template
+        for name, template in variables.items()
+        if name in project.variables
+        or code.count(name) != 1
+        or not re.search(rf"{name}.\] *=[^=]", code)
+    }
+
+
+def choose_url(project: StorageProject, server: DatabaseServer) -> str:
+    """Return the template of a server's URL, with the scheme that the app's library needs."""
+    drivers = {
+        name.removesuffix("-binary")
+        for name in project.dependencies
+        if re.fullmatch(server.drivers, name)
+    }
+    if "rails" in project.dependencies:
+        return server.url.replace("mysql:", "trilogy:" if "trilogy" in drivers else "mysql2:")
+    code = "\n".join(project.sources.values())
+    has_sqlalchemy = project.dependencies & {"sqlalchemy", "flask-sqlalchemy", "sqlmodel"}
+    if not has_sqlalchemy or re.search(
+        r"\b(psycopg2?|asyncpg)\.(connect|create_pool)\(|django\.core", code
+    ):
+        return server.url
+    names = [name for name in _SQLALCHEMY_DRIVERS if name in drivers]
+    if "create_async_engine" in code:
+        names.reverse()
+    return server.url.replace("://", f"+{names[0]}://") if names else server.url
+
+
+def fill_variables(
+    project: StorageProject,
+    server: DatabaseServer,
+    templates: Mapping[str, str],
+    login: DatabaseLogin,
+) -> dict[str, str]:
+    """Return the variables that connect the app to a server."""
+    parts = login._asdict() | {"port": server.port}
+    env = {name: text.format_map(parts).replace("//:@", "//") for name, text in templates.items()}
+    for name in list_further_rails_databases(project) if server.is_primary else ():
+        database = {"database": f"{login.database}_{name}"}  # `db:prepare` creates it
+        env[f"{name.upper()}_DATABASE_URL"] = choose_url(project, server).format_map(
+            parts | database
+        )
+    return env
+
+
+def find_reason_against_service(project: StorageProject, server: DatabaseServer) -> str:
+    """Return why a server in the manifest may be the wrong database for the app, or ""."""
+    rivals = [
+        other.name for other in find_database_servers(project.dependencies) if other.is_primary
+    ]
+    if uses_sqlite(project) and (
+        any(map(SQLITE_DRIVER_RE.fullmatch, project.dependencies))
+        or not ("manage.py" in project.sources or find_connection_variables(project, server))
+    ):
+        rivals.append("SQLite")
+    if server.is_primary and len(rivals) > 1:
+        return f"the app has drivers for {' and '.join(rivals)}"
+    for name in sorted(project.dependencies):
+        if re.fullmatch(server.hosted, name):
+            return f"{name} suggests an external database"
+    directory = project.directory
+    paths = [name for name in list_project_root(directory) if re.search(r"\benv\b", name)]
+    texts = {
+        path: read_code(directory, path) for path in (*paths, "config/database.yml", "app.json")
+    }
+    scheme = server.image.partition(":")[0]
+    places = [
+        rf"""\b{scheme}[\w+]*://([^\s"']*@|(?![^\s"']*@))""",
+        rf"""(?m:^)({server.prefixes})_?HOST=["']?""",
+    ]
+    if server.is_primary:  # Django's settings and Rails' database.yml
+        places += [r"""["']HOST["']: *["']""", r"(?m:^) +host: (?=[\w-]+\.[a-z0-9.-]+\n)"]
+    for path, text in (texts | dict(project.sources)).items():
+        if re.search(f"({'|'.join(places)}){_REMOTE_HOST_PATTERN}", text):
+            return f"{path} names an external database"
+    return ""

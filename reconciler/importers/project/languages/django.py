@@ -1,0 +1,197 @@
+"""What Django needs in production, following its deployment checklist.
+
+The manifest sets each variable that the lines of a TODO read, so that it needs no edit afterwards.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+from reconciler.importers.project.checklist import Checklist, Migration, format_step
+from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, find_django_settings
+
+_DEVELOPMENT_FILE_RE = re.compile(r"[/._](dev\w*|local|test\w*)(_settings)?\.py$")
+
+
+def check_django(checklist: Checklist) -> None:
+    """Fill in the checklist if the app uses Django."""
+    project = checklist.project
+    if "manage.py" not in project.sources:
+        return
+    settings = _DjangoSettings(project.sources)
+    _check_host(checklist, settings)
+    _check_production_mode(checklist, settings)
+    _check_files(checklist, settings)
+    _check_proxy(checklist, settings)
+    checklist.migrations.append(Migration("python manage.py migrate --noinput", is_certain=True))
+    if "RQ_QUEUES" in settings.code:
+        checklist.workers["worker"] = "python manage.py rqworker"
+    if re.search(r"django_tasks[\w.]*\.DatabaseBackend", settings.code):
+        checklist.workers["worker"] = "python manage.py db_worker"
+    # gunicorn opens its port before it imports the app, so only a path shows that the app works.
+    module = settings.read("ROOT_URLCONF").strip("\"' ")
+    urls = project.sources.get(f"{module.replace('.', '/')}.py", "")
+    if re.search(r"""\bpath\(["']{2},(?!\s*include)""", urls):
+        checklist.health_path = "/"
+    elif admin := re.search(r"""(?m)^ {4}path\(["']([\w/-]+)["'], admin\.site\.urls""", urls):
+        checklist.health_path = f"/{admin[1]}login/"
+
+
+def describe_unread_database(sources: Mapping[str, str], variables: Iterable[str]) -> str:
+    """Return a TODO if Django's settings read none of `variables`, or else an empty string."""
+    if "manage.py" not in sources:
+        return ""
+    settings = _DjangoSettings(sources)
+    readers = (*variables, "dj_database_url", r"\benv\.db", "django_heroku")
+    if re.search("|".join(readers), settings.code):
+        return ""
+    return "\n".join(
+        (
+            "Django does not read DATABASE_URL, so its data would not be in the new database.",
+            format_step("Add to the dependencies", "dj-database-url"),
+            settings.format_addition(
+                "import dj_database_url",
+                'DATABASES["default"] = dj_database_url.config() or DATABASES["default"]',
+            ),
+        )
+    )
+
+
+class _DjangoSettings:
+    """The settings files that may apply in production. `path` is the one that applies last."""
+
+    def __init__(self, sources: Mapping[str, str]) -> None:
+        self.files = find_django_settings(sources)
+        module = re.search(r"""SETTINGS_MODULE["'],\s*["']([\w.]+)""", sources["manage.py"])
+        self.module = module[1] if module else ""
+        default_path = f"{self.module.replace('.', '/')}.py"
+        paths = [path for path in self.files if not _DEVELOPMENT_FILE_RE.search(path)]
+        paths = paths or list(self.files)
+        paths.sort(key=lambda path: ("prod" in path.rpartition("/")[2], path == default_path))
+        self.path = paths[-1] if paths else "the settings"
+        self.code = "\n".join(self.files[path] for path in paths)
+
+    def list_values(self, setting: str) -> list[str]:
+        """Return a setting's last unconditional value, and the conditional ones after it."""
+        values: list[str] = []
+        pattern = rf"(?m)^([ \t]*){setting}\s*=\s*((?:[^\n\[(]|\[[^\]]*\]|\([^)]*\))*)"
+        for indent, value in re.findall(pattern, self.code):
+            values = [*values, value] if indent else [value]
+        return values
+
+    def read(self, setting: str) -> str:
+        return "\n".join(self.list_values(setting))
+
+    def find_variable(self, setting: str) -> str:
+        return next(iter(re.findall(VARIABLE_READ_PATTERN, self.read(setting))), "")
+
+    def format_addition(self, *lines: str) -> str:
+        if "os.environ" in "".join(lines) and "import os\n" not in self.files.get(self.path, ""):
+            lines = ("import os", *lines)
+        return format_step(f"Add to the end of {self.path}", *lines)
+
+
+def _accepts_host(value: str, host: str) -> bool:
+    return bool(re.search(VARIABLE_READ_PATTERN, value)) or any(
+        pattern in ("*", host, f".{host}") or (pattern[0] == "." and host.endswith(pattern))
+        for pattern in re.findall(r"""["']([\w.*-]+)["']""", value)
+    )
+
+
+def _check_host(checklist: Checklist, settings: _DjangoSettings) -> None:
+    host = checklist.host
+    variable = settings.find_variable("ALLOWED_HOSTS")
+    values = settings.list_values("ALLOWED_HOSTS")
+    if not values or not all(_accepts_host(value, host) for value in values):
+        variable = variable or "ALLOWED_HOSTS"
+        hosts = f'os.environ.get("{variable}", "localhost,127.0.0.1").split(",")'
+        checklist.add_todo(
+            f'add "{host}" to ALLOWED_HOSTS in {settings.path}, or Django responds with 400.',
+            settings.format_addition(
+                f"ALLOWED_HOSTS = {hosts}{' + list(ALLOWED_HOSTS)' * bool(values)}"
+            ),
+        )
+    if variable:
+        checklist.env[variable] = host
+    if variable := settings.find_variable("CSRF_TRUSTED_ORIGINS"):
+        checklist.env[variable] = f"https://{host}"
+
+
+def _check_production_mode(checklist: Checklist, settings: _DjangoSettings) -> None:
+    if _DEVELOPMENT_FILE_RE.search(f"{settings.module}.py"):
+        module = settings.path.removesuffix(".py").replace("/", ".")
+        checklist.add_todo(
+            f"manage.py uses {settings.module}. Set DJANGO_SETTINGS_MODULE for production.",
+            format_step("Add to each `env`", f'DJANGO_SETTINGS_MODULE = "{module}"'),
+        )
+    if re.search(r"""(?i)true|\b1\b""", re.split("==| in ", settings.read("DEBUG"))[0]):
+        checklist.add_todo(
+            f"DEBUG is on in {settings.path}, so error pages show the code. Turn it off.",
+            settings.format_addition('DEBUG = os.environ.get("DJANGO_DEBUG") == "1"'),
+        )
+    if variable := settings.find_variable("SECRET_KEY"):
+        checklist.random_secrets.append(variable)
+    elif re.match(r"""[(\s]*["']""", settings.read("SECRET_KEY")):
+        checklist.random_secrets.append("SECRET_KEY")
+        checklist.add_todo(
+            "SECRET_KEY is in the code, so its readers can forge sessions. Use the generated one.",
+            settings.format_addition('SECRET_KEY = os.environ.get("SECRET_KEY", SECRET_KEY)'),
+        )
+    if "LOGGING" not in settings.code:
+        checklist.add_todo(
+            "without DEBUG, Django's exceptions do not reach `mill logs`.",
+            settings.format_addition(
+                "LOGGING = {",
+                '    "version": 1,',
+                '    "disable_existing_loggers": False,',
+                '    "handlers": {"console": {"class": "logging.StreamHandler"}},',
+                '    "root": {"handlers": ["console"], "level": "WARNING"},',
+                "}",
+            ),
+        )
+
+
+def _check_files(checklist: Checklist, settings: _DjangoSettings) -> None:
+    is_served = checklist.find_code(r"WhiteNoise|ServeStatic|django_(on_)?heroku")
+    is_remote = "//" in settings.read("STATIC_URL")
+    if "contrib.staticfiles" in settings.code and not is_remote:
+        lines = []
+        steps = []
+        if not is_served:
+            steps.append(format_step("Add to the dependencies", "whitenoise"))
+            middleware = '"whitenoise.middleware.WhiteNoiseMiddleware"'
+            if settings.read("MIDDLEWARE"):
+                middleware = f"*MIDDLEWARE[:1], {middleware}, *MIDDLEWARE[1:]"
+            lines.append(f"MIDDLEWARE = [{middleware}]")
+            lines.append("WHITENOISE_MAX_AGE = 0  # revalidate files without a hash in their name")
+        is_collected = "collectstatic" in checklist.start + checklist.project.dockerfile
+        if not is_collected and "_USE_FINDERS" not in settings.code:
+            lines.append("WHITENOISE_USE_FINDERS = True  # needs no collectstatic")
+        if lines:
+            checklist.add_todo(
+                "without DEBUG, nothing serves Django's static files, such as the admin's styles.",
+                *steps,
+                settings.format_addition(*lines),
+            )
+    if settings.read("MEDIA_ROOT") and not checklist.find_code(r"views\.static|storages\.backends"):
+        checklist.add_todo(
+            "without DEBUG, nothing serves the uploads in MEDIA_ROOT.",
+            format_step(
+                "If they are public, and only trusted users upload them, add to urls.py",
+                "from django.conf import settings",
+                "from django.views.static import serve",
+                'media = settings.MEDIA_URL.lstrip("/") + "<path:path>"',
+                'urlpatterns += [path(media, serve, {"document_root": settings.MEDIA_ROOT})]',
+            ),
+        )
+
+
+def _check_proxy(checklist: Checklist, settings: _DjangoSettings) -> None:
+    lines = []
+    if not re.search("gunicorn|uvicorn", checklist.start):
+        lines.append('SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")')
+    if checklist.has_tls:
+        lines += ["SESSION_COOKIE_SECURE = not DEBUG", "CSRF_COOKIE_SECURE = not DEBUG"]
+    if lines := [line for line in lines if line.split()[0] not in settings.code]:
+        checklist.add_todo("Django is not set up for HTTPS.", settings.format_addition(*lines))

@@ -1,0 +1,163 @@
+"""What JavaScript's servers, migration tools and job queues need in production."""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.importers.project.checklist import (
+    HOPS_ADVICE,
+    INGRESS_NETWORKS,
+    NETWORKS_ADVICE,
+    Checklist,
+    Migration,
+    describe_missing_migrations,
+    format_step,
+)
+from reconciler.importers.project.databases import DATABASE_QUEUES, REDIS_QUEUES
+from reconciler.importers.project.directory import get_section, read_json_object
+from reconciler.importers.project.languages.javascript import read_tool_config
+from reconciler.importers.project.languages.javascript_packages import plan_installation
+from reconciler.importers.project.procfiles import split_last_command
+
+_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 - those of the container
+_PROXY_SETTINGS = (
+    ("Express", r"(?:express|require\(.express.\))\(\)", 'APP.set("trust proxy", 1);'),
+    ("Koa", r"new Koa\(\)", "APP.proxy = true; APP.maxIpsCount = 1;"),
+)
+"""Rows of (framework, expression that creates the app, line that trusts one hop)."""
+_NOT_A_MIGRATION_RE = re.compile(
+    r"\b(push|dev|test|reset|fresh|generate|make|create|new|undo|rollback|revert|down|status|show)\b"
+)
+"""These need a terminal, apply nothing, or delete data."""
+
+
+def check_javascript(checklist: Checklist) -> None:
+    """Fill in the checklist for the JavaScript packages that the app uses."""
+    project = checklist.project
+    package = read_json_object(project.directory, "package.json")
+    if not package:
+        return
+    _check_express_and_koa(checklist)
+    _check_fastify(checklist)
+    if "@sveltejs/adapter-node" in project.dependencies:
+        _check_sveltekit(checklist)
+    if "@astrojs/node" in project.dependencies:
+        _check_astro(checklist)
+    # Next.js, Nuxt, Astro and Hono have no setting for trusted proxies.
+    checklist.check_client_address(
+        r"(?i)x-forwarded-for|\b(getRequestIP|getConnInfo|clientAddress)\b",
+        'request.headers.get("x-real-ip")',
+    )
+    runner = plan_installation(project.directory, package)[0]
+    scripts = get_section(package, "scripts")
+    _check_migrations(checklist, runner, scripts)
+    worker = next((name for name in scripts if re.fullmatch("(start:)?workers?", name)), "")
+    if worker and project.dependencies & (REDIS_QUEUES | DATABASE_QUEUES):
+        checklist.workers["worker"] = f"{runner} run {worker}"
+
+
+def _check_express_and_koa(checklist: Checklist) -> None:
+    for framework, constructor, line in _PROXY_SETTINGS:
+        app = checklist.find_code(
+            rf"\b(\w+)(?:: *[\w.]+)? *= *(?:module\.exports = )?{constructor}"
+        )
+        if app and not checklist.find_code(r"trust proxy|\.proxy *="):
+            checklist.add_todo(
+                f"{framework} takes the ingress for the client, and HTTPS for HTTP.",
+                HOPS_ADVICE,
+                app.format_insertion(line.replace("APP", app.match[1])),
+            )
+    handler = checklist.find_code(r"^\w+\.use\((?:function ?)?\((err\w*), \w+, \w+, \w+\).*\{$")
+    if handler:
+        body = handler.match.string[handler.match.end() :].partition("\n}")[0]
+        if not re.search(r"(?i)console\.|\blog|\bnext\(", body):
+            checklist.add_todo(
+                "the error handler hides exceptions from `mill logs`.",
+                handler.format_insertion(f"  console.error({handler.match[1]});"),
+            )
+
+
+def _check_fastify(checklist: Checklist) -> None:
+    if "fastify start" in checklist.start:
+        checklist.set_default("FASTIFY_ADDRESS", _ALL_ADDRESSES, "The default is localhost.")
+        checklist.set_default("FASTIFY_LOG_LEVEL", "warn", "The default hides exceptions.")
+        if "trust-proxy" not in checklist.start and not checklist.find_code("trustProxy"):
+            reason = f"Trust the ingress. {NETWORKS_ADVICE}"
+            checklist.set_default("FASTIFY_TRUST_PROXY_IPS", INGRESS_NETWORKS, reason)
+    elif app := checklist.find_code(r"""= *(?:[fF]astify|require\(["']fastify["']\))\("""):
+        # Fastify ignores a number of hops.
+        options = {"trustProxy": f'"{INGRESS_NETWORKS}"', "logger": "true"}
+        if lines := [
+            f"{key}: {value}," for key, value in options.items() if not checklist.find_code(key)
+        ]:
+            checklist.add_todo(
+                "by default, Fastify takes the ingress for the client, and logs no exception.",
+                NETWORKS_ADVICE,
+                format_step(f"Add to its options in {app.path}", *lines),
+            )
+        if listen := checklist.find_code(r"\.listen\(\s*\{(?![^}]*\bhost\b)"):
+            checklist.add_todo(
+                "Fastify listens only on localhost.",
+                format_step(f"Add to the options of listen() in {listen.path}", 'host: "0.0.0.0",'),
+            )
+
+
+def _check_sveltekit(checklist: Checklist) -> None:
+    option = checklist.find_code(r"""adapter\(\{[^}]*envPrefix: *["'](\w+)""")
+    prefix = option.match[1] if option else ""
+    checklist.set_default(
+        f"{prefix}PROTOCOL_HEADER",
+        "x-forwarded-proto",
+        "Forms need the scheme. A fixed origin would break staging.",
+    )
+    checklist.set_default(
+        f"{prefix}ADDRESS_HEADER",
+        "x-real-ip",
+        "The ingress sets this header, also with --cidr or a trusted outer proxy.",
+    )
+    if static := checklist.find_code(r"\$env/static/private"):
+        checklist.add_todo(
+            f"{static.path} reads variables during the build, which does not see `env`.",
+            format_step("Read them at run time", 'import { env } from "$env/dynamic/private";'),
+        )
+    # A probe lacks that header, and getClientAddress() then throws.
+    if any(
+        "getClientAddress" in code and not re.search(r"routes/[\w-]+/", path)
+        for path, code in checklist.project.sources.items()
+    ):
+        checklist.health_path = ""
+
+
+def _check_astro(checklist: Checklist) -> None:
+    checklist.set_default("HOST", _ALL_ADDRESSES, "The default is localhost.")
+    if not checklist.find_code("allowedDomains"):
+        checklist.add_todo(
+            "recent versions of Astro ignore the ingress's host and scheme, and reject forms.",
+            format_step(
+                "Add to Astro's configuration, to accept the host of any route",
+                "security: { allowedDomains: [{}] },",
+            ),
+        )
+
+
+def _check_migrations(checklist: Checklist, runner: str, scripts: dict[str, object]) -> None:
+    project = checklist.project
+    directory = project.directory
+    commands = [
+        f"{runner} run {name}"
+        for name, script in scripts.items()
+        if re.fullmatch(r"(\w+:)?migrat[\w:]*", name)
+        and not _NOT_A_MIGRATION_RE.search(f"{name} {split_last_command(str(script))[1]}")
+    ]
+    todo = ""
+    if "prisma" in project.dependencies and "mongodb" not in project.dependencies:
+        if not directory.list_directory("prisma/migrations"):
+            todo = describe_missing_migrations("npx prisma migrate dev --name init")
+        command = "node_modules/.bin/prisma migrate deploy"
+        checklist.migrations.append(Migration(command, is_certain=not todo, todo=todo))
+    elif "drizzle-kit" in project.dependencies:
+        output = re.search(r"""\bout: *["']([\w./-]+)""", read_tool_config(directory, "drizzle"))
+        if not directory.list_directory(output[1] if output else "drizzle"):
+            todo = describe_missing_migrations("npx drizzle-kit generate")
+        commands.append("node_modules/.bin/drizzle-kit migrate")
+    checklist.migrations += [Migration(command, todo=todo) for command in commands]

@@ -1,0 +1,152 @@
+"""What Python's frameworks and job queues need in production. Django has its own module."""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.importers.project.checklist import (
+    HOPS_ADVICE,
+    Checklist,
+    Migration,
+    describe_missing_migrations,
+    format_step,
+)
+from reconciler.importers.project.directory import list_project_root, read_code
+from reconciler.importers.project.languages.python import read_requirements, to_import_name
+from reconciler.importers.project.languages.python_servers import check_python_server
+from reconciler.importers.project.settings import list_read_variables
+
+_ARGUMENTS_PATTERN = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
+_ASSIGNMENT_PATTERN = r"^[ \t]*(\w+)(?: *:[^=\n]+)? *= *(?:\w+\.)?"
+
+
+def check_python(checklist: Checklist) -> None:
+    """Fill in the checklist for the Python packages that the app uses."""
+    check_python_server(checklist, read_requirements(checklist.project.directory))
+    _check_flask(checklist)
+    _check_wsgi(checklist)
+    _check_starlette(checklist)
+    _check_streamlit(checklist)
+    _check_debug_mode(checklist)
+    _check_alembic(checklist)
+    _check_queues(checklist)
+
+
+def _check_flask(checklist: Checklist) -> None:
+    project = checklist.project
+    if "flask" in project.dependencies and "SECRET_KEY" in list_read_variables(project.sources):
+        checklist.random_secrets.append("SECRET_KEY")
+    elif "flask" in project.dependencies and (
+        key := checklist.find_code(r"""(\.secret_key|\bSECRET_KEY(["']\])?) *= *b?["']""")
+    ):
+        checklist.random_secrets.append("SECRET_KEY")
+        checklist.add_todo(
+            f"the secret key is in {key.path}, so its readers can forge sessions.",
+            format_step("Import os, and replace the key with", 'os.environ["SECRET_KEY"]'),
+        )
+    app = checklist.find_code(f"{_ASSIGNMENT_PATTERN}Flask{_ARGUMENTS_PATTERN}")
+    if app and not checklist.find_code("ProxyFix"):
+        name = app.match[1]
+        checklist.add_todo(
+            "Flask takes the ingress for the client.",
+            HOPS_ADVICE,
+            app.format_insertion(
+                "from werkzeug.middleware.proxy_fix import ProxyFix",
+                f"{name}.wsgi_app = ProxyFix({name}.wsgi_app, x_for=1, x_proto=1)",
+            ),
+        )
+    if "flask-migrate" in project.dependencies:
+        target = re.search(
+            r"""\s["']?([a-zA-Z_][\w.]*:[a-zA-Z_]\w*)(\(\))?["']?(\s|$)""", checklist.start
+        )
+        command = f"FLASK_APP={target[1]} flask db upgrade" if target else "flask db upgrade"
+        todo = ""
+        if not checklist.find_code(r"^down_revision\b"):
+            todo = describe_missing_migrations("flask db init; flask db migrate")
+        checklist.migrations.append(Migration(command, todo=todo))
+
+
+def _check_wsgi(checklist: Checklist) -> None:
+    """Correct the client's address in wsgi.py, because Django has no setting for it."""
+    if checklist.find_code(r"HTTP_X_REAL_IP|ProxyFix|\bFlask\(") or "asgi" in checklist.start:
+        return
+    for path, code in checklist.project.sources.items():
+        if path.endswith("wsgi.py") and (app := re.search(r"(?m)^(app|application) *=", code)):
+            checklist.add_todo(
+                "REMOTE_ADDR is the address of the ingress, not of the client.",
+                format_step(
+                    f"Add to the end of {path}",
+                    f"def {app[1]}(environ, start_response, wrapped={app[1]}):",
+                    '    if address := environ.get("HTTP_X_REAL_IP"):',
+                    '        environ["REMOTE_ADDR"] = address',
+                    "    return wrapped(environ, start_response)",
+                ),
+            )
+            return
+
+
+def _check_starlette(checklist: Checklist) -> None:
+    files = checklist.find_code(r"^from (fastapi|starlette)\.staticfiles import StaticFiles$")
+    if files and not checklist.find_code("(?i)cache-control"):
+        checklist.add_todo(
+            "StaticFiles sends no Cache-Control, so browsers keep the previous release's files.",
+            files.format_insertion(
+                "class StaticFiles(StaticFiles):",
+                "    def file_response(self, *args, **kwargs):",
+                "        response = super().file_response(*args, **kwargs)",
+                '        response.headers["Cache-Control"] = "no-cache"',
+                "        return response",
+            ),
+        )
+
+
+def _check_streamlit(checklist: Checklist) -> None:
+    config = read_code(checklist.project.directory, ".streamlit/config.toml")
+    if "streamlit run" in checklist.start and "showErrorDetails" not in config:
+        checklist.set_default(
+            "STREAMLIT_CLIENT_SHOW_ERROR_DETAILS",
+            "false",
+            "Show an exception's message only in the log.",
+        )
+
+
+def _check_debug_mode(checklist: Checklist) -> None:
+    callers = "FastAPI|Starlette|Litestar"
+    if not re.search("gunicorn|uvicorn", checklist.start):
+        callers += r"|app\.run"
+    if debug := checklist.find_code(rf"\b({callers})\([^)]*\bdebug=True"):
+        checklist.add_todo(f"remove debug=True from {debug.path}, or error pages show the code.")
+    if server := re.search(r"\brunserver\b|\bflask run\b|\bfastapi dev\b", checklist.start):
+        checklist.add_todo(f"`{server[0]}` is a development server. Use gunicorn or uvicorn.")
+
+
+def _check_alembic(checklist: Checklist) -> None:
+    if "alembic.ini" not in list_project_root(checklist.project.directory):
+        return
+    config = checklist.find_code(r"^config = context\.config$")
+    code = config.match.string if config else ""
+    todo = ""
+    if (
+        config
+        and "engine_from_config(" in code
+        and not re.search(r"set_\w+_option|url.\] *=", code)
+    ):
+        todo = "Alembic migrates the database of alembic.ini, not the app's.\n"
+        todo += config.format_insertion(
+            "import os",
+            'if url := os.environ.get("DATABASE_URL"):',
+            '    config.set_main_option("sqlalchemy.url", url.replace("%", "%%"))',
+        )
+    checklist.migrations.append(Migration("alembic upgrade head", todo=todo))
+
+
+def _check_queues(checklist: Checklist) -> None:
+    if app := checklist.find_code(r"^(\w+) *= *((\w+\.)?Celery\(|.*extensions\[.celery.\])"):
+        celery = f"celery -A {to_import_name(app.path, app.match.string)}:{app.match[1]}"
+        checklist.workers["worker"] = f"{celery} worker"
+        if checklist.find_code("(?i)beat_schedule|add_periodic_task"):
+            checklist.workers["beat"] = f"{celery} beat"
+    elif checklist.find_code(r"^(from|import) rq\b"):
+        code = "\n".join(checklist.project.sources.values())
+        queues = dict.fromkeys((*re.findall(r"""\bQueue\(["']([\w-]+)["']""", code), "default"))
+        checklist.workers.setdefault("worker", f'rq worker --url "$REDIS_URL" {" ".join(queues)}')

@@ -1,0 +1,204 @@
+"""`mill new` sets what a framework needs in production, unless the project has its own setting."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from reconciler.oci.dockerignore import DockerignoreMatcher
+from tests.importers.helpers import env_as_text, generate, read_generated_manifest
+from tests.support.ports import free_port
+
+FLASK = {"requirements.txt": "flask\n", "app.py": "app = Flask(\n    __name__,\n)\n"}
+NETWORKS = "10.77.0.0/16,172.31.77.0/24"
+
+
+def javascript(dependency: str, code: str = "", **scripts: str) -> dict[str, str]:
+    package = {"dependencies": {dependency: "1"}, "scripts": scripts}
+    return {"package.json": json.dumps(package), "server.js": code}
+
+
+def generate_env(directory: Path, files: dict[str, str]) -> dict[str, str]:
+    """Return the environment of the web process, from its image and its manifest."""
+    generate(directory, files)
+    image = dict(re.findall(r"(?m)^ENV (\w+)=(\S+)", (directory / "Dockerfile").read_text()))
+    return image | env_as_text(read_generated_manifest(directory).services[0])
+
+
+@pytest.mark.parametrize(
+    ("files", "arguments"),
+    [
+        ({}, "--threads=8"),
+        ({"gunicorn.conf.py": "timeout = 60\n"}, "--threads=8"),
+        ({"Dockerfile": 'FROM python\nCMD ["gunicorn", "app:app"]\n'}, "--threads=8"),
+        ({"Dockerfile": "FROM python\nENV GUNICORN_CMD_ARGS=-w2\nCMD exec gunicorn a\n"}, "-w2"),
+        ({"gunicorn.conf.py": "workers = 3\n"}, None),
+        ({"Procfile": "web: gunicorn -w4 app:app"}, None),
+        ({"Procfile": "web: gunicorn -c python:settings app:app"}, None),
+        ({"Procfile": "web: bin/web", "bin/web": "exec gunicorn \\\n -k gevent a"}, None),
+    ],
+)
+def test_gunicorn_gets_threads_unless_the_project_decides(
+    files: dict[str, str], arguments: str | None, tmp_path: Path
+) -> None:
+    assert generate_env(tmp_path, FLASK | files).get("GUNICORN_CMD_ARGS") == arguments
+    assert 'SCRIPT_NAME = ""' in (tmp_path / "app.mill").read_text()
+
+
+@pytest.mark.parametrize(
+    ("server", "file", "pins", "trusted"),
+    [
+        ("gunicorn", "requirements.txt", "gunicorn==23.0.0", "*"),
+        ("uvicorn", "requirements.txt", "uvicorn>=0.20", NETWORKS),
+        ("uvicorn", "requirements.txt", "uvicorn[standard]>=0.20,<0.31", "10.77.1.1,"),
+        ("uvicorn", "uv.lock", 'name = "uvicorn"\nversion = "0.29.0"', "10.77.1.1,"),
+        ("uvicorn", "Pipfile.lock", '"uvicorn": {\n"version": "==0.29.0"}', "10.77.1.1,"),
+        ("gunicorn -c x.py", "requirements.txt", "gunicorn\nuvicorn", "10.77.1.1,"),
+        ("gunicorn", "requirements.txt", "gunicorn==25.0\nuvicorn", NETWORKS),
+    ],
+)
+def test_server_trusts_the_ingress_in_a_form_that_its_version_accepts(
+    server: str, file: str, pins: str, trusted: str, tmp_path: Path
+) -> None:
+    env = generate_env(tmp_path, {file: pins, "Procfile": f"web: {server} a:app"})
+    assert env["FORWARDED_ALLOW_IPS"].startswith(trusted)
+
+
+@pytest.mark.parametrize(
+    ("files", "variable", "value"),
+    [
+        (javascript("fastify", start="fastify start app.js"), "FASTIFY_TRUST_PROXY_IPS", NETWORKS),
+        (javascript("@astrojs/node", start="node entry.mjs"), "HOST", "0.0.0.0"),
+        (javascript("@sveltejs/adapter-node"), "ADDRESS_HEADER", "x-real-ip"),
+        ({"Gemfile": 'gem "sinatra"', "config.ru": ""}, "RACK_ENV", "production"),
+    ],
+)
+def test_framework_gets_its_default(
+    files: dict[str, str], variable: str, value: str, tmp_path: Path
+) -> None:
+    assert generate_env(tmp_path, files)[variable] == value
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        FLASK,
+        FLASK | {".dockerignore": "venv\n", ".env.local": "KEY=a\n"},
+        javascript("express", "const app = express();\napp.use((err, req, res, next) => {\n});"),
+        {"Gemfile": 'gem "sinatra"', "app.rb": 'require "sinatra"\n', "public/a.css": ""},
+        {
+            "requirements.txt": "django\npsycopg\n",
+            "manage.py": '"DJANGO_SETTINGS_MODULE", "a.settings"',
+            "a/wsgi.py": "application = get_wsgi_application()\n",
+            "a/settings.py": "SECRET_KEY = 'a'\nDEBUG = True\nALLOWED_HOSTS = []\n"
+            "INSTALLED_APPS = ['django.contrib.staticfiles']\n",
+        },
+    ],
+)
+def test_lines_of_the_todos_resolve_them_without_a_change_to_the_manifest(
+    files: dict[str, str], tmp_path: Path
+) -> None:
+    assert "TODO" in generate(tmp_path, files, "--databases", "--tls")
+    before = read_generated_manifest(tmp_path).services
+    pattern = r"# Add to (?:the end of )?(\S+?)(?:, after line (\d+))?:\n((?:#   .*\n)+)"
+    steps = re.findall(pattern, (tmp_path / "app.mill").read_text())
+    for path, number, code in sorted(steps, key=lambda step: -int(step[1] or 0)):
+        lines = (tmp_path / path).read_text().splitlines(keepends=True)
+        lines.insert(int(number or len(lines)), re.sub("(?m)^#   ", "", code))
+        (tmp_path / path).write_text("".join(lines))
+        if path.endswith(".py"):
+            ast.parse("".join(lines))
+    assert "TODO" not in generate(tmp_path, {}, "--databases", "--tls", "--force")
+    assert read_generated_manifest(tmp_path).services == before
+
+
+def test_settings_files_stay_out_of_the_image_and_tracked_ones_are_named(tmp_path: Path) -> None:
+    paths = (
+        ".env.production",
+        "api/.env.staging",
+        ".env.local",
+        "config/credentials/production.key",
+    )
+    files = javascript("vite", build="vite build") | dict.fromkeys(paths, "KEY=hunter2\n")
+    output = generate(tmp_path, files | {"api/a.js": "", ".npmrc": "_authToken=hunter2"})
+    assert re.findall(r"the build omits (\S+),", output) == list(paths[:2])
+    assert "the token in .npmrc" in output
+    assert all(map(DockerignoreMatcher((tmp_path / ".dockerignore").read_text()), paths))
+    assert "hunter2" not in output + (tmp_path / "app.mill").read_text()
+
+
+def test_django_is_probed_at_a_real_route_and_not_at_an_example(tmp_path: Path) -> None:
+    urls = (
+        '"""\npath("", views.home)\n"""\nurlpatterns = [\n    path("admin/", admin.site.urls),\n]'
+    )
+    generate(tmp_path, {"manage.py": "", "settings.py": "ROOT_URLCONF = 'urls'", "urls.py": urls})
+    assert read_generated_manifest(tmp_path).services[0].health.path == "/admin/login/"
+
+
+@contextmanager
+def serve_site(directory: Path, pages: list[str]) -> Iterator[httpx.Client]:
+    """Run nginx as a generated Dockerfile configures it. Each page contains its own path."""
+    for page in pages:
+        (directory / "site" / page).parent.mkdir(parents=True, exist_ok=True)
+        (directory / "site" / page).write_text(page)
+    command = re.search(r"(?s)RUN (printf.*) > /etc", (directory / "Dockerfile").read_text())[1]
+    config = subprocess.check_output(["sh", "-c", command], text=True)
+    address = f"127.0.0.1:{free_port()}"
+    config = config.replace("listen 80", f"listen {address}")
+    config = config.replace("/usr/share/nginx/html", "site")
+    for module in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"):
+        config += f"{module}_temp_path temp;"
+    (directory / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {config} }}"
+    )
+    transport = httpx.HTTPTransport(retries=7)  # of the connection, until nginx listens
+    nginx = subprocess.Popen(
+        ["/usr/sbin/nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
+    )
+    try:
+        with httpx.Client(base_url=f"http://{address}", transport=transport, timeout=60) as client:
+            yield client
+    finally:
+        nginx.kill()
+        nginx.wait()
+
+
+@pytest.mark.parametrize(
+    ("files", "hashed", "status", "fallback"),
+    [
+        (javascript("vite", build="vite build"), "assets/index-B_x9a-Qc.js", 200, "index.html"),
+        (javascript("astro", build="astro build"), "_astro/a.js", 404, "404.html"),
+        ({"index.html": ""}, "main.0a1b2c3d.js", 404, ""),
+    ],
+)
+def test_site_serves_each_page_and_only_hashed_files_stay_cached(
+    files: dict[str, str], hashed: str, status: int, fallback: str, tmp_path: Path
+) -> None:
+    generate(tmp_path, files)
+    pages = {
+        "/": "index.html",
+        "/blog": "blog.html",
+        "/blog/a": "blog/a.html",
+        "/docs/": "docs/index.html",
+    }
+    pages["/assets/my-settings.js"] = "assets/my-settings.js"
+    with serve_site(tmp_path, [*pages.values(), hashed, fallback or "other"]) as client:
+        for path, page in pages.items():
+            response = client.get(path)
+            assert (response.text, response.headers["cache-control"]) == (page, "no-cache")
+        assert client.get("/docs?a=1").headers["location"] == "/docs/?a=1"
+        assert "immutable" in client.get(hashed).headers["cache-control"]
+        missing = client.get(hashed.replace(".js", ".css"))
+        assert (missing.status_code, missing.headers["cache-control"]) == (404, "no-cache")
+        for path in ("/users/jane.doe", "/assets/"):
+            response = client.get(path)
+            assert (response.status_code, response.headers["cache-control"]) == (status, "no-cache")
+            assert fallback in response.text
