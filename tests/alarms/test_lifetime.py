@@ -27,8 +27,10 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.git.reader.reader_messages import BranchOrPathMissing, CommitManifests
 from reconciler.git.sources.cancel_outdated_builds import make_supersede_deploy_command
-from reconciler.git.sources.sync_decisions import decide_sync_action, format_error_with_hint
+from reconciler.git.sources.sync_decisions import decide_sync_action
 from reconciler.language.spec import Volume, encode_canonical_spec, spec_hash
+from reconciler.plan.releases.obstacle_effects import format_error_with_hint
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.alarms.active_alarms import active_alarms
 from tests.alarms.task_runs import TASK, deploy_task, end_run, start_run, start_task_deploy
 from tests.plan.cluster import (
@@ -134,8 +136,11 @@ def test_repository_without_a_push_raises_no_alarm(cluster: PlanningCluster, url
     cluster.submit(c.PutSource(source))
     cluster.submit(
         decide_sync_action(
-            cluster.state, source, BranchOrPathMissing("the repository has no commit yet")
-        ).command
+            cluster.state,
+            source,
+            BranchOrPathMissing("the repository has no commit yet"),
+            SyncOptions(),
+        )
     )
     advance_time(cluster, DAY_MS)
     assert active_alarms(cluster) == {}

@@ -7,7 +7,7 @@ import pytest
 
 from reconciler.fsm.commands import BeginPreview, RegisterNode
 from reconciler.fsm.state_records import Preview, Source
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.versioned_structs import copy_shared_fields
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.helpers import add_source, signature_headers

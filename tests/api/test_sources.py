@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.support.fake_forge import FakeForge
 

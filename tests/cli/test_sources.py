@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
 

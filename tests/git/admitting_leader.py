@@ -15,7 +15,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Source
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.ledger.replicated_state import Ledger
@@ -60,9 +59,7 @@ class AdmittingLeader:
         self.controller = SourceController(
             self.ledger,
             self.poller.poll,
-            CommitDeployer(
-                self.ledger, supervisor._start_commit_deploy, supervisor._count_services
-            ),
+            supervisor._start_commit_deploy,
             lambda _: None,
             gate_readers=ReleaseGateDependencies(self.poller),
             parse_manifests=self.parser.parse_manifest,
@@ -102,7 +99,7 @@ class AdmittingLeader:
 
     async def sync(self, name: str, head: str, status: str = "synced") -> Source:
         """Poll a source, and wait until it has this status at this commit."""
-        self.controller.requests.sync_now(name)
+        await self.controller.requests.sync_now(name)
         return await self.wait_for_status(name, status, head)
 
     async def wait_for_status(self, name: str, status: str, head: str = "") -> Source:

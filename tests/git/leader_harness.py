@@ -14,7 +14,6 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import PollResult
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.tag_poller import TagPoller
@@ -122,7 +121,7 @@ def create_leader(
         SourceController(
             ledger,
             counting_poll,
-            CommitDeployer(ledger, executor.start, executor.count_services),
+            executor.start,
             SECRETS.get,
             gate_readers=ReleaseGateDependencies(poller),
             tag_poller=TagPoller(ledger, poller),

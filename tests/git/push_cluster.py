@@ -35,7 +35,6 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import HostedRepository, Source
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.tag_poller import TagPoller
@@ -169,7 +168,7 @@ class PushCluster(ApiTestCluster):
             await host.open(lambda: self.state.nodes)
         first = self.hosts["node-1"]
         self.executor = ScriptedExecutor(ledger)
-        deployer = CommitDeployer(ledger, self.executor.start, self.executor.count_services)
+        deployer = self.executor.start
         loops = [
             asyncio.create_task(work)
             for work in (

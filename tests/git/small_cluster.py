@@ -17,7 +17,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange, Source
 from reconciler.git.reader.reader_messages import CommitManifests
-from reconciler.git.sources.sync_decisions import SyncOptions, services_owned_by_source
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.language.spec import (
     HealthCheckSpec,
@@ -27,6 +26,8 @@ from reconciler.language.spec import (
     spec_hash,
 )
 from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.plan.releases.obstacles import services_owned_by_source
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.util.clock import RealClock
 
 
@@ -69,7 +70,6 @@ class ScriptedExecutor:
         self.ledger = ledger
         self.finish = asyncio.Event()
         self.requested_commits: list[str] = []
-        self.discards: tuple[str, ...] = ()
         self.options = SyncOptions()
         self._deploy_tasks: set[asyncio.Task[None]] = set()
 
@@ -78,7 +78,7 @@ class ScriptedExecutor:
         does.
         """
         self.requested_commits.append(commit.sha)
-        self.discards, self.options = options.discards, options
+        self.options = options
         texts = self.parse_service_texts(commit.files)
         for name, text in texts.items():
             if text == "invalid":
@@ -105,15 +105,6 @@ class ScriptedExecutor:
         self._deploy_tasks.add(task)
         task.add_done_callback(self._deploy_tasks.discard)
         return f"d-{index}"
-
-    async def count_services(
-        self, files: Mapping[str, bytes], variables: Mapping[str, str]
-    ) -> int | None:
-        """Count the services in the files, or return None if one is invalid. The text `#` defines
-        none.
-        """
-        texts = self.parse_service_texts(files)
-        return None if "invalid" in texts.values() else len(texts)
 
     def parse_service_texts(self, files: Mapping[str, bytes]) -> dict[str, str]:
         """Return each service's manifest text, by service name."""

@@ -125,7 +125,7 @@ async def test_unapproved_commit_does_not_remove_a_service_that_moves_to_a_gated
         assert node.identity_of("blog") == blog
         await approve(node, "sites", head)
         await node.wait_for_status("sites", "synced", head)
-        node.controller.requests.sync_now("shop")
+        await node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 

@@ -19,6 +19,7 @@ from reconciler.fsm.state_records import (
     DeployFailure,
     DeployOutcome,
     DeployTrigger,
+    Obstacle,
     Service,
     Source,
     SourceDeployHold,
@@ -32,24 +33,7 @@ from reconciler.git.reader.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.sources.commit_deployer import (
-    CommitNeedsConfirmationError,
-    sync_result_from_deploy,
-    sync_result_from_error,
-)
 from reconciler.git.sources.sync_decisions import (
-    CommitCannotDeployYet,
-    CommitDeployed,
-    CommitInvalid,
-    CommitPreviouslyRolledBack,
-    CommitRolledBack,
-    DeployCommitDecision,
-    NoDeployDecision,
-    RetryableFailure,
-    SyncOptions,
-    SyncResult,
-    WouldDiscardHotfix,
-    WouldRemoveAllServices,
     decide_sync_action,
     find_running_deploy,
     find_unrecorded_deploy_of_previous_leader,
@@ -60,6 +44,14 @@ from reconciler.git.sources.sync_decisions import (
 )
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.releases.obstacle_effects import (
+    EFFECTS,
+    CommitBlockedError,
+    list_obstacles_of_deploy,
+    list_obstacles_of_error,
+)
+from reconciler.plan.releases.obstacles import CandidateCommit, list_obstacles
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.plan.cluster import fake_digest, make_service, make_three_node_cluster
 
 SHA_A, SHA_B = "a" * 40, "b" * 40
@@ -75,7 +67,31 @@ QUARANTINED_SOURCE = replace(
     head=SHA_B,
     quarantined=(SHA_B,),
 )
-UNREACHABLE_SOURCE = replace(SYNCED_SOURCE, status="unreachable", reason="away")
+UNREACHABLE_SOURCE = replace(
+    SYNCED_SOURCE, status="unreachable", reason="away", obstacles=(Obstacle("unreachable", "away"),)
+)
+Decision = CommitManifests | RecordSourcePoll | None
+
+
+def decide(
+    state: State, source: Source, fetched: PollResult, options: SyncOptions | None = None
+) -> Decision:
+    """Return the commit that a poll hands to admission, or the status that it records."""
+    options = options or SyncOptions()
+    commit = decide_sync_action(state, source, fetched, options)
+    if not isinstance(commit, CommitManifests):
+        return commit
+    candidate = CandidateCommit(commit.sha, has_manifests=bool(commit.files))
+    obstacles = [o for o in list_obstacles(state, source, candidate, options) if not o.is_undecided]
+    return make_sync_result_command(source, commit.sha, obstacles) if obstacles else commit
+
+
+def without_obstacles(decision: Decision) -> Decision:
+    return replace(decision, obstacles=()) if isinstance(decision, RecordSourcePoll) else decision
+
+
+def rolled_back_by(deploy: str, reason: str) -> list[Obstacle]:
+    return [Obstacle("failed", f"bbbbbbb was rolled back by {deploy}: {reason}", deploy="d-9")]
 
 
 def observe_command(
@@ -101,80 +117,76 @@ EMPTY_COMMIT_HELD_REASON = (
     "bbbbbbb would remove every service of this source: no .mill file found in /; "
     "to confirm, run: mill git sync app --allow-empty"
 )
+EMPTY = Obstacle("empty", *EMPTY_COMMIT_HELD_REASON.split("; to confirm, run: "))
 
 
 @pytest.mark.parametrize(
     ("source", "poll_result", "expected"),
     [
-        (FRESH_SOURCE, NEW_COMMIT, DeployCommitDecision(NEW_COMMIT)),
-        (SYNCED_SOURCE, NEW_COMMIT, DeployCommitDecision(NEW_COMMIT)),
-        (SYNCED_SOURCE, BranchUnchanged(SHA_A), NoDeployDecision(None, SHA_A)),
-        (SYNCED_SOURCE, CommitManifests(SHA_A, {"web.mill": b"#"}), NoDeployDecision(None, SHA_A)),
+        (FRESH_SOURCE, NEW_COMMIT, NEW_COMMIT),
+        (SYNCED_SOURCE, NEW_COMMIT, NEW_COMMIT),
+        (SYNCED_SOURCE, BranchUnchanged(SHA_A), None),
+        (SYNCED_SOURCE, CommitManifests(SHA_A, {"web.mill": b"#"}), None),
         (
             UNREACHABLE_SOURCE,
             BranchUnchanged(SHA_A),
-            NoDeployDecision(observe_command("synced"), SHA_A),
+            observe_command("synced"),
         ),
-        (UNREACHABLE_SOURCE, RepositoryUnreachable("away"), NoDeployDecision(None)),
+        (UNREACHABLE_SOURCE, RepositoryUnreachable("away"), None),
         (
             SYNCED_SOURCE,
             RepositoryUnreachable("away"),
-            NoDeployDecision(observe_command("unreachable", "away")),
+            observe_command("unreachable", "away"),
         ),
         (
             UNREACHABLE_SOURCE,
             RepositoryUnreachable("gone"),
-            NoDeployDecision(observe_command("unreachable", "gone")),
+            observe_command("unreachable", "gone"),
         ),
         (
             SYNCED_SOURCE,
             BranchOrPathMissing("no branch main"),
-            NoDeployDecision(observe_command("failing", "no branch main")),
+            observe_command("failing", "no branch main"),
         ),
         (
             SYNCED_SOURCE,
             BranchOrPathMissing("no folder", SHA_B),
-            NoDeployDecision(observe_command("failing", "no folder", SHA_B), SHA_B),
+            observe_command("failing", "no folder", SHA_B),
         ),
         (
             SYNCED_SOURCE,
             CommitRejected("bomb", SHA_B),
-            NoDeployDecision(observe_command("failing", "bomb", SHA_B), SHA_B),
+            observe_command("failing", "bomb", SHA_B),
         ),
-        (QUARANTINED_SOURCE, BranchUnchanged(SHA_B), NoDeployDecision(None, SHA_B)),
-        (QUARANTINED_SOURCE, NEW_COMMIT, NoDeployDecision(None, SHA_B)),
+        (QUARANTINED_SOURCE, BranchUnchanged(SHA_B), None),
+        (QUARANTINED_SOURCE, NEW_COMMIT, None),
         (
             replace(QUARANTINED_SOURCE, status="unreachable"),
             BranchUnchanged(SHA_B),
-            NoDeployDecision(
-                observe_command(
-                    "failing", "bbbbbbb was rolled back: it was rolled back before", SHA_B
-                ),
-                SHA_B,
-            ),
+            observe_command("failing", "bbbbbbb was rolled back: it was rolled back before", SHA_B),
         ),
         (
             QUARANTINED_SOURCE,
             CommitManifests("c" * 40, {"web.mill": b"#"}),
-            DeployCommitDecision(CommitManifests("c" * 40, {"web.mill": b"#"})),
+            CommitManifests("c" * 40, {"web.mill": b"#"}),
         ),
         (
             SYNCED_SOURCE,
             COMMIT_WITHOUT_MANIFESTS,
-            NoDeployDecision(observe_command("held", EMPTY_COMMIT_HELD_REASON, SHA_B), SHA_B),
+            observe_command("held", EMPTY_COMMIT_HELD_REASON, SHA_B),
         ),
     ],
 )
 def test_source_state_and_poll_result_determine_decision(
-    source: Source, poll_result: PollResult, expected: NoDeployDecision | DeployCommitDecision
+    source: Source, poll_result: PollResult, expected: Decision
 ) -> None:
-    assert decide_sync_action(State(services=OWNED_SERVICES), source, poll_result) == expected
+    assert (
+        without_obstacles(decide(State(services=OWNED_SERVICES), source, poll_result)) == expected
+    )
 
 
 def test_forced_sync_retries_quarantined_commit() -> None:
-    assert decide_sync_action(
-        State(), QUARANTINED_SOURCE, NEW_COMMIT, SyncOptions(forced=True)
-    ) == DeployCommitDecision(NEW_COMMIT)
+    assert decide(State(), QUARANTINED_SOURCE, NEW_COMMIT, SyncOptions(forced=True)) == NEW_COMMIT
 
 
 def test_commit_is_applied_again_if_restore_lost_its_images() -> None:
@@ -185,10 +197,8 @@ def test_commit_is_applied_again_if_restore_lost_its_images() -> None:
         CommitManifests(SHA_A, {"web.mill": b"#"}),
         replace(SYNCED_SOURCE, status="failing", reason="why"),
     )
-    assert decide_sync_action(cluster.state, SYNCED_SOURCE, same) == DeployCommitDecision(same)
-    assert decide_sync_action(cluster.state, failed, BranchUnchanged(SHA_A)) == NoDeployDecision(
-        None, SHA_A
-    ), "until it is tried again"
+    assert decide(cluster.state, SYNCED_SOURCE, same) == same
+    assert decide(cluster.state, failed, BranchUnchanged(SHA_A)) is None, "until it is tried again"
     cluster.submit(
         c.PushImage(
             repository="web",
@@ -198,23 +208,24 @@ def test_commit_is_applied_again_if_restore_lost_its_images() -> None:
             digest=fake_digest(make_service("web", image="images.mill/web:v1")),
         )
     )
-    assert decide_sync_action(cluster.state, SYNCED_SOURCE, same) == NoDeployDecision(None, SHA_A)
+    assert decide(cluster.state, SYNCED_SOURCE, same) is None
 
 
 def test_commit_without_manifests_is_applied_with_allow_empty() -> None:
-    assert decide_sync_action(
-        State(services=OWNED_SERVICES),
-        SYNCED_SOURCE,
-        COMMIT_WITHOUT_MANIFESTS,
-        SyncOptions(allow_empty=True),
-    ) == DeployCommitDecision(COMMIT_WITHOUT_MANIFESTS)
+    assert (
+        decide(
+            State(services=OWNED_SERVICES),
+            SYNCED_SOURCE,
+            COMMIT_WITHOUT_MANIFESTS,
+            SyncOptions(allow_empty=True),
+        )
+        == COMMIT_WITHOUT_MANIFESTS
+    )
 
 
 def test_empty_commit_of_source_without_services_is_synced_with_reason() -> None:
-    expected = NoDeployDecision(
-        observe_command("synced", "no .mill file found in /", SHA_B, SHA_B), SHA_B
-    )
-    assert decide_sync_action(State(), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS) == expected
+    expected = observe_command("synced", "no .mill file found in /", SHA_B, SHA_B)
+    assert decide(State(), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS) == expected
 
 
 def test_services_of_other_owners_do_not_hold_empty_commit() -> None:
@@ -222,53 +233,48 @@ def test_services_of_other_owners_do_not_hold_empty_commit() -> None:
         "web": replace(OWNED_SERVICES["web"], owner="manual"),
         "api": replace(OWNED_SERVICES["web"], live=0),
     }
-    decision = decide_sync_action(State(services=others), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS)
-    assert isinstance(decision, NoDeployDecision)
-    assert decision.command is not None
-    assert decision.command.status == "synced"
+    decision = decide(State(services=others), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS)
+    assert decision.status == "synced"
 
 
 def test_quarantine_reason_is_recovered_from_deploy_history() -> None:
-    decision = decide_sync_action(
+    decision = decide(
         state_with_deploy("rolled_back"),
         replace(QUARANTINED_SOURCE, status="unreachable"),
         BranchUnchanged(SHA_B),
     )
-    assert decision == NoDeployDecision(
-        observe_command("failing", "bbbbbbb was rolled back by d-9: web is ill", SHA_B), SHA_B
+    assert decision == observe_command(
+        "failing", "bbbbbbb was rolled back by d-9: web is ill", SHA_B
     )
 
 
 @pytest.mark.parametrize(
     ("result", "command"),
     [
-        (CommitDeployed("d-9"), observe_command("synced", "", SHA_B, SHA_B)),
-        (CommitDeployed(), observe_command("synced", "", SHA_B, SHA_B)),
+        ([], observe_command("synced", "", SHA_B, SHA_B)),
         (
-            CommitInvalid("web.mill:4:3: unknown"),
+            [Obstacle("invalid", "web.mill:4:3: unknown")],
             observe_command("failing", "web.mill:4:3: unknown", SHA_B),
         ),
         (
-            CommitRolledBack("d-9", "web is ill"),
+            rolled_back_by("d-9", "web is ill"),
             replace(
                 observe_command("failing", "bbbbbbb was rolled back by d-9: web is ill", SHA_B),
                 quarantine=SHA_B,
             ),
         ),
-        (CommitCannotDeployYet("d-8 runs"), observe_command("waiting", "d-8 runs", SHA_B)),
-        (RetryableFailure("registry away"), observe_command("waiting", "registry away", SHA_B)),
+        ([Obstacle("busy", "d-8 runs")], observe_command("waiting", "d-8 runs", SHA_B)),
+        ([Obstacle("outage", "registry away")], observe_command("waiting", "registry away", SHA_B)),
         (
-            WouldRemoveAllServices("x"),
-            observe_command(
-                "held", EMPTY_COMMIT_HELD_REASON.replace("no .mill file found in /", "x"), SHA_B
-            ),
+            [EMPTY],
+            observe_command("held", EMPTY_COMMIT_HELD_REASON, SHA_B),
         ),
     ],
 )
 def test_each_sync_result_maps_to_source_status(
-    result: SyncResult, command: RecordSourcePoll
+    result: list[Obstacle], command: RecordSourcePoll
 ) -> None:
-    assert make_sync_result_command(SYNCED_SOURCE, SHA_B, result) == command
+    assert without_obstacles(make_sync_result_command(SYNCED_SOURCE, SHA_B, result)) == command
 
 
 def test_running_deploy_is_inherited() -> None:
@@ -354,54 +360,50 @@ POLL_RESULTS = st.one_of(
     st.builds(CommitRejected, st.just("bomb"), SHAS),
     st.builds(RepositoryUnreachable, st.just("away")),
 )
-SYNC_RESULTS = st.one_of(
-    st.builds(CommitDeployed),
-    st.builds(CommitInvalid, st.just("bad")),
-    st.builds(CommitCannotDeployYet, st.just("busy")),
-    st.builds(CommitRolledBack, st.just("d-9"), st.just("ill")),
-    st.builds(RetryableFailure, st.just("later")),
-    st.builds(WouldRemoveAllServices, st.just("empty")),
+SYNC_RESULTS = st.lists(
+    st.builds(Obstacle, st.sampled_from(sorted(EFFECTS.keys() - {"suspended"})), st.just("why")),
+    max_size=2,
 )
 
 
 @given(st.lists(st.tuples(POLL_RESULTS, SYNC_RESULTS, st.booleans()), max_size=12))
 def test_repeated_poll_result_writes_once_and_only_deploy_changes_applied(
-    steps: list[tuple[PollResult, SyncResult, bool]],
+    steps: list[tuple[PollResult, list[Obstacle], bool]],
 ) -> None:
     state, _ = apply(State(services=OWNED_SERVICES), 1, LogEntry(1, c.PutSource(FRESH_SOURCE)))
     for index, (poll_result, result, forced) in enumerate(steps, 2):
         source = state.sources["app"]
-        decision = decide_sync_action(state, source, poll_result, SyncOptions(forced=forced))
-        match decision:
-            case DeployCommitDecision(commit):
-                command = make_sync_result_command(source, commit.sha, result)
-                may_move = isinstance(result, CommitDeployed)
-            case NoDeployDecision(command):
-                may_move = isinstance(poll_result, CommitManifests) and not poll_result.files
+        decision = decide(state, source, poll_result, SyncOptions(forced=forced))
+        if isinstance(decision, CommitManifests):
+            command = make_sync_result_command(source, decision.sha, result)
+            may_move = not result
+        else:
+            command = decision
+            may_move = isinstance(poll_result, CommitManifests) and not poll_result.files
         if command is None:
             continue
         state, rejection = apply(state, index, LogEntry(index, command))
         assert rejection is None
         after = state.sources["app"]
         assert may_move or after.applied == source.applied
-        if isinstance(decision, NoDeployDecision):
-            second_decision = decide_sync_action(
-                state, after, poll_result, SyncOptions(forced=forced)
-            )
-            assert second_decision == NoDeployDecision(None, decision.head)
+        if decision is command:
+            second_decision = decide(state, after, poll_result, SyncOptions(forced=forced))
+            assert second_decision is None
         else:
-            assert make_sync_result_command(after, decision.commit.sha, result) is None
+            assert make_sync_result_command(after, decision.sha, result) is None
         assert last_deployed_or_failed_commit(after) in ("", after.head)
 
 
 def test_rolled_back_version_is_quarantined_and_hotfix_is_held_with_hint() -> None:
     source = Source(name="app", url="https://git.example.com/app.git", applied=SHA_A)
     rolled_back = make_sync_result_command(
-        source, SHA_B, CommitPreviouslyRolledBack("web is the version that d-5 rolled back")
+        source, SHA_B, [Obstacle("repeat", "web is the version that d-5 rolled back")]
     )
     assert rolled_back is not None
     assert (rolled_back.status, rolled_back.quarantine) == ("failing", SHA_B)
-    held = make_sync_result_command(source, SHA_B, WouldDiscardHotfix("web would be removed"))
+    held = make_sync_result_command(
+        source, SHA_B, [Obstacle("removal", "web is lost", "mill git sync app --discard-hotfix")]
+    )
     assert held is not None
     assert held.status == "held"
     assert held.reason.endswith("mill git sync app --discard-hotfix")
@@ -426,18 +428,18 @@ def test_applied_commit_is_deployed_again_on_request_or_after_a_rollback(
     source: Source, options: SyncOptions
 ) -> None:
     commit = replace(NEW_COMMIT, sha=SHA_A)
-    assert decide_sync_action(State(), source, commit, options) == DeployCommitDecision(commit)
+    assert decide(State(), source, commit, options) == commit
 
 
 def test_force_push_back_to_a_quarantined_commit_updates_the_head() -> None:
     source = replace(QUARANTINED_SOURCE, head="c" * 40)
-    assert decide_sync_action(State(), source, NEW_COMMIT).command.head == SHA_B
+    assert decide(State(), source, NEW_COMMIT).head == SHA_B
 
 
 def test_allow_empty_starts_no_deploy_if_there_is_nothing_to_remove() -> None:
     options = SyncOptions(allow_empty=True)
-    decision = decide_sync_action(State(), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS, options)
-    assert decision.command.status == "synced"
+    decision = decide(State(), SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS, options)
+    assert decision.status == "synced"
 
 
 @pytest.mark.parametrize(
@@ -463,19 +465,23 @@ def test_reverted_cancelled_or_trimmed_deploy_does_not_count_as_deployed() -> No
     deploy = state_with_deploy("deployed").deploys["d-9"]
     reverted = replace(deploy, reverted_by="d-12", failure=DeployFailure(reason="500s"))
     cancelled = replace(deploy, outcome="cancelled")
-    assert sync_result_from_deploy(reverted, "d-9") == CommitRolledBack("d-12", "500s")
-    assert sync_result_from_deploy(cancelled, "d-9") == CommitRolledBack("d-9", "cancelled")
-    assert isinstance(sync_result_from_deploy(None, "d-9"), RetryableFailure)
+    assert list_obstacles_of_deploy(State(deploys={"d-9": reverted}), "d-9") == rolled_back_by(
+        "d-12", "500s"
+    )
+    assert list_obstacles_of_deploy(State(deploys={"d-9": cancelled}), "d-9") == rolled_back_by(
+        "d-9", "cancelled"
+    )
+    assert list_obstacles_of_deploy(State(), "d-9")[0].kind == "outage"
 
 
 @pytest.mark.parametrize(
     ("is_external", "result"),
-    [(True, RetryableFailure("x")), (False, CommitRolledBack("d-9", "x"))],
+    [(True, [Obstacle("outage", "x", deploy="d-9")]), (False, rolled_back_by("d-9", "x"))],
 )
 def test_failed_deploy_is_retried_only_if_its_cause_is_external(is_external, result) -> None:
     failure = DeployFailure(reason="x", has_external_cause=is_external)
     deploy = replace(state_with_deploy("rolled_back").deploys["d-9"], failure=failure)
-    assert sync_result_from_deploy(deploy, "d-9") == result
+    assert list_obstacles_of_deploy(State(deploys={"d-9": deploy}), "d-9") == result
 
 
 PROBLEM = Problem("web.mill", 1, 2, "typo")
@@ -484,26 +490,26 @@ PROBLEM = Problem("web.mill", 1, 2, "typo")
 @pytest.mark.parametrize(
     ("error", "result"),
     [
-        (CommitNeedsConfirmationError(WouldDiscardHotfix("web")), WouldDiscardHotfix("web")),
-        (InvalidManifestError([PROBLEM]), CommitInvalid("web.mill:1:2: typo")),
+        (CommitBlockedError([Obstacle("removal", "web")]), [Obstacle("removal", "web")]),
+        (InvalidManifestError([PROBLEM]), [Obstacle("invalid", "web.mill:1:2: typo")]),
         (
             InvalidManifestError([replace(PROBLEM, hint="fix it")], omitted=3),
-            CommitInvalid("web.mill:1:2: typo; fix it\nand 3 more"),
+            [Obstacle("invalid", "web.mill:1:2: typo; fix it\nand 3 more")],
         ),
-        (NotFound("no image", hint="push it"), CommitInvalid("no image; push it")),
-        (Conflict("no memory"), CommitCannotDeployYet("no memory")),
-        (ProposalRejectedError(CommandRejectedError("gated")), CommitCannotDeployYet("gated")),
-        (Unavailable("no registry"), RetryableFailure("no registry")),
+        (NotFound("no image", hint="push it"), [Obstacle("invalid", "no image; push it")]),
+        (Conflict("no memory"), [Obstacle("busy", "no memory")]),
+        (ProposalRejectedError(CommandRejectedError("gated")), [Obstacle("busy", "gated")]),
+        (Unavailable("no registry"), [Obstacle("outage", "no registry")]),
     ],
 )
 def test_admission_error_determines_whether_a_commit_fails_or_waits(
-    error: MillError, result: SyncResult
+    error: MillError, result: list[Obstacle]
 ) -> None:
-    assert sync_result_from_error(error) == result
+    assert list_obstacles_of_error(error) == result
 
 
 def test_quarantine_is_recorded_even_if_the_status_is_unchanged() -> None:
-    result = CommitRolledBack("d-9", "x")
+    result = rolled_back_by("d-9", "x")
     assert make_sync_result_command(QUARANTINED_SOURCE, SHA_B, result) is None
     source = replace(QUARANTINED_SOURCE, quarantined=())
     assert make_sync_result_command(source, SHA_B, result).quarantine == SHA_B

@@ -149,4 +149,4 @@ async def test_the_next_leader_deploys_the_head_after_a_resume(
         assert (await new_leader.wait_for_status("synced", sha)).resumed == ()
     executor = idle_leader.executor
     assert (executor.requested_commits, executor.options.rollbacks) == ([sha], ("web",))
-    assert not executor.discards
+    assert not executor.options.discards

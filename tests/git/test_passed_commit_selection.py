@@ -14,9 +14,9 @@ from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, SourceDepl
 from reconciler.git.forges.commit_status_reporter import CommitStatusReporter
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.plan.releases.next_step import find_branch_head
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.helpers import APPROVAL, at, set_gates, wait_until_gated
@@ -60,7 +60,7 @@ async def test_newest_passed_commit_is_deployed_and_an_older_one_never_follows(
     forge.report_check(good, "test", "success")
     await leader.wait_until(lambda _: leader.app_source.applied == good)
     forge.report_check(slow, "test", "success")
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     await wait_until_gated(leader, untested, "not been reported yet")
     await leader.assert_no_writes(polls=2)
     assert leader.executor.requested_commits == [running, good]
@@ -239,7 +239,7 @@ async def test_retry_and_no_cache_outlast_a_leader_change_and_are_used_once(
     async with running_controller(leader := next(leaders)):
         commit = await leader.commit_and_add_source(repository, "ill", "failing")
         await set_gates(leader, APPROVAL)
-        leader.sources.requests.sync_now("app", options)
+        await leader.sources.requests.sync_now("app", options)
         await wait_until_gated(leader, commit, "needs approval")
     await leader.ledger.propose_command(c.ApproveCommit("app", commit, "ada"))
     async with running_controller(leader := next(leaders)):
@@ -254,7 +254,7 @@ async def test_no_cache_outlasts_a_leader_change_while_capacity_is_short(
 ) -> None:
     async with running_controller(leader := next(leaders)):
         commit = await leader.commit_and_add_source(repository, "busy", "waiting")
-        leader.sources.requests.sync_now("app", SyncOptions(no_cache=True))
+        await leader.sources.requests.sync_now("app", SyncOptions(no_cache=True))
         await leader.wait_until(lambda _: leader.app_source.pending_sync)
     leader.executor.finish.set()
     async with running_controller(leader := next(leaders)):

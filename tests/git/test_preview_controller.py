@@ -17,7 +17,7 @@ from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.preview_controller import PreviewController
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness
 

@@ -19,8 +19,8 @@ from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError, StateMachine
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.helpers import APPROVAL, BERLIN, OFFICE_HOURS, at, set_gates, wait_until_gated
@@ -71,19 +71,17 @@ async def test_no_sync_option_opens_a_gate_except_a_bypass(
     await set_gates(leader, APPROVAL)
     gated = repository.commit({"web.mill": "v2"})
     await wait_until_gated(leader, gated, "needs approval")
-    leader.sources.requests.sync_now(
+    await leader.sources.requests.sync_now(
         "app", SyncOptions(forced=True, allow_empty=True, no_cache=True)
     )
     await leader.sources.requests.suspend("app")
     await leader.sources.requests.resume("app")
     await wait_until_gated(leader, gated, "needs approval")
-    leader.sources.requests.sync_now("app", SyncOptions(discards=("web",)))
+    await leader.sources.requests.sync_now("app", SyncOptions(discard_hotfix=True))
     await leader.wait_until(lambda state: len(state.deploys) == 2)
     await wait_until_gated(leader, gated, "needs approval")
-    assert (leader.executor.requested_commits, leader.executor.discards) == (
-        [running] * 2,
-        ("web",),
-    )
+    assert leader.executor.requested_commits == [running] * 2
+    assert leader.executor.options.discard_hotfix
     await leader.ledger.propose_command(c.BypassReleaseGates("app", gated, "root"))
     await leader.wait_for_status("synced", gated)
     assert [*leader.ledger.state.deploys.values()][-1].origin.gates_bypassed_by == "root"
@@ -128,7 +126,7 @@ async def test_retry_of_a_rolled_back_commit_waits_for_the_gates(
 ) -> None:
     commit = await leader.commit_and_add_source(repository, "ill", "failing")
     await set_gates(leader, APPROVAL)
-    leader.sources.requests.sync_now("app", SyncOptions(forced=True))
+    await leader.sources.requests.sync_now("app", SyncOptions(forced=True))
     await wait_until_gated(leader, commit, "needs approval")
     await leader.assert_no_writes(polls=2)
     await leader.ledger.propose_command(c.ApproveCommit("app", commit, "ada"))
@@ -222,7 +220,7 @@ async def test_checks_keep_the_gate_closed_until_a_rerun_passes(
         forge.read_error = (429, {"Retry-After": "600"})
         await wait_until_gated(leader, repository.commit({"web.mill": "v2"}), "rate limiting")
         reads = len(forge.reads)
-        leader.sources.requests.sync_now("app")
+        await leader.sources.requests.sync_now("app")
         await leader.assert_no_writes(polls=3)
         assert len(forge.reads) == reads
 
@@ -266,7 +264,7 @@ async def test_after_never_deploys_an_older_or_unmerged_commit(
     await pipeline.sources.requests.resume("app")
     await pipeline.wait_for_status("synced", urgent)
     head = repository.commit({"prod/web.mill": "v4"})
-    pipeline.sources.requests.sync_now("app")
+    await pipeline.sources.requests.sync_now("app")
     await wait_until_gated(pipeline, head, f"its commit {older[:7]} is not newer than {urgent[:7]}")
     git(repository.directory, "checkout", "-q", "-b", "next")
     unmerged = repository.commit({"staging/canary.mill": "v5", "prod/web.mill": "v5"})

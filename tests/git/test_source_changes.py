@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -71,7 +71,7 @@ async def test_service_survives_failing_receiver_until_no_source_declares_it(
         await node.sync("sites", head, "failing")
         assert (node.identity_of("blog"), node.state.services["blog"].owner) == (blog, "shop")
         await node.admission.api.delete("/v1/sources/sites")
-        node.controller.requests.sync_now("shop")
+        await node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 
@@ -110,7 +110,7 @@ async def test_source_takes_only_services_that_are_released_and_within_its_limit
         assert node.state.services["blog"].owner == "shop"
 
         await node.change_source("sites", services=["wiki"])
-        node.controller.requests.sync_now("shop")
+        await node.controller.requests.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
 
 
@@ -165,7 +165,7 @@ async def test_changed_variable_redeploys_the_commit_even_during_a_deploy_or_in_
         await node.change_source("shop", poll="2h")
         assert node.state.sources["shop"].quarantined == (head,)
         deploys = len(node.state.deploys)
-        node.controller.requests.sync_now("shop", SyncOptions(forced=True))
+        await node.controller.requests.sync_now("shop", SyncOptions(forced=True))
         await node.wait_until(lambda state: len(state.deploys) > deploys)
         await node.wait_until(lambda state: not state.running_deploys())
 
@@ -209,5 +209,5 @@ async def test_mistyped_branch_or_path_removes_nothing_and_another_branch_is_no_
         assert (source.rewritten, node.identity_of("web")) == ("", web)
 
         git(repository.directory, "commit", "-q", "--amend", "--allow-empty", "-m", "rewritten")
-        node.controller.requests.sync_now("shop")
+        await node.controller.requests.sync_now("shop")
         assert (await node.wait_for_status("shop", "failing")).applied == release

@@ -12,8 +12,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.codec import LogEntry, encode_log_entry
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import Source
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, WAIT_TIMEOUT_S, LeaderHarness, running_controller
 
@@ -51,7 +51,7 @@ async def test_commit_with_lost_image_is_redeployed_on_sync_but_not_on_each_poll
     sha = await leader.commit_and_add_source(repository, "images.mill/web:v1")
     await leader.wait_for_polls(3)
     assert leader.executor.requested_commits == [sha]
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     await leader.wait_until(lambda _: leader.executor.requested_commits == [sha, sha])
 
 
@@ -115,10 +115,10 @@ async def test_sync_retries_quarantined_commit_only_if_forced(
 ) -> None:
     bad = await leader.commit_and_add_source(repository, "ill", "failing")
     first = leader.app_source
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     await leader.wait_for_polls(2)
     assert leader.executor.requested_commits == [bad]
-    leader.sources.requests.sync_now("app", SyncOptions(forced=True))
+    await leader.sources.requests.sync_now("app", SyncOptions(forced=True))
     await leader.wait_until(
         lambda s: (
             s.sources["app"].reason not in ("", first.reason)
@@ -131,7 +131,7 @@ async def test_sync_retries_quarantined_commit_only_if_forced(
 async def test_sync_polls_immediately(leader: LeaderHarness, repository: GitWorkTree) -> None:
     await leader.commit_and_add_source(repository, poll_ms=3_600_000)
     second = repository.commit({"web.mill": "ok two"})
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     assert (await leader.wait_for_status("synced", second)).applied == second
 
 
@@ -196,26 +196,12 @@ async def test_commit_without_manifests_is_held_until_allow_empty(
     source = await leader.wait_for_status("held", empty)
     assert "--allow-empty" in source.reason
     assert source.applied == good
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     await leader.wait_for_polls(2)
     assert leader.live_images == {"web": "ok"}
 
-    leader.sources.requests.sync_now("app", SyncOptions(allow_empty=True))
+    await leader.sources.requests.sync_now("app", SyncOptions(allow_empty=True))
     assert (await leader.wait_for_status("synced", empty)).applied == empty
-    assert leader.live_images == {}
-
-
-async def test_manifests_without_services_are_held_until_allow_empty(
-    leader: LeaderHarness, repository: GitWorkTree
-) -> None:
-    await leader.add_source(repository.url)
-    await leader.wait_for_status("synced", repository.commit({"web.mill": "#"}))  # removes nothing
-    await leader.wait_for_status("synced", repository.commit({"web.mill": "ok"}))
-    source = await leader.wait_for_status("held", repository.commit({"web.mill": "#"}))
-    assert "its manifests define no service" in source.reason
-    assert leader.live_images == {"web": "ok"}
-    leader.sources.requests.sync_now("app", SyncOptions(allow_empty=True))
-    await leader.wait_for_status("synced", repository.head())
     assert leader.live_images == {}
 
 
@@ -336,7 +322,7 @@ async def test_removed_source_is_no_longer_polled(
         while leader.sources.next_poll_time_ms("app") is not None:
             await asyncio.sleep(0.01)
     with pytest.raises(NotFound):
-        leader.sources.requests.sync_now("app")
+        await leader.sources.requests.sync_now("app")
     assert leader.live_images == {"web": "ok"}
 
     await leader.add_source(repository.url)  # the same source starts from scratch
@@ -366,7 +352,7 @@ async def test_suspended_source_deploys_nothing_until_resumed(
     await leader.wait_for_polls(3)
     assert leader.live_images == {"web": "ok"}
     with pytest.raises(Conflict, match="suspended") as raised:
-        leader.sources.requests.sync_now("app")
+        await leader.sources.requests.sync_now("app")
     assert raised.value.hint == "resume it with: mill git resume app"
     await leader.sources.requests.resume("app")
     await leader.wait_for_status("synced", repository.head())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from reconciler.git.reader.repository_poller import RepositoryPoller
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
 from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.git.leader_harness import LeaderHarness, running_controller
@@ -16,9 +15,7 @@ async def test_unexpected_error_is_recorded_until_a_poll_succeeds(
     private_server: GitServer,
 ) -> None:
     secrets: dict[str, str] = {}
-    apply = CommitDeployer(
-        idle_leader.ledger, idle_leader.executor.start, idle_leader.executor.count_services
-    )
+    apply = idle_leader.executor.start
     idle_leader.sources = SourceController(
         idle_leader.ledger, poller.poll, apply, secrets.__getitem__
     )

@@ -35,7 +35,7 @@ async def test_newer_commit_waits_for_deploy_that_is_not_building(
 ) -> None:
     await leader.commit_and_add_source(repository, "slow", "deploying")
     newer = repository.commit({"web.mill": "ok"})
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     leader.executor.finish.set()
     await leader.wait_for_status("synced", newer)
     assert {deploy.outcome for deploy in leader.ledger.state.deploys.values()} == {"deployed"}
@@ -61,7 +61,7 @@ async def test_busy_branch_gets_time_to_finish_a_build(
     for number in range(IMMEDIATE_REPLACEMENTS):
         await leader.wait_for_status("deploying", repository.commit({"api.mill": f"ok {number}"}))
     repository.commit({"api.mill": "ok at last"})
-    leader.sources.requests.sync_now("app")
+    await leader.sources.requests.sync_now("app")
     # Reading another source proves that there was time to read the commit.
     other = GitWorkTree(repository.directory.parent / "other")
     head = other.commit({"db.mill": "invalid"})

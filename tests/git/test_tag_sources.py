@@ -17,8 +17,8 @@ from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.reader_messages import CommitManifests, RefListing
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.git.tag_selection import find_deployed_tag, validate_tag_pattern
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
 from tests.git.push_cluster import PushCluster, init_clone
@@ -235,7 +235,7 @@ async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
         await leader.wait_for_status("synced", running)
         await leader.ledger.propose_command(c.SetReleaseGates("app", ReleaseGates(approval=True)))
         waiting = release(repository, "v1.1.0", "ok2")
-        leader.sources.requests.sync_now("app", SyncOptions(discards=("web",)))
+        await leader.sources.requests.sync_now("app", SyncOptions(discard_hotfix=True))
         await leader.wait_until(lambda state: len(state.deploys) == 2)
         await leader.wait_for_status("gated", waiting)
         assert leader.executor.requested_commits == [running] * 2

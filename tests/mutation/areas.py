@@ -40,7 +40,7 @@ AREAS = {
         "fsm/apply_release_gates.py",
         "fsm/source_deploy_holds.py",
         "fsm/successfully_deployed_commits.py",
-        "git/sources/commit_deployer.py",
+        "git/sources/sync_memory.py",
         "git/sources/release_gate_decisions.py",
         "git/sources/sync_decisions.py",
         "plan/releases/history.py",

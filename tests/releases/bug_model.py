@@ -31,11 +31,11 @@ from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests, ListBuildContext
 from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from reconciler.git.sources.source_sync import SourceSync
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.oci.build_context import FILE_MODE, BuildContextEntry
 from reconciler.plan import watches
 from reconciler.plan.releases import running, source_removal
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.plan.cluster import PlanningCluster
 from tests.releases.model import (
     ADA,
@@ -416,8 +416,7 @@ class HotfixTableWorld(World):
 
     async def discard(self, source: str) -> None:
         sync = SourceSync(source, self.make_controller()._dependencies)
-        names = running.list_workloads_of_same_hotfix(self.state, source, "web")
-        sync.request_sync(SyncOptions(discards=tuple(names)))
+        await sync.recorder.add_request(SyncOptions(discard_hotfix=True))
         await sync.poll()
         self.is_hotfixed = False
 

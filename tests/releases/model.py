@@ -35,17 +35,16 @@ from reconciler.fsm.secret_encryption import encrypt_with_new_nonce
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger, ReleaseGates, Source
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_sync import SourceSync
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.read import read_manifest
 from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.plan import watches
 from reconciler.plan.releases import status
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.running import find_service_difference
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.plan.cluster import PlanningCluster
 
 WATCH_MS = 60_000
@@ -172,9 +171,6 @@ class World:
     async def parse_manifest(self, files: Mapping[str, bytes], *_: object) -> Any:
         return _parse(tuple(files.items()))
 
-    async def count_services(self, *_: object) -> int:
-        return 1
-
     async def poll(self, location: Any, _branch: str, path: str, last: str, **_: object) -> Any:
         head = self.commits[-1].sha
         return (
@@ -272,7 +268,7 @@ class World:
         return SourceController(
             self,
             self.poll,
-            CommitDeployer(self, start, self.count_services),
+            start,
             lambda _: None,
             gate_readers=ReleaseGateDependencies(self),
         )

@@ -1,34 +1,52 @@
-"""Build the request that plans a commit, for the handlers of plans and of approvals."""
+"""Build the requests that deploy or plan a source's commit."""
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.reader.reader_messages import CommitManifests
-from reconciler.plan.releases.next_commit import (
-    is_retried_by_resume,
-    list_rollbacks_replaced_by_next_commit,
-)
+from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
+
+
+def build_commit_request(
+    source: Source, commit: CommitManifests, options: SyncOptions
+) -> DeployRequest:
+    """Return the request that deploys a commit, and prunes the source's other services."""
+    return DeployRequest(
+        files=commit.files,
+        variables=dict(source.variables),
+        prune=True,
+        owner=source.name,
+        retry=options.forced,
+        allow_empty=options.allow_empty,
+        discard_hotfix=options.discard_hotfix,
+        discards=options.discards,
+        rollbacks=options.rollbacks,
+        privileged=source.privileged,
+        origin=DeployTrigger(
+            kind="git",
+            source=source.name,
+            commit=commit.sha,
+            author=commit.author,
+            subject=commit.subject,
+            no_cache=options.no_cache,
+        ),
+    )
 
 
 def build_commit_plan_request(
     state: State, source: Source, fetched: CommitManifests
 ) -> DeployRequest:
-    """Return the request that plans a commit of a source, without its credentials."""
-    return DeployRequest(
-        files=fetched.files,
-        variables=dict(source.variables),
-        prune=True,
-        owner=source.name,
+    """Return the request that plans a commit as its source would deploy it, without credentials."""
+    return replace(
+        build_commit_request(source, fetched, find_sync_options(source, fetched.sha)),
         is_untrusted=True,
-        retry=is_retried_by_resume(source, fetched.sha),
         may_decrypt=is_commit_on_source_branch(state, source, fetched.sha),
-        rollbacks=list_rollbacks_replaced_by_next_commit(source),
-        privileged=source.privileged,
-        origin=DeployTrigger(
-            kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
-        ),
+        verdict=find_gate_verdict_of_waiting_commit(source),
     )
 
 

@@ -31,8 +31,8 @@ from reconciler.git.reader.reader_messages import (
 from reconciler.git.sources.preview_controller import PreviewController
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_repositories import ListCommitsCallback, ReadCommitCallback
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.sync_requests import SyncOptions
 
 if TYPE_CHECKING:
     pass
@@ -62,9 +62,8 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
     async def sync(self, name: str, request: SyncOptions) -> None:
         """Check a git source for new commits now, without waiting for its next poll."""
         self._check_exists(name)
-        controller = self.get_controller()
-        if controller is not None:
-            controller.requests.sync_now(name, request)
+        if self.get_controller() or request != SyncOptions():  # a new leader polls anyway
+            await self._require_controller().requests.sync_now(name, request)
 
     async def discard_hotfix(
         self, name: str, options: SyncOptions, commit: str = "", *, is_dry_run: bool = False

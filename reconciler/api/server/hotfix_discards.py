@@ -8,16 +8,15 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.api.server.commit_plans import build_commit_plan_request
+from reconciler.api.server.commit_plans import build_commit_request
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.preview_removal import PreviewsInTheWayError
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.sources.source_recorder import get_source
 from reconciler.git.sources.source_repositories import ReadCommitCallback
 from reconciler.git.sources.source_requests import SourceRequests
-from reconciler.git.sources.source_sync import get_source
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
@@ -25,6 +24,7 @@ from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import is_head_rolled_back
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.sync_requests import SyncOptions
 
 
 class ChosenDiscard(NamedTuple):
@@ -98,7 +98,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         if commit.sha == self._live:
             return self.options
         forced = is_retried_by_resume(source, commit.sha)
-        return self.options | SyncOptions(forced=forced, rollbacks=source.resumed)
+        return replace(self.options, forced=forced, rollbacks=source.resumed)
 
     async def _choose(self, *, is_dry_run: bool) -> ChosenDiscard:
         """Return the commit that the source may deploy next, or else its live commit."""
@@ -132,22 +132,14 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         if self.name in state.preview_sources:
             return  # previews have their own admission checks
         options = self._get_options(commit)
-        request = replace(
-            build_commit_plan_request(state, self._source, commit),
-            is_untrusted=False,
-            retry=options.forced,
-            discard_hotfix=options.discard_hotfix,
-            discards=options.discards,
-            rollbacks=options.rollbacks,
-        )
+        request = build_commit_request(self._source, commit, options)
         short = commit.sha[:7]
         with contextlib.suppress(PreviewsInTheWayError):  # the deploy removes those previews
-            start = (await self.admission.admit(state, request)).start
-            if held := [missing.workload for missing in start.missing_hotfixes if missing.is_held]:
-                raise Conflict(f"{short} would undo the hotfix of {', '.join(held)}")
+            await self.admission.admit(state, request)
         plan = await self.admission.plan(request)
-        if {service.action for service in plan.services} == {"remove"}:
-            raise Conflict(f"{short} would remove every service")
+        for obstacle in plan.obstacles or ():
+            if obstacle.kind == "hotfix":  # admission would wait for the build
+                raise Conflict(f"{short} would undo the hotfix of {', '.join(obstacle.workloads)}")
         for part in plan.rolled_back or ():
             if not options.discard_hotfix and not options.rollbacks:
                 raise Conflict(

@@ -23,7 +23,6 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.reader.reader_messages import CommitManifests, RepositoryUnreachable
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.sources.commit_deployer import StartCommitDeploy
 from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
@@ -34,9 +33,10 @@ from reconciler.git.sources.preview_decisions import (
 )
 from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_repositories import ReadSecret, load_source_credentials
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.git.sources.source_sync import StartCommitDeploy
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.preview_names import plan_volume_release
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.util.clock_jumps import settled_time_ms
 from reconciler.util.containment import report_failure
 

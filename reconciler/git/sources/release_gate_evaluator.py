@@ -37,9 +37,9 @@ from reconciler.git.sources.release_gate_decisions import (
     list_promotion_candidates,
     list_tried_commits,
 )
-from reconciler.git.sources.sync_decisions import SyncOptions, format_error_with_hint
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_commit import find_pending_resume, list_next_commits
+from reconciler.plan.releases.obstacle_effects import format_error_with_hint
 from reconciler.plan.releases.promotion import find_promotable_commits
 
 MAX_CACHED_ANCESTRIES = 64
@@ -114,7 +114,6 @@ class ReleaseGateEvaluator:
         self._history: tuple[str, ...] = ("",)  # the head, and the commits before it
         self._unreadable: set[str] = set()  # earlier commits that were rejected, as if unsigned
         self._checks = CheckPoller(read_secret, readers.read_checks if readers else None)
-        self._confirmed_commit, self._confirmations = "", SyncOptions()
         self._inputs: object = None
 
     async def select_commit(
@@ -141,7 +140,7 @@ class ReleaseGateEvaluator:
                 pass  # an earlier commit may be valid
             case _:
                 return result
-        promotion = await self._find_promotion(source, head, retry or self._confirmations.forced)
+        promotion = await self._find_promotion(source, head, retry)
         if isinstance(promotion, RepositoryUnreachable):
             return promotion
         self._promotion, target = promotion, promotion.commit or head
@@ -316,21 +315,6 @@ class ReleaseGateEvaluator:
     def expire_cached_ci_checks(self) -> None:
         """Read the checks at the next poll, unless the forge has asked for a pause."""
         self._checks.expire()
-
-    def store_user_confirmations(self, commit: str, options: SyncOptions) -> None:
-        """Remember a user's `--retry` and `--allow-empty` for as long as the commit waits."""
-        self._confirmed_commit = commit
-        self._confirmations = SyncOptions(forced=options.forced, allow_empty=options.allow_empty)
-
-    def pop_user_confirmations(self, poll_result: PollResult) -> SyncOptions:
-        """Return the options that were kept for the polled commit. Another commit gets none."""
-        if not isinstance(poll_result, CommitManifests):
-            return SyncOptions()
-        options = (
-            self._confirmations if poll_result.sha == self._confirmed_commit else SyncOptions()
-        )
-        self._confirmed_commit, self._confirmations = "", SyncOptions()
-        return options
 
     def have_inputs_changed(self, state: State, source: Source) -> bool:
         """Return True if anything in the log that opens or closes a gate has changed since the last

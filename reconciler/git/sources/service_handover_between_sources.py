@@ -25,7 +25,7 @@ from reconciler.fsm.service_handover_between_sources import (
     list_pending_moves,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source, WorkloadMoveBetweenSources
+from reconciler.fsm.state_records import Obstacle, Source, WorkloadMoveBetweenSources
 from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
@@ -34,7 +34,6 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, is_same_repository
-from reconciler.git.sources.sync_decisions import CommitCannotDeployYet
 from reconciler.git.tag_selection import find_followed_tag
 from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.read import ManifestReadResult
@@ -77,9 +76,7 @@ class WorkloadMoveCoordinator:
         self._request_poll = request_poll
         self._declarations: dict[str, _CachedDeclarations] = {}
 
-    async def prepare_deploy(
-        self, source: Source, commit: CommitManifests
-    ) -> CommitCannotDeployYet | None:
+    async def prepare_deploy(self, source: Source, commit: CommitManifests) -> Obstacle | None:
         """Release the workloads that a commit moves out of a source, before it is deployed.
 
         Return why the commit has to wait if it needs a workload that is not released yet. Releasing
@@ -207,7 +204,7 @@ class WorkloadMoveCoordinator:
 
     async def _check_workloads_released(
         self, receiver: Source, declared: Collection[str]
-    ) -> CommitCannotDeployYet | None:
+    ) -> Obstacle | None:
         """Return why a commit waits, if other sources have yet to release workloads to it.
 
         Return None if an owner still declares one of them; admission then rejects the commit.
@@ -234,7 +231,7 @@ class WorkloadMoveCoordinator:
             f"show {owner}"
             for owner, names in names_by_owner.items()
         ]
-        return CommitCannotDeployYet("\n".join(reasons)) if reasons else None
+        return Obstacle("busy", "\n".join(reasons)) if reasons else None
 
     async def _read_declared_names(self, source: Source, caller: Source) -> frozenset[str] | None:
         """Return the workload names at the head of a source, or None if it cannot be read."""

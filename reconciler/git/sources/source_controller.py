@@ -31,8 +31,8 @@ from reconciler.git.sources.source_repositories import (
 from reconciler.git.sources.source_requests import SourceRequests
 from reconciler.git.sources.source_sync import (
     CompareHotfixes,
-    DeployCommit,
     SourceSync,
+    StartCommitDeploy,
     SyncDependencies,
 )
 from reconciler.git.sources.tag_poller import TagPoller
@@ -59,7 +59,7 @@ class SourceController:
         self,
         ledger: Ledger,
         poll_branch: PollBranchCallback,
-        deploy_commit: DeployCommit,
+        start_deploy: StartCommitDeploy,
         read_secret: ReadSecret,
         *,
         chance: Callable[[], float] = random.random,
@@ -79,7 +79,7 @@ class SourceController:
         self._dependencies = SyncDependencies(
             ledger,
             repositories,
-            deploy_commit,
+            start_deploy,
             self.schedule,
             gate_readers,
             moves,

@@ -30,10 +30,10 @@ from reconciler.git.repository_url import (
     parse_credentials,
     parse_location,
 )
-from reconciler.git.sources.sync_decisions import format_error_with_hint
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
+from reconciler.plan.releases.obstacle_effects import format_error_with_hint
 
 FIND_HEAD_TIMEOUT_S = 5.0
 """A user waits for the answer, and must be able to resume a source while its forge is down."""

@@ -22,16 +22,17 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.sources.release_gate_evaluator import CommitHistoryReader
+from reconciler.git.sources.source_recorder import SourceRecorder, can_store_suspensions, get_source
 from reconciler.git.sources.source_repositories import (
     ListCommitsCallback,
     ReadCommitCallback,
     SourceRepositories,
 )
-from reconciler.git.sources.source_sync import SourceSync, can_store_suspensions, get_source
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.git.sources.source_sync import SourceSync
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.sync_requests import SyncOptions
 
 MAX_RECENT_COMMITS = 100
 """How many commits before the live one an abbreviated id is compared with."""
@@ -58,11 +59,15 @@ class SourceRequests:
         self._history = history
 
     # frozen, so shared safely
-    def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
-        """Poll a source now, or right after the current poll. Raises Conflict if it is paused."""
+    async def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
+        """Store the options, and poll the source next. Raises Conflict if it is paused."""
         self.check_may_sync(name, options)
+        if options != SyncOptions():
+            sync = self._syncs.get(name)
+            recorder = sync.recorder if sync else SourceRecorder(self._ledger, name)
+            await recorder.add_request(options)
         if sync := self._syncs.get(name):
-            sync.request_sync(options)
+            sync.request_sync()
 
     def check_may_sync(self, name: str, options: SyncOptions) -> None:
         """Raise Conflict if a source's suspension or hold forbids a sync with these options."""
@@ -86,7 +91,7 @@ class SourceRequests:
         """Stop polling a source until `resume`. A running deploy continues."""
         source, sync = get_source(self._ledger.state, name), self._syncs.get(name)
         if sync is not None:
-            sync.is_suspending = True
+            sync.recorder.is_suspending = True
         try:
             # The end of a restore resumes a source that only its status calls suspended.
             if can_store_suspensions(self._ledger.state):
@@ -98,7 +103,7 @@ class SourceRequests:
                 )
         finally:
             if sync is not None:
-                sync.is_suspending = False
+                sync.recorder.is_suspending = False
 
     async def resume(self, name: str, by: str = "") -> str:
         """Let a paused source deploy again, and poll it now. Return the commit that this releases
@@ -107,7 +112,8 @@ class SourceRequests:
         This ends a suspension if there is one, and otherwise the hold that follows a rollback. A
         restore suspends every source, and resuming after it must not undo a rollback.
         """
-        source, options, head = get_source(self._ledger.state, name), SyncOptions(), ""
+        source = get_source(self._ledger.state, name)
+        head = ""
         if source.is_suspended:
             await self._ledger.propose_command(
                 EndSourceSuspension(name, by)
@@ -121,9 +127,8 @@ class SourceRequests:
                 if self._ledger.state.all_nodes_support_format(RELEASE_HISTORY_FORMAT)
                 else ReleaseSourceHold(name)
             )
-            options = SyncOptions(rollbacks=source.hold.services)
         if sync := self._syncs.get(name):
-            sync.request_fresh_poll(options)
+            sync.request_sync()
         return head
 
     async def find_head(self, name: str) -> str:

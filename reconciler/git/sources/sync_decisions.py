@@ -6,17 +6,23 @@ Nothing is written if nothing changed: a command is None if the state already ma
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import assert_never
 
-import msgspec
+from msgspec.structs import replace
 
-from reconciler.errors import MillError
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.commands import RecordSourcePoll
 from reconciler.fsm.images import find_workloads_without_image
 from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Source, SourceStatus, hosted_repository_name
+from reconciler.fsm.state_records import (
+    Deploy,
+    Obstacle,
+    Source,
+    SourceStatus,
+    hosted_repository_name,
+)
 from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
@@ -25,111 +31,30 @@ from reconciler.git.reader.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, find_deploy_to_retry
-from reconciler.plan.releases.hotfix_changes import list_missing_hotfixes
-from reconciler.plan.releases.obstacles import services_owned_by_source
+from reconciler.plan.releases.hotfix_changes import needs_redeploy_to_end_hotfix
+from reconciler.plan.releases.obstacle_effects import (
+    EFFECTS,
+    describe_obstacles,
+    list_obstacles_of_deploy,
+)
+from reconciler.plan.releases.obstacles import (
+    GATE_KINDS,
+    RETRY_KINDS,
+    CandidateCommit,
+    list_obstacles,
+    services_owned_by_source,
+)
 from reconciler.plan.releases.sync_requests import SyncOptions
 
 MAX_REASON_CHARS = 2_000
+MAX_STORED_OBSTACLES = 10
+_DERIVED_KINDS = ("suspended", "hold", "failed", "cancelled", *GATE_KINDS)
+"""The state already shows these obstacles, so they are not stored."""
 MAX_BACKOFF_S = 300.0
 MAX_RETRY_AFTER_S = 3600.0
 POLL_JITTER_RATIO = 0.1
-
-
-class CommitDeployed(msgspec.Struct, frozen=True):
-    """The sync result for a git commit that is now deployed. `deploy` is the deploy's id, or "" if
-    nothing had to change.
-    """
-
-    deploy: str = ""
-
-
-class CommitInvalid(msgspec.Struct, frozen=True):
-    """The manifest was rejected before any change. `problems` has one `file:line:col: reason` per
-    line.
-    """
-
-    problems: str
-
-
-class CommitRolledBack(msgspec.Struct, frozen=True):
-    """The deploy ran but did not succeed: it was rolled back, or a user cancelled it."""
-
-    deploy: str
-    reason: str
-
-
-class CommitCannotDeployYet(msgspec.Struct, frozen=True):
-    """The cluster cannot accept the commit now: another deploy is running, capacity is short, or a
-    name is in use.
-    """
-
-    reason: str
-
-
-class RetryableFailure(msgspec.Struct, frozen=True):
-    """The deploy failed for an external reason, such as an unreachable registry or a lost node."""
-
-    reason: str
-
-
-class WouldRemoveAllServices(msgspec.Struct, frozen=True):
-    """The commit would remove every service of the source, and no user has confirmed that."""
-
-    reason: str
-
-
-class CommitPreviouslyRolledBack(msgspec.Struct, frozen=True):
-    """The commit contains a version that was rolled back before, so nothing was changed."""
-
-    reason: str
-
-
-class WouldDiscardHotfix(msgspec.Struct, frozen=True):
-    """The commit would discard a manual change, and no user has confirmed that."""
-
-    reason: str
-
-
-class HeldByHotfix(msgspec.Struct, frozen=True):
-    """The commit lacks the changes of a hotfix that it may not replace. `reason` has the advice."""
-
-    reason: str
-    workloads: tuple[str, ...]
-
-    @classmethod
-    def from_deploy(cls, deploy: Deploy, reason: str) -> HeldByHotfix:
-        return cls(reason, tuple(item.workload for item in list_missing_hotfixes(deploy, "hold")))
-
-
-SyncResult = (
-    CommitDeployed
-    | CommitInvalid
-    | CommitRolledBack
-    | CommitCannotDeployYet
-    | RetryableFailure
-    | WouldRemoveAllServices
-    | CommitPreviouslyRolledBack
-    | WouldDiscardHotfix
-    | HeldByHotfix
-)
-
-
-class NoDeployDecision(msgspec.Struct, frozen=True):
-    """The decision to deploy nothing after polling a git source. The commit `head` is dealt with,
-    and need not be read again.
-    """
-
-    command: RecordSourcePoll | None
-    head: str = ""
-
-
-class DeployCommitDecision(msgspec.Struct, frozen=True):
-    """The decision to apply a commit as one deploy."""
-
-    commit: CommitManifests
 
 
 def last_deployed_or_failed_commit(source: Source) -> str:
@@ -162,50 +87,50 @@ def needs_redeploy_to_rebuild_lost_image(state: State, source: Source) -> bool:
     return any(workload.source == source.name for workload in lost.values())
 
 
-# The default options are frozen, so sharing them is safe.
+def get_fetched_head(fetched: PollResult) -> str:
+    """Return the commit that a poll has found, or "" if it has found none."""
+    if isinstance(fetched, CommitManifests | BranchUnchanged):
+        return fetched.sha
+    return "" if isinstance(fetched, RepositoryUnreachable) else fetched.head
+
+
 def decide_sync_action(
-    state: State,
-    source: Source,
-    poll_result: PollResult,
-    options: SyncOptions = SyncOptions(),  # noqa: B008
-) -> NoDeployDecision | DeployCommitDecision:
-    """Decide whether to deploy a commit or only update the source's status after a poll."""
-    poll_result = reject_unapproved_commit(state, source, poll_result)
-    match poll_result:
+    state: State, source: Source, fetched: PollResult, options: SyncOptions
+) -> CommitManifests | RecordSourcePoll | None:
+    """Return the commit that a source needs to deploy, or else the update of its status."""
+    match fetched:
         case RepositoryUnreachable(reason):
-            return NoDeployDecision(make_source_status_command(source, "unreachable", reason))
+            earlier = (item for item in source.obstacles if item.kind != "unreachable")
+            return make_sync_result_command(source, "", [Obstacle("unreachable", reason), *earlier])
         case BranchOrPathMissing(reason, "") if source.tags:
-            return NoDeployDecision(make_source_status_command(source, "waiting", reason))
+            return make_source_status_command(source, "waiting", reason)
         case BranchOrPathMissing(_, "") if hosted_repository_name(source.url) and not source.head:
-            return NoDeployDecision(
-                make_source_status_command(
-                    source,
-                    "waiting",
-                    f"nothing was pushed to {source.branch} yet; in "
-                    f"your app's directory, run: mill git remote {source.name}",
-                )
+            reason = (
+                f"nothing was pushed to {source.branch} yet; in "
+                f"your app's directory, run: mill git remote {source.name}"
             )
+            return make_source_status_command(source, "waiting", reason)
         case BranchOrPathMissing(reason, head) | CommitRejected(reason, head):
-            return NoDeployDecision(
-                make_source_status_command(source, "failing", reason, head=head), head
-            )
+            return make_sync_result_command(source, head, [Obstacle("invalid", reason)])
         case BranchUnchanged(sha):
-            return NoDeployDecision(_observe_unchanged(state, source, sha), sha)
+            return _observe_unchanged(state, source, sha)
         case CommitManifests(sha):
-            if (
-                _is_applied(source, sha)
-                and not options.requires_redeploy
-                and not needs_redeploy_to_rebuild_lost_image(state, source)
-                and source.hold is None
+            if _is_applied(source, sha) and not (
+                options.requires_redeploy
+                or source.hold
+                or needs_redeploy_to_end_hotfix(state, source)
+                or needs_redeploy_to_rebuild_lost_image(state, source)
             ):
-                return NoDeployDecision(make_source_status_command(source, "synced", head=sha), sha)
-            if sha in source.quarantined and not options.forced:
-                return NoDeployDecision(_observe_quarantined(state, source, sha), sha)
-            if not poll_result.files:
-                return _decide_without_manifests(state, source, poll_result, options)
-            return DeployCommitDecision(poll_result)
+                return make_source_status_command(source, "synced", head=sha)
+            removes_all = options.allow_empty and any(workloads_owned_by_source(state, source.name))
+            if fetched.files or removes_all or services_owned_by_source(state, source.name):
+                return fetched
+            # If it counted as applied, it would skip the gates once the path is corrected.
+            applied = "" if source.gates else sha
+            reason = f"no .mill file found in {source.path}"
+            return make_source_status_command(source, "synced", reason, head=sha, applied=applied)
         case _:
-            assert_never(poll_result)
+            assert_never(fetched)
 
 
 def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
@@ -213,101 +138,35 @@ def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePo
         return make_source_status_command(
             source, "synced", source.reason if source.status == "synced" else "", head=sha
         )
-    if sha in source.quarantined:
-        return _observe_quarantined(state, source, sha)
-    return None
-
-
-def _observe_quarantined(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
     is_outdated = source.reason.endswith(RETRY_NOTICE) and not find_deploy_to_retry(state, source)
-    if source.status == "failing" and source.head == sha and not is_outdated:
+    is_recorded = source.status in ("failing", "held") and source.head == sha and not is_outdated
+    if is_recorded or sha not in source.quarantined:
         return None
-    deploy = find_last_git_deploy(state, source.name, sha)
-    reason = deploy.failure.reason if deploy and deploy.failure else "it was rolled back before"
-    return make_source_status_command(
-        source,
-        "failing",
-        _format_rollback_reason(sha, deploy.id if deploy else "", reason),
-        head=sha,
-    )
-
-
-def _decide_without_manifests(
-    state: State, source: Source, commit: CommitManifests, options: SyncOptions
-) -> NoDeployDecision | DeployCommitDecision:
-    sha = commit.sha
-    reason = f"no .mill file found in {source.path}"
-    if options.allow_empty and any(workloads_owned_by_source(state, source.name)):
-        return DeployCommitDecision(commit)
-    if not services_owned_by_source(state, source.name):
-        # Do not record it as applied: after the path is corrected, it would deploy without passing
-        # the gates.
-        applied = "" if source.gates else sha
-        return NoDeployDecision(
-            make_source_status_command(source, "synced", reason, head=sha, applied=applied), sha
-        )
-    return NoDeployDecision(_observe_held(source, sha, reason), sha)
-
-
-def _observe_held(source: Source, sha: str, reason: str) -> RecordSourcePoll | None:
-    return make_source_status_command(
-        source,
-        "held",
-        f"{sha[:SHORT_COMMIT_CHARS]} would remove every service of this source: {reason}; to "
-        f"confirm, run: mill git sync {source.name} --allow-empty",
-        head=sha,
-    )
+    obstacles = list_obstacles(state, source, CandidateCommit(sha), SyncOptions())
+    return make_sync_result_command(source, sha, obstacles)
 
 
 def make_sync_result_command(
-    source: Source, sha: str, result: SyncResult
+    source: Source, sha: str, obstacles: Sequence[Obstacle], note: str = ""
 ) -> RecordSourcePoll | None:
-    """Return the command that records the result of applying commit `sha`, or None if nothing
-    changed.
-    """
-    match result:
-        case CommitDeployed():
-            return make_source_status_command(source, "synced", head=sha, applied=sha)
-        case CommitInvalid(problems):
-            return make_source_status_command(source, "failing", problems, head=sha)
-        case CommitRolledBack(deploy, reason):
-            return make_source_status_command(
-                source,
-                "failing",
-                _format_rollback_reason(sha, deploy, reason),
-                head=sha,
-                quarantine=sha,
-            )
-        case CommitCannotDeployYet(reason) | RetryableFailure(reason):
-            return make_source_status_command(source, "waiting", reason, head=sha)
-        case WouldRemoveAllServices(reason):
-            return _observe_held(source, sha, reason)
-        case CommitPreviouslyRolledBack(reason):
-            return make_source_status_command(
-                source,
-                "failing",
-                f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}",
-                head=sha,
-                quarantine=sha,
-            )
-        case WouldDiscardHotfix(reason):
-            return make_source_status_command(
-                source,
-                "held",
-                f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}; to confirm, "
-                f"run: mill git sync {source.name} --discard-hotfix",
-                head=sha,
-            )
-        case HeldByHotfix(reason, workloads):
-            reason = f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}"
-            return make_source_status_command(source, "held", reason, head=sha, held_by=workloads)
-        case _:
-            assert_never(result)
+    """Return the command that records a commit's obstacles, or that it is deployed."""
+    if not obstacles:
+        return make_source_status_command(source, "synced", head=sha, applied=sha)
+    effect = EFFECTS[obstacles[0].kind]
+    prefix = effect.prefix and f"{sha[:SHORT_COMMIT_CHARS]} {effect.prefix}: "
+    stored = [replace(o, text=_truncate(o.text)) for o in obstacles if o.kind not in _DERIVED_KINDS]
+    return make_source_status_command(
+        source,
+        effect.status,
+        prefix + describe_obstacles(obstacles) + note,
+        head=sha,
+        quarantine=sha if obstacles[0].kind in RETRY_KINDS else "",
+        obstacles=tuple(stored[:MAX_STORED_OBSTACLES]),
+    )
 
 
-def _format_rollback_reason(sha: str, deploy: str, reason: str) -> str:
-    by = f" by {deploy}" if deploy else ""
-    return f"{sha[:SHORT_COMMIT_CHARS]} was rolled back{by}: {reason}"
+def _truncate(text: str) -> str:
+    return text if len(text) <= MAX_REASON_CHARS else text[: MAX_REASON_CHARS - 1] + "…"
 
 
 def find_unrecorded_deploy_of_previous_leader(
@@ -334,14 +193,7 @@ def find_unrecorded_deploy_of_previous_leader(
             return make_source_status_command(source, "waiting", applied=sha if is_live else "")
     if not is_unrecorded:
         return None  # the result is already recorded, and the source may have moved on since
-    if deploy.outcome == "deployed":
-        return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
-    reason = deploy.failure.reason if deploy.failure else deploy.outcome
-    if deploy.failure and deploy.failure.is_held_by_hotfix:
-        return make_sync_result_command(source, sha, HeldByHotfix.from_deploy(deploy, reason))
-    if deploy.failure and deploy.failure.has_external_cause:
-        return make_sync_result_command(source, sha, RetryableFailure(reason))
-    return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))
+    return make_sync_result_command(source, sha, list_obstacles_of_deploy(state, deploy.id))
 
 
 def find_running_deploy(state: State, source: str) -> Deploy | None:
@@ -364,31 +216,20 @@ def make_source_status_command(
     head: str = "",
     applied: str = "",
     quarantine: str = "",
-    held_by: tuple[str, ...] = (),
+    obstacles: tuple[Obstacle, ...] = (),
 ) -> RecordSourcePoll | None:
     """Return the command that records this source status, or None if the state already has it."""
     status, reason = source_status_including_deploy_hold(source, status, reason)
     applied = "" if source.hold else applied
     redeployed = source.redeploy_index if applied and status == "synced" else 0
-    if len(reason) > MAX_REASON_CHARS:
-        reason = reason[: MAX_REASON_CHARS - 1] + "…"
+    reason = _truncate(reason)
     # Recording a commit as applied again would end its quarantine.
     omits_applied = not applied and _is_applied_commit_outdated(source)
     head, applied = head or source.head, applied or source.applied
-    observed = (status, reason, head, applied)
+    recorded = (source.status, source.reason, source.head, source.applied, source.obstacles)
+    is_recorded = (status, reason, head, applied, obstacles) == recorded
     no_new_quarantine = not quarantine or quarantine in source.quarantined
-    if (
-        no_new_quarantine
-        and not redeployed
-        and held_by == source.held_by
-        and observed
-        == (
-            source.status,
-            source.reason,
-            source.head,
-            source.applied,
-        )
-    ):
+    if is_recorded and no_new_quarantine and not redeployed:
         return None
     return RecordSourcePoll(
         name=source.name,
@@ -398,7 +239,8 @@ def make_source_status_command(
         applied="" if omits_applied else applied,
         quarantine="" if no_new_quarantine else quarantine,
         redeployed=redeployed,
-        held_by=held_by,
+        held_by=tuple(name for o in obstacles if o.kind == "hotfix" for name in o.workloads),
+        obstacles=obstacles,
     )
 
 
@@ -416,8 +258,3 @@ def next_poll_delay_s(
     return max(
         spread_s, min(retry_after_s, MAX_RETRY_AFTER_S) * (1 + POLL_JITTER_RATIO * random_fraction)
     )
-
-
-def format_error_with_hint(error: MillError) -> str:
-    """Format an error and its hint on one line, for a source's `reason`."""
-    return f"{error}; {error.hint}" if error.hint else str(error)

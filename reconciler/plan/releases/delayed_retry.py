@@ -69,6 +69,12 @@ def find_deploy_to_retry(state: State, source: Source) -> Deploy | None:
     return None
 
 
+def seconds_until_retry(state: State, source: Source, now_ms: int) -> float:
+    """Return the time until a failed build or pull is retried, or 0 if no retry is waiting."""
+    deploy = find_deploy_to_retry(state, source)
+    return max(0, deploy.ended_ms + RETRY_DELAY_MS - now_ms) / 1000 if deploy else 0.0
+
+
 def add_retry_notice_to_hint(state: State, source: Source, hint: str) -> str:
     if source.status == "failing" and find_deploy_to_retry(state, source):
         return f"{RETRY_NOTICE}; if the commit is at fault, {hint}"

@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from reconciler.errors import Conflict, Unprocessable
+from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unprocessable
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Obstacle, ObstacleKind, SourceStatus
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.diff import OwnershipConflictError
 from reconciler.plan.plan_json import ObstacleRow
+from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles, list_missing_hotfixes
+from reconciler.plan.releases.obstacles import describe_failed_deploy
 
 
 class CommitBlockedError(Unprocessable):
@@ -78,6 +83,12 @@ EFFECTS: dict[ObstacleKind, ObstacleEffect] = {
 }
 
 
+def is_only_delayed(obstacles: Sequence[Obstacle]) -> bool:
+    """Return True if a commit's deploy has neither started nor been refused."""
+    is_waiting = obstacles and EFFECTS[obstacles[0].kind].status in ("gated", "waiting")
+    return bool(is_waiting) and not obstacles[0].deploy
+
+
 def _format_advice(obstacle: Obstacle) -> str:
     advice = EFFECTS[obstacle.kind].advice
     return advice and f"{advice}: {obstacle.command}"
@@ -110,3 +121,44 @@ def make_failure_of_blocked_deploy(obstacles: Sequence[Obstacle]) -> DeployFailu
         has_external_cause=bool(holds),
         is_held_by_hotfix=kind == "hotfix",
     )
+
+
+def list_obstacles_of_deploy(state: State, deploy_id: str) -> list[Obstacle]:
+    """Return the obstacle that a commit's finished deploy has met, or none if it has succeeded."""
+    deploy = state.deploys.get(deploy_id)
+    if deploy is None:
+        return [Obstacle("outage", f"deploy {deploy_id} is no longer in the history")]
+    failure = None if deploy.reverted_by else deploy.failure
+    if deploy.outcome == "deployed" and not deploy.reverted_by:
+        return []
+    if failure and failure.is_held_by_hotfix:
+        held = list_hotfix_obstacles(state, list_missing_hotfixes(deploy, "hold"))
+        return held or [Obstacle("hotfix", failure.reason)]
+    if failure and failure.has_external_cause:
+        return [Obstacle("outage", failure.reason, deploy=deploy.id)]
+    return [describe_failed_deploy(deploy)]
+
+
+def list_obstacles_of_error(error: MillError) -> list[Obstacle]:
+    """Classify an admission error: a conflict may clear, and an invalid manifest will not."""
+    if isinstance(error, CommitBlockedError):
+        return list(error.obstacles)
+    if isinstance(error, InvalidManifestError):
+        lines = [
+            f"{p.location}: {p.message}" + (f"; {p.hint}" if p.hint else "") for p in error.problems
+        ]
+        more = [f"and {error.omitted} more"] if error.omitted else []
+        return [Obstacle("invalid", "\n".join(lines + more))]
+    text = format_error_with_hint(error)
+    if isinstance(error, OwnershipConflictError):  # waiting will not resolve this conflict
+        return [Obstacle("invalid", text)]
+    if error.status == Conflict.status:
+        return [Obstacle("busy", text)]
+    if isinstance(error, Unprocessable | Malformed | NotFound) or error.status == 403:
+        return [Obstacle("invalid", text)]
+    return [Obstacle("outage", text)]
+
+
+def format_error_with_hint(error: MillError) -> str:
+    """Format an error and its hint on one line, for a source's `reason`."""
+    return f"{error}; {error.hint}" if error.hint else str(error)

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, GateVerdict, MissingHotfix, Obstacle, Source
@@ -22,14 +24,12 @@ from reconciler.plan.releases.hold_endings import can_commit_end_hold, changes_h
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles
 from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
-from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
 from reconciler.plan.releases.versions import list_changes
 
 GATE_KINDS = ("checks", "after", "window", "approval")
 RETRY_KINDS = ("failed", "cancelled", "repeat")
 """The commit itself has failed or was cancelled, or it repeats such a version or secret."""
-_SYNC_FLAGS = {"empty": "--allow-empty", "removal": "--discard-hotfix"}
-_SYNC_FLAGS |= dict.fromkeys(RETRY_KINDS, "--retry")
 
 
 class CandidateCommit(msgspec.Struct, frozen=True):
@@ -70,11 +70,32 @@ def list_obstacles(
     for obstacle in list_hotfix_obstacles(state, undone):
         obstacles.append(replace(obstacle, is_undecided=candidate.may_build_hotfix))
     obstacles += _iter_closed_gates(source, candidate)
-    obstacles += candidate.found
-    # A refusal uses up the options of a sync, so one command must free all of these obstacles.
-    flags = sorted({_SYNC_FLAGS[item.kind] for item in obstacles if item.kind in _SYNC_FLAGS})
-    sync = " ".join(("mill git sync", source.name, *flags))
-    return [replace(item, command=sync) if item.kind in _SYNC_FLAGS else item for item in obstacles]
+    obstacles += [item for item in candidate.found if item not in obstacles]
+    return _add_sync_command(source, obstacles, options)
+
+
+def list_source_obstacles(state: State, source: Source) -> list[Obstacle]:
+    """Return the obstacles of a source's head, as far as its last poll has recorded them."""
+    verdict = find_gate_verdict_of_waiting_commit(source)
+    candidate = CandidateCommit(source.head, verdict=verdict, found=source.obstacles)
+    if source.status == "deploying":  # it has used up its options
+        return list_obstacles(state, source, candidate, SyncOptions(forced=True))
+    return list_obstacles(state, source, candidate, find_sync_options(source, source.head))
+
+
+def _add_sync_command(
+    source: Source, obstacles: Sequence[Obstacle], options: SyncOptions
+) -> list[Obstacle]:
+    """Name one sync that frees all it can, because a refusal uses up the options of a sync."""
+    kinds = {item.kind for item in obstacles}
+    flags = {
+        "--retry": options.forced or not kinds.isdisjoint(RETRY_KINDS),
+        "--allow-empty": options.allow_empty or "empty" in kinds,
+        "--discard-hotfix": options.discard_hotfix or "removal" in kinds,
+    }
+    sync = " ".join(("mill git sync", source.name, *filter(flags.get, flags)))
+    freed = (*RETRY_KINDS, "empty", "removal")
+    return [replace(o, command=o.command or sync) if o.kind in freed else o for o in obstacles]
 
 
 def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Iterator[Obstacle]:
@@ -136,8 +157,10 @@ def _list_earlier_failures(
     recorded = [
         item for item in source.obstacles if item.kind == "repeat" and commit == source.head
     ]
-    unknown = Obstacle("failed", f"{commit[:7]} was rolled back: it was rolled back before")
-    return repeats or recorded or [unknown]
+    text = f"{commit[:7]} was rolled back: it was rolled back before"
+    if (source.status, source.head) == ("failing", commit) and not source.obstacles:
+        text = format_stored_reason_for_display(source.reason)  # its deploy has been pruned
+    return repeats or recorded or [Obstacle("failed", text)]
 
 
 def describe_failed_deploy(deploy: Deploy) -> Obstacle:

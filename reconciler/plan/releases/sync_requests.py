@@ -1,17 +1,30 @@
-"""The options with which a user asks for a commit. Pure."""
+"""Decide which options of `mill git sync` apply to a commit. Pure.
+
+A request is stored before it is acknowledged. The first successful fetch after it binds it to the
+fetched commit, and it is used up when that commit's deploy starts or is refused.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
+from msgspec.structs import replace
+
+from reconciler.fsm.state_records import PendingSync, Source
+from reconciler.plan.releases.next_commit import is_retried_by_resume
+
+REQUEST_LIFETIME_MS = 3_600_000
+"""How long a request or a due retry waits for a fetch. After that, nobody expects its deploy."""
 
 
 class SyncOptions(msgspec.Struct, frozen=True):
-    """A user's options for the next sync of a source.
+    """A user's options for the deploy of a commit.
 
     `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
     `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
     `no_cache` builds every image again, without cached steps. `rollbacks` are the services whose
-    rollback a resume has ended. `ends_hotfix` deploys the live commit again after a resolve.
+    rollback a resume ends.
     """
 
     forced: bool = False
@@ -20,23 +33,46 @@ class SyncOptions(msgspec.Struct, frozen=True):
     discards: tuple[str, ...] = ()
     no_cache: bool = False
     rollbacks: tuple[str, ...] = ()
-    ends_hotfix: bool = False
-
-    def __or__(self, other: SyncOptions) -> SyncOptions:
-        """Combine two sets of options."""
-        return SyncOptions(
-            self.forced or other.forced,
-            self.allow_empty or other.allow_empty,
-            self.discard_hotfix or other.discard_hotfix,
-            tuple(sorted({*self.discards, *other.discards})),
-            self.no_cache or other.no_cache,
-            tuple(sorted({*self.rollbacks, *other.rollbacks})),
-            self.ends_hotfix or other.ends_hotfix,
-        )
 
     @property
     def requires_redeploy(self) -> bool:
         """True if the branch must be deployed again even though it has not moved."""
-        return any(
-            (self.discard_hotfix, self.discards, self.rollbacks, self.no_cache, self.ends_hotfix)
-        )
+        return self.discard_hotfix or bool(self.discards) or self.no_cache
+
+
+def list_unexpired_requests(source: Source, now_ms: int) -> list[PendingSync]:
+    return [item for item in source.sync_requests if now_ms < item.at_ms + REQUEST_LIFETIME_MS]
+
+
+def bind_requests(
+    pending: PendingSync | None, requests: Sequence[PendingSync], commit: str
+) -> PendingSync | None:
+    """Return what is pending for a commit that was fetched after `requests`."""
+    items = [item for item in requests if item.commit in ("", commit)]
+    if pending and pending.commit == commit:
+        items.append(pending)
+    elif pending:  # these two options confirm one commit, and the others confirm none
+        items.append(replace(pending, retry=False, allow_empty=False))
+    discards = [item.discarded_changes for item in items if item.discarded_changes is not None]
+    bound = PendingSync(
+        commit=commit,
+        retry=any(item.retry for item in items),
+        allow_empty=any(item.allow_empty for item in items),
+        no_cache=any(item.no_cache for item in items),
+        discarded_changes=tuple(sorted(set().union(*discards))) if discards else None,
+    )
+    return None if bound == PendingSync(commit=commit) else bound
+
+
+def find_sync_options(source: Source, commit: str) -> SyncOptions:
+    """Return the options that a stored request and a resume give to a source's commit."""
+    pending = source.pending_sync
+    if pending is None or pending.commit != commit:
+        pending = PendingSync(commit=commit)
+    return SyncOptions(
+        forced=pending.retry or is_retried_by_resume(source, commit),
+        allow_empty=pending.allow_empty,
+        discard_hotfix=pending.discarded_changes is not None,
+        no_cache=pending.no_cache,
+        rollbacks=source.hold.services if source.hold else source.resumed,
+    )

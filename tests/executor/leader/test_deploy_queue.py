@@ -21,11 +21,10 @@ from reconciler.executor.requests import DeployQueued, DeployRequest, PreDeployM
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import BuildStartedEvent
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
-from reconciler.git.sources.commit_deployer import sync_result_from_deploy
-from reconciler.git.sources.sync_decisions import RetryableFailure
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.deploy_plan import InsufficientCapacityError
+from reconciler.plan.releases.obstacle_effects import list_obstacles_of_deploy
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret
 from tests.git.small_cluster import create_single_node_ledger
@@ -214,9 +213,7 @@ async def test_hotfix_preempts_source_deploy_that_is_still_building(reader: Pars
         state = await deploys.ledger.wait_until(
             lambda now: now.deploys[building].outcome == "rolling_back"
         )
-        assert isinstance(
-            sync_result_from_deploy(state.deploys[building], building), RetryableFailure
-        )
+        assert list_obstacles_of_deploy(state, building)[0].kind == "outage"
         await deploys.ledger.propose_command(c.EndRollback(building, "rolled_back"))
         assert await hotfix.deploy == deploys.ledger.state.active_deploy
 

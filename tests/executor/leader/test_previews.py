@@ -24,9 +24,8 @@ from reconciler.fsm.state_records import (
     PreviewSettings,
     Source,
 )
-from reconciler.git.sources.commit_deployer import sync_result_from_deploy
-from reconciler.git.sources.sync_decisions import RetryableFailure
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.obstacle_effects import list_obstacles_of_deploy
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret
 from tests.git.small_cluster import create_single_node_ledger
@@ -106,7 +105,7 @@ async def test_preview_deploy_is_preempted_only_if_production_needs_capacity(
             )  # its containers have stopped
         last = await large_deploy
     assert [item.id for item in ledger.state.running_deploys()] == [third, last]
-    assert isinstance(sync_result_from_deploy(ledger.state.deploys[first], first), RetryableFailure)
+    assert list_obstacles_of_deploy(ledger.state, first)[0].kind == "outage"
 
 
 DB = f"""service "db" {{

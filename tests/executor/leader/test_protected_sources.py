@@ -26,10 +26,9 @@ from reconciler.fsm.state_records import (
     SourceDeployHold,
     WorkloadMoveBetweenSources,
 )
-from reconciler.git.sources.commit_deployer import sync_result_from_error
-from reconciler.git.sources.sync_decisions import CommitInvalid
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.plan.diff import OwnershipConflictError
+from reconciler.plan.releases.obstacle_effects import list_obstacles_of_error
 from reconciler.plan.tasks import NameConflictError
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
@@ -96,7 +95,7 @@ async def test_protected_resource_is_refused_by_hand_and_in_another_source(
     set_source(harness, "blog", hosts=("*",), privileged=True)
     with pytest.raises(SourceProtectedError, match="source prod is protected") as caught:
         await commit(harness, "blog", text)
-    assert isinstance(sync_result_from_error(caught.value), CommitInvalid)
+    assert list_obstacles_of_error(caught.value)[0].kind == "invalid"
     if line != PORT:
         plan = await harness.admission.plan(DeployRequest(files={"a.mill": text.encode()}))
         assert "only an admin may give blog" in str(plan.warnings)

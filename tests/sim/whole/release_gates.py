@@ -14,7 +14,7 @@ import asyncio
 import random
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -27,10 +27,9 @@ from reconciler.fsm.state_records import Deploy, DeployTrigger, ReleaseGates, So
 from reconciler.git.forges.check_matching import CheckOutcome
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.helpers import send
 from tests.sim.whole.process import SimProcess
@@ -134,13 +133,10 @@ class SimForge:
                 )
             )
 
-        async def count_services(files: Mapping[str, bytes], _: Mapping[str, str]) -> int:
-            return 1
-
         await SourceController(
             process.ledger,
             self.poll,
-            CommitDeployer(process.ledger, start_deploy, count_services),
+            start_deploy,
             lambda _: "token",
             chance=self.rng.random,
             gate_readers=ReleaseGateDependencies(self, self.read_checks),

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -12,10 +11,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source, TaskRun
 from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.spec import ServiceSpec, TaskSpec
+from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.sim.whole import stories
 from tests.sim.whole.containers import TAG_OK
 from tests.sim.whole.helpers import isolate_node, send
@@ -93,13 +91,10 @@ class SourceStory:
                 )
             )
 
-        async def count_services(_files: Mapping[str, bytes], _variables: Mapping[str, str]) -> int:
-            return 1
-
         process.leadership.sources = SourceController(
             process.ledger,
             partial(self._poll_from, process),
-            CommitDeployer(process.ledger, start_deploy, count_services),
+            start_deploy,
             lambda _: None,
             chance=self.world.rng.random,
             parse_manifests=SimManifestReader().parse_manifest,

@@ -13,7 +13,6 @@ import asyncio
 import random
 import tempfile
 import time
-from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -28,9 +27,8 @@ from reconciler.git.reader.reader_messages import (
     CommitManifests,
     PollResult,
 )
-from reconciler.git.sources.commit_deployer import CommitDeployer
 from reconciler.git.sources.source_controller import SourceController
-from reconciler.git.sources.sync_decisions import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.helpers import send
 from tests.sim.whole.process import SimManifestReader, SimProcess
@@ -131,17 +129,10 @@ class MoveScenario:
                 )
             )
 
-        async def count_services(files: Mapping[str, bytes], variables: Mapping[str, str]) -> int:
-            return (
-                len((await reader.parse_manifest(files, variables)).manifest.services)
-                if files
-                else 0
-            )
-
         await SourceController(
             process.ledger,
             self._poll,
-            CommitDeployer(process.ledger, start_deploy, count_services),
+            start_deploy,
             lambda _: None,
             chance=self.world.rng.random,
             parse_manifests=reader.parse_manifest,

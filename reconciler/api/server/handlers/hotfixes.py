@@ -23,7 +23,6 @@ from reconciler.executor.leader.admission.hotfix_comparison import HotfixCompare
 from reconciler.fsm.commands import ResolveHotfix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import FieldChange, Service, Source, Task
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from reconciler.plan.releases.hotfixes import (
@@ -35,6 +34,7 @@ from reconciler.plan.releases.hotfixes import (
 )
 from reconciler.plan.releases.next_step import find_comparison_with_head
 from reconciler.plan.releases.running import find_service_difference, list_workloads_of_same_hotfix
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.rollback import list_warnings_of_discard
 from reconciler.util.containment import map_contained
 

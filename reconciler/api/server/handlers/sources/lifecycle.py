@@ -29,12 +29,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, SourceSuspension
 from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.releases.next_step import (
     describe_resume,
     find_branch_head,
     would_resume_deploy_rolled_back_head,
 )
+from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.util.containment import map_contained
 
 

@@ -26,9 +26,9 @@ from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PreviewSettings
 from reconciler.git.repository_url import HEAD, validate_branch_name
-from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.routes import normalize_host
 from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
+from reconciler.plan.releases.sync_requests import SyncOptions
 
 MAX_PREVIEW_LIMIT = 100
 MAX_PATTERNS = 50

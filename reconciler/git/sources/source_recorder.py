@@ -1,0 +1,157 @@
+"""Write a source's status and its users' requests to the log."""
+
+from __future__ import annotations
+
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError, NotFound
+from reconciler.fsm.apply_release_gates import update_sync_requests
+from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll
+from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PendingSync, Source
+from reconciler.git.reader.reader_messages import CommitManifests, PollResult
+from reconciler.git.sources.sync_decisions import find_running_deploy, make_source_status_command
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, seconds_until_retry
+from reconciler.plan.releases.sync_requests import (
+    SyncOptions,
+    bind_requests,
+    list_unexpired_requests,
+)
+
+log = structlog.get_logger()
+
+PENDING_SYNC_FORMAT = 8
+
+
+def get_source(state: State, name: str) -> Source:
+    """Return the source with this name. Raises NotFound if there is none."""
+    source = state.sources.get(name)
+    if source is None:
+        raise NotFound(f"source {name} not found", hint="list them with: mill git list")
+    return source
+
+
+def can_store_suspensions(state: State) -> bool:
+    """Return False while an older node knows a suspension only as a status."""
+    return state.all_nodes_support_format(SOURCE_STATE_FORMAT)
+
+
+class SourceRecorder:
+    """Reads and writes the record of one source. `is_suspending`: a suspension is being stored."""
+
+    def __init__(self, ledger: Ledger, name: str) -> None:
+        self._ledger = ledger
+        self._name = name
+        self._now_ms = ledger.clock.wall_ms
+        self._unstored: Source | None = None  # has the requests while an old node cannot store them
+        self.is_suspending = False
+
+    @property
+    def source(self) -> Source:
+        source = get_source(self._ledger.state, self._name)
+        if kept := self._unstored:
+            return replace(source, pending_sync=kept.pending_sync, sync_requests=kept.sync_requests)
+        return source
+
+    @property
+    def is_suspended(self) -> bool:
+        return self.source.is_suspended or self.is_suspending
+
+    async def add_request(self, options: SyncOptions) -> None:
+        request = PendingSync(
+            commit="",
+            retry=options.forced,
+            allow_empty=options.allow_empty,
+            no_cache=options.no_cache,
+            discarded_changes=() if options.discard_hotfix else None,
+            at_ms=self._now_ms(),
+        )
+        pending = self.source.pending_sync
+        await self.record_requests(RecordPendingSync(self._name, pending, added=request))
+
+    async def bind_requests(self, before_fetch: Source, head: str) -> None:
+        """Bind the requests from before a fetch to the commit that it has found, if any."""
+        served = before_fetch.sync_requests
+        requests = list_unexpired_requests(before_fetch, self._now_ms())
+        bound = bind_requests(self.source.pending_sync, requests, head)
+        if head and (served or bound != self.source.pending_sync):
+            await self.record_requests(RecordPendingSync(self._name, bound, served=served))
+
+    async def set_pending(self, pending: PendingSync | None) -> None:
+        if pending != self.source.pending_sync:
+            await self.record_requests(RecordPendingSync(self._name, pending))
+
+    async def record_requests(self, command: RecordPendingSync) -> None:
+        if self._ledger.state.all_nodes_support_format(PENDING_SYNC_FORMAT):
+            await self._ledger.propose_command(command)
+            self._unstored = None
+        else:
+            self._unstored = update_sync_requests(self.source, command)
+
+    async def record_deploying(self, deploy: str, commit: str) -> None:
+        await self.record(make_source_status_command(self.source, "deploying", deploy, head=commit))
+
+    async def record(self, command: RecordSourcePoll | None) -> None:
+        if command is None:
+            return
+        source = self._ledger.state.sources.get(command.name)
+        if source is not None and (
+            source.status == "suspended"
+            or (self.is_suspended and not can_store_suspensions(self._ledger.state))
+        ):
+            # Only the status records this suspension, so the deploy's result must not replace it.
+            command = make_source_status_command(
+                source,
+                "suspended",
+                source.reason if source.status == "suspended" else "",
+                head=command.head,
+                applied=command.applied,
+                quarantine=command.quarantine,
+            )
+            if command is None:
+                return
+        if source is not None and command.status == "failing" and command.head:
+            # The status is lost with the next commit, but `mill git wait` may ask later.
+            is_known = command.head in (source.applied, command.quarantine, *source.quarantined)
+            command = replace(command, rejects_head=not is_known)
+            at_head = replace(source, head=command.head)
+            if is_known and seconds_until_retry(self._ledger.state, at_head, self._now_ms()):
+                command = replace(command, reason=f"{command.reason}; {RETRY_NOTICE}")
+        await self._ledger.propose_command(command)
+        log.info(
+            "source_observed",
+            source=command.name,
+            status=command.status,
+            reason=command.reason,
+            head=command.head,
+        )
+
+    async def record_crash(self, error: Exception) -> None:
+        """Record an unexpected error in a source's status, which would otherwise stay `synced`."""
+        source = self._ledger.state.sources.get(self._name)
+        if source is None or find_running_deploy(self._ledger.state, self._name) is not None:
+            return
+        reason = (
+            f"the sync failed with an unexpected {type(error).__name__}; see "
+            "source_look_broke in the leader's log"
+        )
+        try:
+            await self.record(make_source_status_command(source, "unreachable", reason))
+        except MillError as rejected:
+            log.warning("source_not_recorded", source=self._name, reason=str(rejected))
+
+    async def record_rewrite(self, fetched: PollResult) -> None:
+        """Record, once, that the branch was rewritten. The new head is still deployed."""
+        source = self.source
+        if not isinstance(fetched, CommitManifests) or fetched.rewrites in ("", source.rewritten):
+            return
+        command = RecordSourcePoll(
+            name=source.name, status=source.status, reason=source.reason, rewritten=fetched.rewrites
+        )
+        try:
+            await self._ledger.propose_command(command)
+        except MillError as error:  # for example while an older node cannot read this field
+            log.warning("rewrite_not_recorded", source=source.name, reason=str(error))
