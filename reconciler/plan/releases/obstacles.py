@@ -149,14 +149,20 @@ def _list_earlier_failures(
         for part in list_rolled_back_parts(state, source.name, candidate.plan, commit, options)
         if part.needs_retry
     ]
-    if candidate.is_started or commit not in source.quarantined:
+    if candidate.is_started:
         return repeats
     last = find_last_git_deploy(state, source.name, commit)
+    recorded = [o for o in source.obstacles if o.kind == "repeat" and commit == source.head]
+    # A setting ends every quarantine, because it may fix a failure. But it is no consent to what a
+    # user has cancelled, unless that was only another setting for the live commit.
+    causes = [last]
+    if source.redeploy_index:
+        causes += (state.deploys.get(item.deploy) for item in recorded)
+    is_cancelled = commit != source.applied and any(map(is_cancelled_by_user, filter(None, causes)))
+    if commit not in source.quarantined and not is_cancelled:
+        return repeats
     if last and last.failure:
         return [describe_failed_deploy(last), *(item for item in repeats if item.deploy != last.id)]
-    recorded = [
-        item for item in source.obstacles if item.kind == "repeat" and commit == source.head
-    ]
     text = f"{commit[:7]} was rolled back: it was rolled back before"
     if (source.status, source.head) == ("failing", commit) and not source.obstacles:
         text = format_stored_reason_for_display(source.reason)  # its deploy has been pruned
