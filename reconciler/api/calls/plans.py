@@ -32,6 +32,7 @@ class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
     branch: Annotated[str, Query("Branch to plan instead of the source's branch")] = ""
     commit: Annotated[str, Query("Commit to plan instead of the head of the branch")] = ""
     post: Annotated[bool, Query("Post the result to the forge as a commit status")] = False
+    next: Annotated[bool, Query("Plan the source's next commit, and check its gates now")] = False
 
 
 class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):

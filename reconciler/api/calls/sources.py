@@ -96,6 +96,7 @@ class SyncSource(Call[GitSourceResponse], frozen=True):
     now: Annotated[bool, Query("Bypass the release gates once (role admin)", is_audited=True)] = (
         False
     )
+    commit: Annotated[str, Query("Refuse unless this is the next commit")] = ""
 
 
 class SuspendSource(Call[GitSourceResponse], frozen=True):

@@ -22,7 +22,7 @@ from reconciler.fsm.apply_sources import (
     is_preview,
     secrets_generated_for_source,
 )
-from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.fsm.state_records import Deploy, DeployTrigger, GateVerdict, Source
 from reconciler.git.reader.reader_messages import (
     CommitHistory,
     CommitManifests,
@@ -59,11 +59,11 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         """Add a git source to the cluster, so that the leader starts polling and deploying it."""
         await self.ledger.propose_command(c.PutSource(source))
 
-    async def sync(self, name: str, request: SyncOptions) -> None:
+    async def sync(self, name: str, request: SyncOptions, commit: str = "") -> None:
         """Check a git source for new commits now, without waiting for its next poll."""
         self._check_exists(name)
         if self.get_controller() or request != SyncOptions():  # a new leader polls anyway
-            await self._require_controller().requests.sync_now(name, request)
+            await self._require_controller().requests.sync_now(name, request, commit)
 
     async def discard_hotfix(
         self, name: str, options: SyncOptions, commit: str = "", *, is_dry_run: bool = False
@@ -85,6 +85,11 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         return await self._require_controller().requests.read_commit(
             name, branch, commit, self.reader
         )
+
+    async def read_next_commit(self, name: str) -> tuple[CommitManifests, GateVerdict | None]:
+        """Return the commit that a retry or a resume would deploy, and the state of its gates."""
+        check_is_no_drill(self.ledger.state, "read the repository")
+        return await self._require_controller().requests.get_sync(name).read_next_commit()
 
     async def list_commits_since_applied(
         self, name: str, commit: str

@@ -38,6 +38,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     """True if the commit describes what its held source runs, and so needs no resume."""
     review: ReleaseReview | UnsetType = UNSET
     """For a source's commit, the summary of the release for its approver."""
+    commit: str | UnsetType = UNSET
+    """For a source, the commit that was planned."""
     obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
     """For a source's commit, all that keeps it from being deployed, the most urgent first."""
     hotfix_warnings: tuple[str, ...] | UnsetType = UNSET

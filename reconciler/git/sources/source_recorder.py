@@ -60,9 +60,9 @@ class SourceRecorder:
     def is_suspended(self) -> bool:
         return self.source.is_suspended or self.is_suspending
 
-    async def add_request(self, options: SyncOptions) -> None:
+    async def add_request(self, options: SyncOptions, commit: str = "") -> None:
         request = PendingSync(
-            commit="",
+            commit=commit,
             retry=options.forced,
             allow_empty=options.allow_empty,
             no_cache=options.no_cache,

@@ -37,6 +37,7 @@ from reconciler.plan.releases.sync_requests import SyncOptions
 MAX_RECENT_COMMITS = 100
 """How many commits before the live one an abbreviated id is compared with."""
 _FULL_ID_CHARS = 40
+NO_OPTIONS = SyncOptions()
 
 
 class SourceRequests:
@@ -58,14 +59,18 @@ class SourceRequests:
         self._syncs = syncs
         self._history = history
 
-    # frozen, so shared safely
-    async def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
-        """Store the options, and poll the source next. Raises Conflict if it is paused."""
+    async def sync_now(
+        self, name: str, options: SyncOptions = NO_OPTIONS, commit: str = ""
+    ) -> None:
+        """Store the options, only for `commit` if it is set, and poll the source next.
+
+        Raises Conflict if the source is paused.
+        """
         self.check_may_sync(name, options)
-        if options != SyncOptions():
+        if options != NO_OPTIONS:
             sync = self._syncs.get(name)
             recorder = sync.recorder if sync else SourceRecorder(self._ledger, name)
-            await recorder.add_request(options)
+            await recorder.add_request(options, commit)
         if sync := self._syncs.get(name):
             sync.request_sync()
 

@@ -547,15 +547,28 @@ class SourceSync:
             raise CommitBlockedError(obstacles)
         return commit
 
+    async def read_next_commit(self) -> tuple[CommitManifests, GateVerdict | None]:
+        """Return the commit that a retry or a resume would deploy, and the state of its gates."""
+        source = self.recorder.source
+        gatekeeper = self._create_gatekeeper()
+        commit = await self._read_commit(gatekeeper, is_retry=True)
+        if source.hold and source.gates:  # a resume releases no commit before the head
+            head = await self._repositories.poll(source, commit.sha)
+            commit = commit if isinstance(head, BranchUnchanged) else _require_commit(head)
+        return commit, await gatekeeper.evaluate(source, commit, is_dry_run=True)
+
     async def _read_commit(
         self, gatekeeper: ReleaseGateEvaluator, *, is_retry: bool
     ) -> CommitManifests:
         source = self.recorder.source
         fetched = await self._select_commit(gatekeeper, source, "", is_retry=is_retry)
-        fetched = reject_unapproved_commit(self._ledger.state, source, fetched)
-        assert not isinstance(fetched, BranchUnchanged), "no commit was to be skipped"
-        if isinstance(fetched, RepositoryUnreachable):
-            raise Unavailable(fetched.reason, hint="try again once the repository can be read")
-        if not isinstance(fetched, CommitManifests):
-            raise Conflict(fetched.reason)
-        return fetched
+        return _require_commit(reject_unapproved_commit(self._ledger.state, source, fetched))
+
+
+def _require_commit(fetched: PollResult) -> CommitManifests:
+    assert not isinstance(fetched, BranchUnchanged), "no commit was to be skipped"
+    if isinstance(fetched, RepositoryUnreachable):
+        raise Unavailable(fetched.reason, hint="try again once the repository can be read")
+    if not isinstance(fetched, CommitManifests):
+        raise Conflict(fetched.reason)
+    return fetched

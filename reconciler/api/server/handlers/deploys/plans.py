@@ -176,10 +176,19 @@ async def plan_source_commit(
     branch, commit = call.branch, call.commit
     commit = _validate_full_commit(commit) if commit else ""
     forge_token = _decrypt_forge_token(ctx, source) if call.post else ""
-    fetched = await ctx.server_dependencies.sources.read_commit(
-        source.name, validate_branch_name(branch) if branch else "", commit
-    )
-    request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
+    sources = ctx.server_dependencies.sources
+    if call.next and (branch or commit):
+        raise Unprocessable(
+            "cannot plan both the next commit and a named one", hint="omit the parameter next"
+        )
+    if call.next:
+        fetched, verdict = await sources.read_next_commit(source.name)
+        request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
+        request = replace(request, verdict=verdict)
+    else:
+        branch = validate_branch_name(branch) if branch else ""
+        fetched = await sources.read_commit(source.name, branch, commit)
+        request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
     try:
         view = await ctx.server_dependencies.deploys.plan(request)
     except MillError as error:
@@ -212,6 +221,7 @@ async def plan_source_commit(
     )
     return DeployPlanResponse(
         index=ctx.local_cluster_state.index,
+        commit=fetched.sha,
         review=build_release_review(source, live, fetched, view, history),
         **msgspec.structs.asdict(view),
     )

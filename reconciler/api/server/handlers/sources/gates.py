@@ -227,9 +227,9 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
 
 
 async def bypass_release_gates_for_newest_commit(
-    ctx: RequestContext, source: Source, *, is_forced: bool
+    ctx: RequestContext, source: Source, head: str, *, is_forced: bool
 ) -> None:
-    """Let the current head of a source's branch pass the gates once.
+    """Let the current head of a source's branch pass the gates once. `head` is "" if unread.
 
     The bypass names that commit, so a later push cannot use it. Raises ForbiddenError unless the
     caller is an admin, and Conflict if the commit would not be deployed anyway.
@@ -249,7 +249,7 @@ async def bypass_release_gates_for_newest_commit(
             hint=hint_for_held_source(ctx.local_cluster_state, source)
             or f"resume it first with: mill git resume {name}",
         )
-    head = (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
+    head = head or (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
     if head == find_live_commit(ctx.local_cluster_state, source):
         return
     if head in source.quarantined and not (is_forced):

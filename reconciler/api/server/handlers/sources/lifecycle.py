@@ -22,8 +22,9 @@ from reconciler.api.server.views.sources import build_git_source_response, build
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.plans import SourceResumePlanResponse
 from reconciler.api.types.sources import GitSourceResponse, SourceList
+from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
-from reconciler.fsm.apply_sources import workloads_owned_by_source
+from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_source
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, SourceSuspension
@@ -94,8 +95,9 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
     is_forced = call.retry or call.no_cache
     if call.no_cache:
         check_nodes_support_no_cache(ctx.local_cluster_state)
+    commit = await _check_expected_commit(ctx, call) if call.commit else ""
     if call.now:
-        await bypass_release_gates_for_newest_commit(ctx, source, is_forced=is_forced)
+        await bypass_release_gates_for_newest_commit(ctx, source, commit, is_forced=is_forced)
     options = SyncOptions(
         forced=is_forced,
         allow_empty=call.allow_empty,
@@ -104,14 +106,29 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
     )
     is_only_discard = options == SyncOptions(discard_hotfix=True) and not call.now
     if is_only_discard and list_workloads_with_hotfix(ctx.local_cluster_state, source.name):
-        chosen = await ctx.server_dependencies.sources.discard_hotfix(source.name, options)
+        chosen = await ctx.server_dependencies.sources.discard_hotfix(source.name, options, commit)
         outcome = f"{chosen.deploy} deploys {chosen.commit.sha[:7]}"
         if chosen.obstacle:
             outcome += f", and not the head: {chosen.obstacle}"
         response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
         return replace(response, outcome=outcome)
-    await ctx.server_dependencies.sources.sync(source.name, options)
+    await ctx.server_dependencies.sources.sync(source.name, options, commit)
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+
+
+async def _check_expected_commit(ctx: RequestContext, call: calls.SyncSource) -> str:
+    """Return the full id of a sync's expected commit. Raises Conflict if another one is next."""
+    sources = ctx.server_dependencies.sources
+    if call.now:
+        commit = await sources.read_commit(call.name, "", "")
+    else:
+        commit, _ = await sources.read_next_commit(call.name)
+    if len(call.commit) < SHORT_COMMIT_CHARS or not commit.sha.startswith(call.commit.lower()):
+        raise Conflict(
+            f"cannot sync {call.name}: its next commit is {commit.sha[:7]}, not {call.commit[:64]}",
+            hint=f"review that commit with: mill plan --source {call.name} --commit {commit.sha}",
+        )
+    return commit.sha
 
 
 async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitSourceResponse:
