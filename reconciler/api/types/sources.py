@@ -12,6 +12,7 @@ from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
 from reconciler.api.types.releases import NextStepRow, ReleaseRow, WatchResultRow
 from reconciler.fsm.statuses import SourceStatus
+from reconciler.plan.plan_json import ObstacleRow
 
 
 class CommitStatusSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -254,6 +255,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The watch over the live commit's services, if they have had one."""
     conditions: tuple[SourceConditionRow, ...] | UnsetType = UNSET
     """Everything that is true of the source, the most urgent first. The first is its `status`."""
+    obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
+    """All that the last poll has found in the way of `head`, the most urgent first."""
 
 
 class GitSourceResponse(SourceRow, frozen=True, kw_only=True):

@@ -52,6 +52,8 @@ from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
+from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
+from reconciler.plan.releases.obstacles import list_source_obstacles
 from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
     list_differences_from_git,
@@ -96,6 +98,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         reason=conditions[0].reason,
         since=responses.format_optional_timestamp(conditions[0].since_ms),
         conditions=tuple(map(_build_condition_row, conditions)),
+        obstacles=build_obstacle_rows(list_source_obstacles(state, source)) or UNSET,
         head=source.head,
         applied=live,
         next_poll=responses.format_optional_timestamp(next_ms),
