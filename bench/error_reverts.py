@@ -2,6 +2,7 @@
 
 Two clients send 50 requests a second through two nodes. Each new version is healthy and answers
 30 % of them with 500. The time runs from the switch in the log until the rollback has finished.
+Each round measures that with a standby, and with `standby = false`.
 """
 
 from __future__ import annotations
@@ -23,17 +24,23 @@ ROLLBACK = Figure(
     "s",
     is_headline=True,
 )
+ROLLBACK_WITHOUT_STANDBY = Figure(
+    "the automatic rollback of that release with `standby = false`, from going live",
+    "s",
+    is_headline=True,
+)
 SLOW_ROLLBACKS = Figure(
     f"automatic rollbacks for failed requests that take over {LIMIT_S:g} s", COUNT, limit=0
 )
 
 
-def build_manifest(registry: str, fail_percent: int, number: int) -> str:
+def build_manifest(registry: str, fail_percent: int, number: int, *, standby: bool = True) -> str:
     """Return a distinct version for each `number`."""
     return f'''
 service "web" {{
   image = "{registry}/web:v1"
   port = 3000; replicas = 2; cpu = 0.1; memory = "64M"; watch = "{WATCH_S}s"; watch_errors = 5
+  standby = {str(standby).lower()}
   env {{ ROUND = "{number}"; FAIL_PERCENT = "{fail_percent}" }}
   health {{ path = "/health"; interval = "1s"; deadline = "10s" }}
   route "app.example.com" {{}}
@@ -62,15 +69,20 @@ async def main() -> None:
                     newest = (await client.deploys(limit=1)).deploys[0]
                     return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
-                for number in rounds():
-                    await cluster.deploy(build_manifest(registry, 30, number + 1))
+                async def time_rollback(manifest: str) -> float:
+                    await cluster.deploy(manifest)
                     (watch,) = (await client.status()).watches
                     await eventually(is_rolled_back)
                     rollback = (await client.deploys(limit=1)).deploys[0]
                     switched_at = parse_time(watch.until) - WATCH_S
-                    elapsed_s = parse_time(rollback.started_at) + rollback.elapsed - switched_at
-                    ROLLBACK.record(elapsed_s)
-                    SLOW_ROLLBACKS.record_count(int(elapsed_s > LIMIT_S), among=1)
+                    return parse_time(rollback.started_at) + rollback.elapsed - switched_at
+
+                for number in rounds():
+                    for figure, standby in ((ROLLBACK, True), (ROLLBACK_WITHOUT_STANDBY, False)):
+                        manifest = build_manifest(registry, 30, number + 1, standby=standby)
+                        elapsed_s = await time_rollback(manifest)
+                        figure.record(elapsed_s)
+                        SLOW_ROLLBACKS.record_count(int(elapsed_s > LIMIT_S), among=1)
 
 
 if __name__ == "__main__":
