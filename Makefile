@@ -31,7 +31,7 @@ DEV_PACKAGES := git ca-certificates containerd runc nftables iproute2 slirp4netn
 NODE_PACKAGES := $(DEV_PACKAGES) openssh-client gpgv tini wireguard-tools wireguard-go
 DEMO_PACKAGES := $(DEV_PACKAGES) docker-registry tcc bind9-dnsutils curl
 RELEASE_PACKAGES := gpg gpg-agent gpgv apt-utils
-UNIT_PACKAGES := $(RELEASE_PACKAGES) git ca-certificates curl docker-registry tcc openssh-client iproute2 procps restic tini
+UNIT_PACKAGES := $(RELEASE_PACKAGES) git ca-certificates curl docker-registry tcc openssh-client iproute2 procps restic tini nginx
 BROWSER_PACKAGES := chromium fonts-dejavu-core
 UNPRIVILEGED_TEST_PACKAGES := $(UNIT_PACKAGES) $(BROWSER_PACKAGES) pebble
 # busybox-static would replace the busybox of Debian's initramfs; the tests then download their own copy.
@@ -40,7 +40,7 @@ TEST_PACKAGES := $(NODE_PACKAGES) $(DEMO_PACKAGES) $(UNPRIVILEGED_TEST_PACKAGES)
 GO_PACKAGE = $(if $(shell command -v go),,golang-go)
 # The service of an installed PostgreSQL would also start a second version.
 POSTGRES_PACKAGE = $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,postgresql)
-BENCH_PACKAGES = buildah etcd-server nginx haproxy caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
+BENCH_PACKAGES = buildah etcd-server haproxy caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := $(POSTGRES_PACKAGE) mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
 SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client postgresql-postgis postgresql-postgis-scripts redis-server sqlite3 haproxy gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)

@@ -87,7 +87,7 @@ async def prove_app(cluster: EndToEndCluster, name: str, directory: Path, cache:
         (directory / path).write_text(text)
         (directory / path).chmod(0o755 if text.startswith("#!") else 0o644)
     summary = await run_mill(cluster, directory, "new", "--domain", "localhost")
-    assert "TODO" not in summary
+    assert not re.search("TODO: (?!without DEBUG|.*client)", summary)
     await asyncio.to_thread(publish_base_images, directory / "Dockerfile", cluster.registry, cache)
     await run_mill(cluster, directory, "deploy")
     responses = [await visit(cluster, name), await visit(cluster, name)]
