@@ -260,7 +260,7 @@ class MachineShutdownHandler:
                     ):
                         step = await anext(steps)
                     if step.phase == "waiting":
-                        continue  # it is repeated for as long as an image is being pulled
+                        continue  # it is repeated for as long as a pull or a deploy runs
                     log.info(
                         "drain",
                         phase=step.phase,

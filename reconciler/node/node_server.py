@@ -294,6 +294,7 @@ class NodeServer:
             self._send_heartbeat_now,
             # The nodes of mill dev share their daemon, and cannot pause each other's starts.
             self._pause_container_starts if config.overlay != "hub" else None,
+            namespace=config.namespace,
         )
         self._create_network_controllers(config)
         self.volumes = NodeVolumeManager(
