@@ -79,6 +79,19 @@ def test_failed_deploy_names_the_worker_that_it_ran(tmp_path: Path) -> None:
         assert "still waiting" not in text
 
 
+def test_change_to_a_waiting_worker_is_no_fix_for_a_cancelled_web_service(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
+        stack.faults["web", "v2"] = NEVER_HEALTHY
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.has_container("web", "v2"), "web starts")
+        deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
+        assert not stack.run(f"mill cancel {deploy}").code
+        (stack.checkout / "app.mill").write_text(make_manifest(worker='env { DEBUG = "1" }'))
+        stack.push("debug")
+        stack.settle()
+        assert [s.service for s in stack.cluster.starts if "v2" in s.version.tag] == ["web"]
+
+
 def test_web_service_that_takes_over_the_volume_does_not_delay_the_worker(tmp_path: Path) -> None:
     with running_stack(tmp_path, files={"app.mill": make_manifest(worker=VOLUME)}) as stack:
         (stack.checkout / "app.mill").write_text(make_manifest(web=VOLUME))

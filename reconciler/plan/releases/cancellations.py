@@ -22,6 +22,7 @@ from reconciler.plan.releases.history import (
     list_deploys_of_source,
 )
 from reconciler.plan.releases.versions import ChangeSet, get_version, list_changes
+from reconciler.plan.worker_order import select_waiting_workers
 
 _USER_REASON = "cancelled"
 """The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
@@ -36,6 +37,10 @@ def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
     services = {
         alloc.service for alloc in state.allocs_of_deploy(deploy.id) if alloc.status != "healthy"
     }
+    # A worker that starts last is not the reason why a routed service is still unhealthy.
+    for worker, routed in select_waiting_workers(state, deploy, state.time_ms).items():
+        if not services.isdisjoint(routed):
+            services.discard(worker)
     awaited = sorted(tasks or services) if deploy.pulls_done else []
     return DeployFailure(reason=_USER_REASON, cancelled=True, awaited=tuple(awaited))
 
