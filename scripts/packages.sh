@@ -27,15 +27,19 @@ fi
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
+# Ends this script if apt stays locked.
+run_apt() { bash scripts/apt.sh "$@" >"$log" || { [ $? != 75 ] || exit 1; return 1; }; }
 apt_install() {
-  apt-get install -y -q --no-install-recommends -o APT::Get::AutomaticRemove=false "$@" "${wanted[@]}" >"$log" 2>&1 \
+  run_apt install -y -q --no-install-recommends -o APT::Get::AutomaticRemove=false "$@" "${wanted[@]}" \
     || { tail -n 20 "$log" >&2; fail "apt-get could not install ${wanted[*]}"; }
 }
 list_planned() { sed -nE "s/$1.*/\\1/p" "$log" | xargs; }
 
 echo "installing Debian packages, without starting or enabling their services: ${wanted[*]}"
 # One unreachable repository of another vendor fails the update, but not the installation.
-apt-get update -qq >"$log" 2>&1 || tail -n 5 "$log" >&2
+run_apt update -qq || tail -n 5 "$log" >&2
+# A simulation takes no lock, and would see another installation half done.
+run_apt check || true
 apt_install --simulate
 removed=$(list_planned '^[RP][a-z]{3} ([^ ]+) \[') # Remv or Purg
 [ -z "$removed" ] || fail "nothing was installed, because apt would remove $removed

@@ -8,6 +8,7 @@ import re
 import subprocess
 from pathlib import Path
 
+_APT_SCRIPT = Path(__file__).parents[2] / "scripts/apt.sh"
 _COMMAND_TIMEOUT_S = 300
 _UNNEEDED_LIBRARY_PREFIX = "libllvm"
 """PostgreSQL loads LLVM, which has 130 MB, only to compile expensive queries."""
@@ -41,7 +42,11 @@ def run_apt(*command: str, directory: Path | None = None) -> str:
     try:
         return run_package_tool(*command, directory=directory)
     except PackageToolError:  # the index is missing, or older than the mirror
-        run_package_tool("apt-get", "update", "-q")
+        update = subprocess.run(
+            ["bash", _APT_SCRIPT, "update", "-q"], stdout=subprocess.PIPE, text=True, check=False
+        )
+        if update.returncode:
+            raise PackageToolError(f"apt-get update failed:\n{update.stdout.strip()}") from None
         return run_package_tool(*command, directory=directory)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shutil
 import subprocess
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,7 +22,7 @@ DOCKER = (
     "docker-ce\nDepends: containerd.io",
 )
 APT_GET = """#!/bin/sh
-case "$*" in update*|*--simulate*) exec /usr/bin/apt-get "$@";; esac
+case "$*" in check*|update*|*--simulate*) exec /usr/bin/apt-get "$@";; esac
 /usr/bin/apt-get --simulate "$@" >plan
 exit 1
 """
@@ -39,7 +41,12 @@ class MakeResult:
 
 
 def run_make(
-    directory: Path, target: str, *present: str, uid: int = 0, prefix: tuple[str, ...] = ()
+    directory: Path,
+    target: str,
+    *present: str,
+    uid: int = 0,
+    prefix: tuple[str, ...] = (),
+    on_line: Callable[[str], object] = len,
 ) -> MakeResult:
     """Run a target on a machine that has the packages `present`, until apt would change it."""
     shutil.copy(ROOT / "Makefile", directory)
@@ -64,12 +71,18 @@ def run_make(
         "DPKG_ADMINDIR": str(directory),
     }
     argv = [*prefix, "make", target]
-    make = subprocess.run(argv, cwd=directory, env=env, capture_output=True, text=True, check=False)
+    output = ""
+    with subprocess.Popen(
+        argv, cwd=directory, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as make:
+        for line in make.stdout:
+            output += line
+            on_line(line)
     plan = (directory / "plan").read_text()
     assert make.returncode
     assert "Remv" not in plan
     assert not (directory / ".venv").exists()
-    return MakeResult(make.stdout + make.stderr, set(re.findall(r"(?m)^Inst (\S+)", plan)))
+    return MakeResult(output, set(re.findall(r"(?m)^Inst (\S+)", plan)))
 
 
 def test_install_accepts_dockers_packages_and_adds_no_server(tmp_path: Path) -> None:
@@ -77,6 +90,18 @@ def test_install_accepts_dockers_packages_and_adds_no_server(tmp_path: Path) -> 
     assert "restic" in result.installed, result.output
     assert not result.installed & {"containerd", "runc", "openssh-server", "docker-registry"}
     assert result.installed <= set(result.output.splitlines()[0].split())
+
+
+@pytest.mark.parametrize("lock_file", ["lock-frontend", "lists/lock"])
+def test_install_waits_for_another_apt_and_says_so(tmp_path: Path, lock_file: str) -> None:
+    (tmp_path / "lists").mkdir()
+    with (tmp_path / lock_file).open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        result = run_make(
+            tmp_path, "install", on_line=lambda line: "waiting" in line and lock.close()
+        )
+    assert result.output.count("waiting for another apt") == 1, result.output
+    assert "restic" in result.installed, result.output
 
 
 def test_install_stops_and_names_packages_that_apt_would_remove(tmp_path: Path) -> None:
