@@ -66,6 +66,8 @@ class Figure(msgspec.Struct, frozen=True):
     """The target for mill's own value, as a maximum."""
     is_headline: bool = False
     """True for the few figures that begin the page. The README repeats some of them."""
+    short_name: str = ""
+    """The description in the README, if `what` is too long to read at a glance."""
 
     def record(self, measured: float, *baselines: float | None) -> None:
         """Store mill's value of one round, and each baseline's, or None if it did not run."""

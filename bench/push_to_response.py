@@ -49,6 +49,7 @@ STOPPED_TIME = Figure(
     "s",
     _BY_HAND,
     is_headline=True,
+    short_name="from push to live, 2,000 files",
 )
 STOPPED_CPU = Figure(
     "processor time of a push of that app, with BuildKit stopped",
@@ -63,6 +64,7 @@ TINY_TIME = Figure(
     (Baseline("the same steps by hand", max_ratio=1.10),),
     limit=2,
     is_headline=True,
+    short_name="from push to live, a tiny app",
 )
 FIRST_PUSH = Figure(
     "the first push of a tiny service, when nothing is built yet", "s", (Baseline("by hand"),)

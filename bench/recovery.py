@@ -28,6 +28,7 @@ REBUILD = Figure(
     "s",
     (Baseline("`restic restore` and a first deploy", max_ratio=3),),
     is_headline=True,
+    short_name="rebuilding a cluster, 500 MB",
 )
 FILES, FILE_BYTES = 500, 1_000_000
 PASSWORD = "the password of the store"

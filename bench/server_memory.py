@@ -34,6 +34,7 @@ MEMORY = Figure(
     (Baseline(SWARM_NAME),),
     limit=335,
     is_headline=True,
+    short_name="memory of an idle server",
 )
 MEMORY_WITHOUT_GIT = Figure(
     "memory of that server without a git source", "MB", (Baseline(SWARM_NAME),), limit=285

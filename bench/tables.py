@@ -103,7 +103,8 @@ def _format_readme_rows(headlines: Sequence[Summary]) -> Iterator[Sequence[str]]
                 continue
             spare_rows -= 1
         baseline = _format_baseline(comparison, summary.figure.unit)
-        yield summary.figure.what, _format_measured(summary), baseline, _format_number(ratio)
+        what = summary.figure.short_name or summary.figure.what
+        yield what, _format_measured(summary), baseline, _format_number(ratio)
 
 
 def _format_measured(summary: Summary) -> str:

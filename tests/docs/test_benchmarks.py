@@ -57,8 +57,9 @@ def test_readme_repeats_figures_of_the_benchmark_page():
     page, headlines = read_page(PAGE), read_table("README.md", "what", "mill")
     assert headlines
     for row in headlines:
-        assert f"| {row['what']} | {row['mill']} " in page
-        assert f"| {row['compared with']} | {row['ratio']} " in page
+        cells = (f"| {row['mill']} ", f"| {row['compared with']} | {row['ratio']} ")
+        assert re.search(".*".join(map(re.escape, cells)), page), row
+        assert len(row["what"]) <= 40
 
 
 def test_benchmarks_import_and_have_eleven_headlines_without_mills_own_terms():
