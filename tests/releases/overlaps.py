@@ -128,7 +128,7 @@ class CellRun:
             stack.faults[workload, "v3"] = Fault("crash")
             change = "v2"
         if kind := FAULT_KINDS[fate]:
-            after_s = WATCH_S / 3 if phase in ("watched", "gate") else 1.5
+            after_s = WATCH_S / 2 if phase in ("watched", "gate") else 1.5
             stack.faults[workload, change] = Fault(kind, after_s)
         if stack.faults:
             self.may_lose |= {"v3", "v4"}
