@@ -67,6 +67,7 @@ nav:
       - HTTPS: guides/https.md
       - Secrets: guides/secrets.md
       - Rollbacks and hotfixes: guides/rollbacks-and-hotfixes.md
+      - Workers and scheduled jobs: guides/workers.md
       - Previews: guides/previews.md
       - Deploy from CI: guides/ci.md
       - Several stacks: guides/several-stacks.md
