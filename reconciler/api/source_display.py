@@ -6,9 +6,12 @@ import re
 import textwrap
 from typing import TYPE_CHECKING
 
+from reconciler.errors import Conflict
+
 if TYPE_CHECKING:
     from reconciler.api.types.releases import ReleaseRow
     from reconciler.api.types.sources import SourceRow
+    from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
 
 MAX_CLAUSE_CHARS = 120
 MAX_LISTED_NAMES = 4
@@ -55,3 +58,19 @@ def format_release_name(release: ReleaseRow) -> str:
         return f"hotfix {release.id}"
     kept = f" with hotfix {', '.join(release.kept_hotfixes)}" if release.kept_hotfixes else ""
     return release.commit[:7] + kept
+
+
+def describe_obstacle(obstacle: ObstacleRow) -> str:
+    """Return an obstacle's text, with the command that frees it."""
+    if obstacle.command in obstacle.text:
+        return obstacle.text
+    return f"{obstacle.text} ({obstacle.command})"
+
+
+def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
+    """Return the error for a commit with obstacles that a release does not override."""
+    causes = "; ".join(map(describe_obstacle, steps.blockers))
+    return Conflict(
+        f"cannot release {steps.commit[:7]} to {source}: {causes}",
+        hint="nothing was changed; free those obstacles, or wait for them to end",
+    )

@@ -95,6 +95,8 @@ def format_release_lines(source: SourceRow) -> list[str]:
         output.append(sanitize_line(f"  watch      {watch.result}: {detail}".removesuffix(": ")))
     if source.next_step and not source.next_step.command.startswith("mill git show "):
         output.append(f"  next step  {sanitize_line(source.next_step.command)}")
+    if source.next_release:
+        output.append(f"  to deploy  mill git release {sanitize_line(source.name)}, on a terminal")
     return output
 
 

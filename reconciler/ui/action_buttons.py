@@ -9,7 +9,6 @@ from urllib.parse import unquote
 import msgspec
 
 from reconciler.api.types.hotfixes import HotfixRow
-from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeResponse
@@ -21,11 +20,7 @@ from reconciler.ui.capacity import (
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView
 from reconciler.ui.form_actions import FormCall, build_form_call
-from reconciler.ui.form_targets import (
-    describe_lost_volume_target,
-    describe_resume_target,
-    describe_retry_target,
-)
+from reconciler.ui.form_targets import describe_lost_volume_target, describe_resume_target
 from reconciler.ui.formatting import (
     choose_singular_or_plural,
     format_count,
@@ -331,10 +326,15 @@ def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
     )
 
 
-def build_source_action_buttons(source: SourceRow, stage: StageRow | None) -> list[ActionButton]:
-    """Return the sync, suspend, resume and retry actions that apply to a source."""
-    name, base_path, head = source.name, f"/sources/{source.name}", source.head[:7]
-    actions = [
+def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
+    """Return the sync, suspend and resume actions that apply to a source."""
+    if source.status == "suspended":
+        return [_resume_action(source)]
+    if source.hold:
+        return []
+    name = source.name
+    base_path = f"/sources/{name}"
+    return [
         ActionButton(
             name="Sync now",
             path=f"{base_path}/sync",
@@ -355,53 +355,20 @@ def build_source_action_buttons(source: SourceRow, stage: StageRow | None) -> li
             ),
         ),
     ]
-    if source.hold or source.status == "suspended":
-        return [_resume_action(source, stage)]
-    if source.status != "failing":
-        return actions
-    return [
-        ActionButton(
-            name=f"Retry {head}",
-            path=f"{base_path}/retry",
-            expected=describe_retry_target(source),
-            submit_label="Retry deploy",
-            command=f"mill git sync {name} --retry",
-            steps=(
-                "Deploys the same commit again. Use this if the failure was transient.",
-                START_FIRST_EXPLANATION,
-            ),
-        ),
-        *actions,
-    ]
 
 
-def _resume_action(source: SourceRow, stage: StageRow | None) -> ActionButton:
-    name, head = source.name, stage.head if stage else source.head
-    steps = ["Resumes automatic sync and deploys the latest commit if it is new."]
-    ends_hold = source.status != "suspended"
-    if ends_hold and source.gates:
-        steps = [
-            f"Ends the hold and releases {head[:7]}, and no earlier commit. The rollback stays "
-            "until that commit or a later one has passed the gates."
-        ]
-    elif ends_hold:
-        steps = [f"Ends the hold and deploys {head[:7]}."]
-    elif source.hold:
-        steps = ["Ends the suspension only. The source stays held after its rollback."]
-    is_unfixed = ends_hold and stage is not None and head in stage.rolled_back
-    if is_unfixed:
-        steps.insert(0, f"Warning: {head[:7]} is what was rolled back. Push a fix first.")
+def _resume_action(source: SourceRow) -> ActionButton:
+    name = source.name
+    step = "Resumes automatic sync and deploys the latest commit if it is new."
+    if source.hold:
+        step = f"Ends the suspension only. The source stays held after its {source.hold.cause}."
     return ActionButton(
-        name="Resume without a fix"
-        if is_unfixed
-        else f"Resume at {head[:7]}"
-        if ends_hold
-        else "Resume",
+        name="Resume",
         path=f"/sources/{name}/resume",
-        expected=describe_resume_target(source, head),
+        expected=describe_resume_target(source),
         command=f"mill git resume {name}",
         submit_label=f"Resume {name}",
-        steps=tuple(steps),
+        steps=(step,),
     )
 
 

@@ -641,7 +641,7 @@ class WebUiApp:
                 )
             if needs_target_check(call):
                 state = await self._fetch_cluster_state(api, path)
-                await check_form_target(api, state, call, form.get("expected", ""))
+                check_form_target(state, call, form.get("expected", ""))
             deploy = await submit_form(api, call, form.get("index", ""))
         except ApiResponseError as error:
             return await self._respond_with_page(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -66,7 +67,7 @@ def build_waiting_commit(source: SourceRow, result: PlanResult | None) -> Waitin
         result=result,
         plan_rows=rows[:MAX_PLAN_ROWS],
         omitted_rows=max(len(rows) - MAX_PLAN_ROWS, 0),
-        buttons=_approval_actions(source, source.gated, result.plan if result else None),
+        buttons=_approval_actions(source, source.gated, result),
     )
 
 
@@ -110,12 +111,51 @@ def _shorten_digests(text: str) -> str:
     return _DIGEST_RE.sub(r"\1…", _BUILT_IMAGE_RE.sub(r"built, \1", text))
 
 
+def build_release_buttons(source: SourceRow, result: PlanResult | None) -> list[ActionButton]:
+    """Return the button that approves, ends a hold and retries, if nothing else is in the way."""
+    steps = source.next_release
+    obstacles = source.obstacles
+    live = source.release.id if source.release else ""
+    plan = result.plan if result else None
+    if steps and plan:  # a plan also knows the obstacles behind the gates
+        steps = plan.next_release
+        obstacles = plan.obstacles
+        live = plan.release or ""
+    if not steps or not steps.is_needed:
+        return []
+    shown = {
+        "release": live,
+        "approve": int(steps.approve),
+        "hold": steps.hold,
+        "retry": steps.retry,
+    }
+    warnings = [item.text for item in obstacles or () if item.deploy]
+    warnings += (plan.hotfix_warnings or ()) if plan else ()
+    label = f"Release {steps.commit[:7]}"
+    return [
+        ActionButton(
+            name=f"{label} again" if steps.is_rolled_back else label,
+            path=f"/sources/{source.name}/release/{steps.commit}",
+            expected=urlencode(shown),
+            command=f"mill git release {source.name} --commit {steps.commit[:7]}",
+            submit_label=f"{label} to {source.name}",
+            is_primary=not steps.is_rolled_back,
+            steps=(
+                *steps.notes,
+                *(f"Warning: {text}." for text in warnings),
+                "The deploy then starts.",
+            ),
+        )
+    ]
+
+
 def _approval_actions(
-    row: SourceRow, waiting: GatedCommitRow, plan: DeployPlanResponse | None
+    row: SourceRow, waiting: GatedCommitRow, result: PlanResult | None
 ) -> list[ActionButton]:
-    """Return the button that approves the commit or withdraws its approval. It names the full
-    commit id, so a commit that arrives after the page was rendered is not affected.
+    """Return the button that approves a commit which cannot be released yet, or withdraws its
+    approval. It names the full commit id, so a later commit is not affected.
     """
+    plan = result.plan if result else None
     closed = [gate.gate for gate in waiting.gates if not gate.open]
     source, commit = row.name, waiting.commit
     if waiting.approved_by:
@@ -129,29 +169,11 @@ def _approval_actions(
                 steps=(f"{commit[:7]} is not deployed until it is approved again.",),
             )
         ]
-    if "approval" not in closed:
+    if "approval" not in closed or build_release_buttons(row, result):
         return []
-    others = [f"--{gate}" for gate in closed if gate != "approval"]
-    if row.status == "suspended":
-        outcome = f"{source} is suspended: nothing is deployed until it is resumed."
-    elif row.hold and plan and plan.ends_hold:
-        outcome = (
-            f"{source} is held after a rollback, but this commit is a revert or a committed "
-            "hotfix: it ends the hold once all gates are open."
-        )
-    elif row.hold:
-        outcome = (
-            f"{source} is held after a rollback: until it is resumed, a commit deploys only if "
-            "it matches what runs, secrets included."
-        )
-    elif plan and any(part.needs_retry for part in plan.rolled_back or ()):
-        outcome = "The commit contains a version that was rolled back, so it also needs a retry."
-    elif plan and plan.hotfix_warnings:
-        outcome = " ".join(map(capitalize_and_add_period, plan.hotfix_warnings))
-    elif others:
-        outcome = f"The deploy starts once the other gates are open: {join_names(others)}."
-    else:
-        outcome = "All other gates are open, so the deploy starts now."
+    obstacles = (plan.obstacles if plan else None) or row.obstacles or ()
+    others = [f"The commit still waits: {o.text}." for o in obstacles if o.kind != "approval"]
+    others += map(capitalize_and_add_period, (plan.hotfix_warnings or ()) if plan else ())
     return [
         ActionButton(
             name=f"Approve {commit[:7]}",
@@ -161,7 +183,7 @@ def _approval_actions(
             is_primary=not row.hold and row.status != "suspended",
             expected=(plan.release or "") if plan else "",
             steps=(
-                outcome,
+                *others,
                 "The approval covers only this commit, and is recorded with your name.",
             ),
         )

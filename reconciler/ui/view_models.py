@@ -235,7 +235,11 @@ def build_source_view(
         gate_phrases=release_gates.summarize_gates(source),
         waiting=release_gates.build_waiting_commit(source, plan),
         hotfixes=hotfixes,
-        buttons=[*resolves, *action_buttons.build_source_action_buttons(source, stage)],
+        buttons=[
+            *release_gates.build_release_buttons(source, plan),
+            *resolves,
+            *action_buttons.build_source_action_buttons(source),
+        ],
     )
 
 

@@ -87,7 +87,7 @@ class WaitingCommitPlanCache:
         # A plan is outdated once the source's settings or services change, or the earlier stage has
         # run the commit and so determined its images.
         revisions = [row.revision for row in cluster.services if row.owner == name]
-        settings = [source.path, source.variables, source.applied]
+        settings = [source.path, source.variables, source.applied, source.hold, source.obstacles]
         gates = [(gate.open, gated.traffic) for gate in gated.gates if gate.gate == "after"]
         key = (cluster.user.id, name, commit, repr((settings, revisions, gates)))
         cached = self._plans.get(key)

@@ -49,7 +49,7 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
     )
     page = (await browser.get("/sources")).text
     assert "ada rolled back web" in page
-    assert "Resume shop" in page
+    assert "/sources/shop/release/" in page
     assert "<span>aaaaaaa</span>" in (await browser.get("/services/web")).text
 
 

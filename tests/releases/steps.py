@@ -114,8 +114,8 @@ def approve(world: StoryWorld, *options: str) -> None:
         world.approved_plan = ApprovedPlan(
             commit, as_json, groups[0].text if groups else "", last_deploy
         )
-    form = find_form(page, "/sources/prod/approve")
-    if form is not None:
+    form = find_form(page, "/sources/prod/(approve|release)")
+    if form is not None and not re.search("ends the hold|is a retry", form.text):
         is_approved = world.click(world.ada, "/sources", form)
     else:
         result = world.run(world.ada, f"mill git approve prod --commit {commit[:7]}")

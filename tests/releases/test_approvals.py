@@ -69,7 +69,7 @@ def test_only_approvers_approve_also_under_a_new_leader(world: StoryWorld) -> No
     assert running_tag(world) == "v1"
     for user in (world.bob, world.admin):
         assert_refused(user, "mill git approve prod", "is not one of its approvers")
-    form = find_form(world.ada.open_page("/sources"), "/approve/")
+    form = find_form(world.ada.open_page("/sources"), "/release/")
     assert form is not None
     assert world.bob.submit(form).status_code == 403
     assert_refused(world.bob, "mill token create --name ada", "may not")
@@ -240,11 +240,11 @@ def test_approval_during_a_hold_says_that_a_committed_hotfix_deploys(world: Stor
     world.bob.read("mill deploy work")
     commit = push(world, "Commit the hotfix", web="hotfix")
     world.settle()
-    form = find_form(world.ada.open_page("/sources"), "/sources/prod/approve")
+    form = find_form(world.ada.open_page("/sources"), "/sources/prod/release")
     assert form is not None
     for text in (form.text, world.ada.read("mill git approve prod")):
         assert "held after a rollback" in text
-    assert "this commit is a revert or a committed hotfix" in form.text
+    assert "this commit ends that by itself" in form.text
     world.settle()
     source = json.loads(world.ada.read("mill --json git show prod"))
     assert (source["status"], source["applied"]) == ("synced", commit.sha)

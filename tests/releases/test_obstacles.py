@@ -106,6 +106,28 @@ def suspend_and_resume(stack: Stack) -> None:
     assert stack.run("mill git resume prod").code == 0
 
 
+def set_variable(stack: Stack) -> None:
+    output = stack.run("mill git set prod --var level=debug").stdout
+    earlier = len(stack.cluster.starts)
+    stack.settle()
+    has_applied = any(start.service == "db" for start in stack.cluster.starts[earlier:])
+    assert ("applies now" if has_applied else "does not apply yet") in output
+
+
+def release_in_script(stack: Stack) -> None:
+    result = stack.run(f"mill git release prod --commit {stack.git('rev-parse', 'HEAD')}")
+    assert (result.code == 0) == is_deployed(stack)
+
+
+def release_on_terminal(stack: Stack) -> None:
+    commands = [item["command"] for item in stack.show()["obstacles"] if item["command"]]
+    result = stack.run("mill git release prod", lambda: "y\n")
+    assert (result.code == 0) == is_deployed(stack)
+    if result.code and commands:
+        assert result.code == 6
+        assert all(command in result.text for command in commands)
+
+
 EVENTS: dict[str, Action] = {
     "sync": "git sync prod",
     "failed-poll": fail_one_poll,
@@ -115,7 +137,9 @@ EVENTS: dict[str, Action] = {
     "approve": "git approve prod",
     "secret": "secret set key value",
     "restart": "restart db",
-    "variable": "git set prod --var level=debug",
+    "variable": set_variable,
+    "script": release_in_script,
+    "release": release_on_terminal,
     "now": "git sync prod --now",
     "allow-empty": "git sync prod --allow-empty",
     "resolve": "hotfix resolve web",
@@ -139,16 +163,16 @@ class Obstacle(NamedTuple):
 FORGE = ("secret set forge token", "git set prod --forge gitea --forge-token forge")
 OBSTACLES = {
     "suspension": Obstacle(("git suspend prod", push), "suspended", "resume pause"),
-    "approval": Obstacle(("git gate prod --approval", push), "gated", "approve now"),
+    "approval": Obstacle(("git gate prod --approval", push), "gated", "release script approve now"),
     "checks": Obstacle((*FORGE, "git gate prod --checks test", push), "gated", "now"),
     "window": Obstacle(("git gate prod --window '0 0 1 6 *'", push), "gated", "now"),
     "staging": Obstacle(("git suspend staging", push), "gated", "now", "--after staging"),
-    "failed-build": Obstacle((fail("build"),), "failing", "retry no-cache variable readme"),
-    "failed-migration": Obstacle((fail("migrate"),), "failing", "retry no-cache"),
-    "failed-watch": Obstacle((fail("web", 9),), "failing", "retry no-cache"),
-    "cancel": Obstacle((cancel(),), "failing", "retry no-cache"),
-    "held-cancel": Obstacle((cancel("--hold"),), "held", "resume"),
-    "rollback": Obstacle((push, Stack.settle, "git rollback prod"), "held", "resume"),
+    "failed-build": Obstacle((fail("build"),), "failing", "release retry no-cache variable readme"),
+    "failed-migration": Obstacle((fail("migrate"),), "failing", "release retry no-cache"),
+    "failed-watch": Obstacle((fail("web", 9),), "failing", "release retry no-cache"),
+    "cancel": Obstacle((cancel(),), "failing", "release retry no-cache"),
+    "held-cancel": Obstacle((cancel("--hold"),), "held", "release resume"),
+    "rollback": Obstacle((push, Stack.settle, "git rollback prod"), "held", "release resume"),
     "hotfix": Obstacle((deploy_hotfix, push), "held", "resolve discard discard-all"),
     "manual-change": Obstacle(
         ("scale blog=2", remove("blog.mill"), commit_all), "held", "discard-all"
@@ -203,9 +227,28 @@ def test_obstacle_outlasts_all_other_events_and_is_then_freed(tmp_path: Path, na
         assert is_deployed(stack)
 
 
+@pytest.mark.parametrize("name", [name for name in OBSTACLES if name != "missing-secret"])
+def test_advised_command_removes_its_obstacle(tmp_path: Path, name: str) -> None:
+    with blocked_stack(tmp_path, OBSTACLES[name]) as stack:
+        command = stack.show()["obstacles"][0]["command"]
+        assert command in stack.run("mill git show prod").text
+        assert stack.run(command).code == 0
+        stack.settle()
+        assert is_deployed(stack)
+        assert "obstacles" not in stack.show()
+
+
+ADVISED_EVENTS = ("approve", "resume", "retry")
+
+
 @pytest.mark.parametrize(
     ("name", "event"),
-    [(name, event) for name, item in OBSTACLES.items() for event in item.freed_by.split()[1:]],
+    [
+        (name, event)
+        for name, item in OBSTACLES.items()
+        for event in item.freed_by.split()[1:]
+        if event not in ADVISED_EVENTS
+    ],
 )
 def test_obstacle_is_freed_in_each_other_way(tmp_path: Path, name: str, event: str) -> None:
     with blocked_stack(tmp_path, OBSTACLES[name]) as stack:

@@ -65,6 +65,8 @@ ROWS = (
     Row("mill git set prod --poll 30m", "prod:sources.poll", STATUS),
     Row("mill git approve prod --off", error="approv"),
     Row("mill git approve prod", "migrate:{runs.*,tasks.digest}", in_history("migrate")),
+    Row("mill git release prod --dry-run"),
+    Row("POST /v1/sources/prod/release?commit=0", error="next commit"),
     Row("mill git gate staging --approval", "staging:sources.gates"),
     Row("mill git gate staging --off", "staging:sources.gates"),
     Row("mill git previews prod --max 3", "prod:sources.previews"),

@@ -193,7 +193,9 @@ class FormCluster:
         comparison = HotfixComparison(hotfix=hotfix, commit=FIRST, can_resolve=True)
         await propose(c.RecordPendingSync("website", None, (comparison,)))
         await propose(c.ApproveCommit("prod", FIRST, "t-admin"))
-        await propose(c.RecordSourcePoll(name="shop", status="failing", head=FIRST))
+        await propose(
+            c.RecordSourcePoll(name="shop", status="failing", head=FIRST, quarantine=FIRST)
+        )
         await api.post("/v1/tasks/prune-photos/pause")
         running = (await api.post("/v1/services/web-photos/restart?detach=true")).json()["id"]
         await propose(c.DrainNode("node-1"))
@@ -227,13 +229,13 @@ class FormCluster:
                 lambda: propose(c.SetNodeStatus("node-3", "ready")),
             ),
             FormCase(
-                "/sources/shop/retry",
+                "/sources/shop/release",
                 ADMIN,
                 lambda s: self.node.sources.synced and s.sources["shop"].head == FIRST,
                 push("shop", "failing"),
             ),
             FormCase(
-                "/sources/website/resume",
+                "/sources/website/release",
                 DEPLOY,
                 lambda s: not s.sources["website"].hold and s.sources["website"].head == FIRST,
                 push("website", "held"),

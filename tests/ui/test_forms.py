@@ -153,6 +153,7 @@ async def test_every_form_on_every_page_acts_or_is_refused_for_each_role_fresh_a
         ("/services/web/scale", {"replicas": "-1"}),
         ("/sources/shop/rollback/d-4/", {}),
         (f"/sources/shop/approve/{FIRST}", {}),
+        (f"/sources/shop/release/{FIRST}", {}),
         ("/sources/shop/withdraw/", {}),
         ("/volumes/db/restore", {"typed": "db"}),
         ("/volumes/db/restore", {"typed": "db", "expected": ""}),

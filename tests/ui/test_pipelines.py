@@ -61,18 +61,21 @@ def test_pipeline_follows_commits_through_gates_rollback_and_resume(
     assert first.text.endswith("ago : checkout fails.")
     assert second.text.startswith("Next step: Revert the commit, or push a fix")
     assert page.text.count("Next step") == 1
-    assert next(page.find_all("summary")).text == "Resume without a fix"
+    assert next(page.find_all("summary")).text == f"Release {bad} again"
 
-    unfixed = find_form(page, "/resume")
+    unfixed = find_form(page, "/release/")
     fix = push(world, "Fix the coupons", web="v3").sha[:7]
     refused = world.ada.submit(unfixed)  # The fix has not even been polled.
-    assert (refused.status_code, f"its latest commit is {fix}" in refused.text) == (409, True)
+    assert (refused.status_code, f"the next commit of prod is {fix}" in refused.text) == (409, True)
     world.settle()
     page = world.ada.open_page("/sources/prod")
-    assert next(page.find_all("summary")).text == f"Resume at {fix}"
+    assert next(page.find_all("summary")).text == f"Release {fix}"
     assert list_places(page)[-1].startswith(f"prod 3 commits behind {good} Add the shop Held")
-    assert world.ada.submit(find_form(page, "/resume")).status_code == 303
-    assert world.ada.submit(find_form(page, "/resume")).status_code == 409
+    assert world.ada.submit(find_form(page, "/release/")).status_code == 303
+    world.settle()
+    assert get_production(world)["behind"] == 0
+    world.bob.read("mill git rollback prod")
+    assert world.ada.submit(find_form(page, "/release/")).status_code == 409
 
     # Nothing polls the branch any more, so the distance is unknown.
     for source in ("staging", "prod"):

@@ -35,7 +35,7 @@ async def test_approval_of_suspended_source_does_not_promise_a_deploy(
     await hold_at_gates(cluster, FIRST)
     await cluster.nodes[0].ledger.propose_command(c.SuspendSource("prod", "ada"))
     page = (await (await sign_in(cluster)).get("/sources")).text
-    assert "nothing is deployed until it is resumed" in page
+    assert "The commit still waits: source prod is suspended" in page
 
 
 async def test_plan_that_fails_is_explained(cluster: ApiTestCluster) -> None:

@@ -112,6 +112,19 @@ class ResumeSource(Call[GitSourceResponse], frozen=True):
 
     route = Route("POST", "/v1/sources/{name}/resume", role="deploy", checks_service_scope=True)
     name: str
+    commit: Annotated[str, Query("Reject the request unless this commit is the head")] = ""
+
+
+class ReleaseCommit(Call[GitSourceResponse], frozen=True):
+    """Release the next commit of a source."""
+
+    route = Route("POST", "/v1/sources/{name}/release", role="deploy", checks_service_scope=True)
+    name: str
+    commit: Annotated[str, Query("Full id of the commit in the plan", is_audited=True)] = ""
+    release: Annotated[str, Query("Reject the request unless this release is still live")] = ""
+    approve: Annotated[bool, Query("Approve the commit", is_audited=True)] = False
+    hold: Annotated[str, Query("Hold to end, from the plan's next_release", is_audited=True)] = ""
+    retry: Annotated[str, Query("Attempt to repeat, from next_release", is_audited=True)] = ""
 
 
 class ChangeSource(Call[GitSourceResponse], frozen=True):

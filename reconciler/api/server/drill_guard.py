@@ -20,6 +20,7 @@ _FORBIDDEN_ACTIONS: dict[tuple[str, str], str] = {
         (certificates.RenewCertificate, "order a certificate"),
         (cluster_file.ApplyClusterFile, "apply a cluster file"),
         (sources.AddSource, "add a source"),
+        (sources.ReleaseCommit, "release a commit"),
         (sources.ResumeSource, "resume a source"),
         (sources.SyncSource, "sync a source"),
         (web_ui.SetUiSettings, "change the sign-on"),

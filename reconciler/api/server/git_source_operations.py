@@ -151,9 +151,9 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         """Stop polling a source."""
         await self._require_controller().requests.suspend(name, by, reason)
 
-    async def resume(self, name: str, by: str = "") -> str:
+    async def resume(self, name: str, by: str = "", commit: str = "") -> str:
         """End a suspension or else a hold. Return the commit that the end of a hold releases."""
-        return await self._require_controller().requests.resume(name, by)
+        return await self._require_controller().requests.resume(name, by, commit)
 
     async def find_head(self, name: str) -> str:
         """Return the present head of a source's branch, or "" if it cannot be read."""

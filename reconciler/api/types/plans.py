@@ -13,6 +13,7 @@ from reconciler.plan.plan_json import (
     AlarmPlan,
     LogExportPlan,
     ObstacleRow,
+    ReleaseSteps,
     RolledBackPlan,
     SecretPlan,
     ServicePlan,
@@ -40,6 +41,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     """For a source's commit, the summary of the release for its approver."""
     commit: str | UnsetType = UNSET
     """For a source, the commit that was planned."""
+    next_release: ReleaseSteps | UnsetType = UNSET
+    """For a source's commit, what `mill git release` would do if that commit is next."""
     obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
     """For a source's commit, all that keeps it from being deployed, the most urgent first."""
     hotfix_warnings: tuple[str, ...] | UnsetType = UNSET

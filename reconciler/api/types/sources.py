@@ -12,7 +12,7 @@ from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
 from reconciler.api.types.releases import NextStepRow, ReleaseRow, WatchResultRow
 from reconciler.fsm.statuses import SourceStatus
-from reconciler.plan.plan_json import ObstacleRow
+from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
 
 
 class CommitStatusSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -255,6 +255,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The watch over the live commit's services, if they have had one."""
     conditions: tuple[SourceConditionRow, ...] | UnsetType = UNSET
     """Everything that is true of the source, the most urgent first. The first is its `status`."""
+    next_release: ReleaseSteps | UnsetType = UNSET
+    """Set if `mill git release` would free the head, according to the last poll."""
     obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
     """All that the last poll has found in the way of `head`, the most urgent first."""
 

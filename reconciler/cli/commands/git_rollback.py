@@ -52,6 +52,14 @@ def _validate_commit_option(
     return (value or "").lower()
 
 
+expected_commit_option = click.option(
+    "--commit",
+    metavar="ID",
+    callback=_validate_commit_option,
+    help="Commit that you reviewed; fails if another one is next",
+)
+
+
 def _validate_target_option(
     context: click.Context, option: click.Parameter, value: str | None
 ) -> str:
@@ -94,7 +102,7 @@ def rollback_source(
     """Roll all services of a source back to an earlier commit.
 
     This is one atomic deploy, which also restores tasks and declared secrets. Nothing is built, and
-    migrations are not undone. The source is then held until `mill git resume`, or until the branch
+    migrations are not undone. The source is then held until `mill git release`, or until the branch
     is reverted. A change of the source's settings is rolled back like a commit.
 
     On a terminal, it shows the plan and asks first.

@@ -58,7 +58,7 @@ def change_source(settings: CliSettings, /, name: str, **options: OptionValue) -
 
     Only the given options change, and '' clears one. The source keeps its webhook secret, deploy
     key, gates, previews and history. A change that affects its manifests deploys the current commit
-    again.
+    again. The command says whether the change applies now, and otherwise how to apply it.
 
     Arguments:
       NAME: Source name
@@ -154,14 +154,7 @@ def _as_strings(value: object) -> tuple[str, ...]:
 
 def _format_result(source: GitSourceResponse) -> str:
     name = sanitize_line(source.name)
-    paused = "suspended" if source.status == "suspended" else "held" if source.hold else ""
-    next_step = (
-        f"it is still held after a rollback; check it with: mill git show {name}"
-        if paused == "held"
-        else f"it is still {paused}; resume it with: mill git resume {name}"
-        if paused
-        else f"check it with: mill git show {name}"
-    )
+    next_step = sanitize_line(source.outcome or f"check it with: mill git show {name}")
     return (
         f"  {name}: follows {describe_followed_refs(source)} of {sanitize_line(source.url)}, path "
         f"{sanitize_line(source.path)}; {next_step}"

@@ -179,7 +179,11 @@ class ReleaseGateEvaluator:
             if not problem:
                 return CommitPromotionCandidate(head, commit)
             obstacle = obstacle or f"its commit {commit[:SHORT_COMMIT_CHARS]} {problem}"
-        return CommitPromotionCandidate(head, obstacle=obstacle)
+        stage = state.sources.get(source.gates.after)
+        is_skipped = False
+        if source.tags and stage and stage.applied and head not in (stage.applied, stage.head):
+            is_skipped = await self._is_ancestor(source, stage.applied, head) is False
+        return CommitPromotionCandidate(head, obstacle=obstacle, is_skipped=is_skipped)
 
     async def _find_earlier_passed_commit(
         self, source: Source, head: str, retry: bool

@@ -110,15 +110,21 @@ class SourceRequests:
             if sync is not None:
                 sync.recorder.is_suspending = False
 
-    async def resume(self, name: str, by: str = "") -> str:
+    async def resume(self, name: str, by: str = "", commit: str = "") -> str:
         """Let a paused source deploy again, and poll it now. Return the commit that this releases
-        after a rollback, or "".
+        after a rollback, or "". Raises Conflict if `commit` is set and is not the head.
 
         This ends a suspension if there is one, and otherwise the hold that follows a rollback. A
         restore suspends every source, and resuming after it must not undo a rollback.
         """
         source = get_source(self._ledger.state, name)
-        head = ""
+        ends_hold = source.hold is not None and not source.is_suspended
+        head = await self.find_head(name) if commit or ends_hold else ""
+        if not head.startswith(commit.lower()):
+            raise Conflict(
+                f"cannot resume {name} at {commit[:7]}: its head is {head[:7] or 'unreadable'}",
+                hint=f"review it with: mill git resume {name} --dry-run",
+            )
         if source.is_suspended:
             await self._ledger.propose_command(
                 EndSourceSuspension(name, by)
@@ -126,7 +132,6 @@ class SourceRequests:
                 else RecordSourcePoll(name=name, status="waiting")
             )
         elif source.hold is not None:
-            head = await self.find_head(name)
             await self._ledger.propose_command(
                 ResumeHeldSource(name, head, source.hold.at_ms, by)
                 if self._ledger.state.all_nodes_support_format(RELEASE_HISTORY_FORMAT)

@@ -54,6 +54,7 @@ from reconciler.plan.releases.history import find_release_history, is_commit_dep
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import list_source_obstacles
+from reconciler.plan.releases.release_steps import find_recorded_release_steps
 from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
     list_differences_from_git,
@@ -86,6 +87,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     )
     previous = next(list_earlier_good_releases(history), None)
     watch = find_watches_of_commits(state, source.name).get(live)
+    obstacles = build_obstacle_rows(list_source_obstacles(state, source))
     return SourceRow(
         name=source.name,
         **copy_unconverted_settings(source),
@@ -98,7 +100,8 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         reason=conditions[0].reason,
         since=responses.format_optional_timestamp(conditions[0].since_ms),
         conditions=tuple(map(_build_condition_row, conditions)),
-        obstacles=build_obstacle_rows(list_source_obstacles(state, source)) or UNSET,
+        obstacles=obstacles or UNSET,
+        next_release=find_recorded_release_steps(state, source, obstacles) or UNSET,
         head=source.head,
         applied=live,
         next_poll=responses.format_optional_timestamp(next_ms),

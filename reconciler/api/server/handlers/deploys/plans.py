@@ -70,6 +70,7 @@ from reconciler.plan.plan_json import (
     TaskPlan,
 )
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.rollback_targets import (
     find_service_rollback_target,
     find_source_rollback_target,
@@ -219,9 +220,12 @@ async def plan_source_commit(
         if live not in ("", fetched.sha)
         else None
     )
+    state = ctx.local_cluster_state
+    source = require_source(state, source.name)
     return DeployPlanResponse(
-        index=ctx.local_cluster_state.index,
+        index=state.index,
         commit=fetched.sha,
+        next_release=decide_release_steps(state, source, fetched.sha, view.obstacles or ()),
         review=build_release_review(source, live, fetched, view, history),
         **msgspec.structs.asdict(view),
     )

@@ -6,6 +6,7 @@ from reconciler.api.server.handlers.sources import (
     lifecycle,
     pipelines,
     previews,
+    release,
     webhooks,
 )
 
@@ -13,6 +14,7 @@ CALLS = (
     *lifecycle.CALLS,
     *edit.CALLS,
     *gates.CALLS,
+    *release.CALLS,
     *previews.CALLS,
     *webhooks.CALLS,
     *pipelines.CALLS,

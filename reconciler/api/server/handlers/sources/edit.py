@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.handlers.sources.next_commit import describe_effect_of_settings
 from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
 from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
 from reconciler.api.server.lookups import require_source
@@ -78,7 +79,8 @@ async def change_source(ctx: RequestContext, call: calls.ChangeSource) -> GitSou
         and webhook_secret_name(current.name) not in ctx.local_cluster_state.secrets
     )
     secret = await generate_webhook_secret(ctx, current.name) if needs_webhook else ""
-    return build_git_source_response(ctx, ctx.local_cluster_state, current.name, secret=secret)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, current.name, secret=secret)
+    return replace(response, outcome=await describe_effect_of_settings(ctx, current.name, settings))
 
 
 def _check_source_can_change(state: State, source: Source, change: UpdateSourceRequest) -> None:

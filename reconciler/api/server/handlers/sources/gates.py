@@ -124,24 +124,26 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
     )
-    token = (
-        ctx.token_id if ctx.local_cluster_state.all_nodes_support_format(WITHDRAWAL_FORMAT) else ""
-    )
-    await ctx.server_dependencies.ledger.propose_command(
-        ApproveCommit(source.name, commit, ctx.caller_name, token)
-    )
+    await record_approval(ctx, source.name, commit)
     response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
     outcomes: list[str] = []
-    if plan and plan.ends_hold:
+    if plan and plan.ends_hold and source.hold:
         outcomes.append(
-            "the source is held, but this is a revert or a committed hotfix, so "
-            "the hold ends once it has passed the gates"
+            f"the source is held after a {source.hold.cause}, but this is a revert or a committed "
+            "hotfix, so the hold ends once it has passed the gates"
         )
     if plan and (plan.ends_hold or not source.hold):
         outcomes += plan.hotfix_warnings or ()
     elif not source.hold and hotfixes:
         outcomes.append(NO_DISCARD_WARNING)
     return replace(response, outcome="; ".join(outcomes)) if outcomes else response
+
+
+async def record_approval(ctx: RequestContext, source: str, commit: str) -> None:
+    can_withdraw = ctx.local_cluster_state.all_nodes_support_format(WITHDRAWAL_FORMAT)
+    await ctx.server_dependencies.ledger.propose_command(
+        ApproveCommit(source, commit, ctx.caller_name, ctx.token_id if can_withdraw else "")
+    )
 
 
 async def _plan_commit(ctx: RequestContext, source: Source, commit: str) -> PlanView | None:

@@ -144,7 +144,7 @@ async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSou
     """Resume the automatic deploys of a paused git source, and check it for new commits now."""
     source = require_source(ctx.local_cluster_state, call.name)
     before = ctx.local_cluster_state
-    head = await ctx.server_dependencies.sources.resume(source.name, ctx.caller_name)
+    head = await ctx.server_dependencies.sources.resume(source.name, ctx.caller_name, call.commit)
     plan = _plan_resume(before, source, head)
     response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
     if commit := plan.rolled_back_commit:

@@ -1,0 +1,67 @@
+"""The handler that releases a source's next commit: it ends a hold, retries and approves."""
+
+from __future__ import annotations
+
+from reconciler.api.calls import sources as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.handlers.sources.gates import record_approval
+from reconciler.api.server.handlers.sources.next_commit import plan_next_commit
+from reconciler.api.server.lookups import require_source
+from reconciler.api.server.views.sources import build_git_source_response
+from reconciler.api.source_display import build_release_refusal
+from reconciler.api.types.sources import GitSourceResponse
+from reconciler.errors import Conflict
+from reconciler.fsm.state_records import Source
+from reconciler.plan.plan_json import ReleaseSteps
+from reconciler.plan.releases.release_steps import decide_release_steps
+from reconciler.plan.releases.rollback_targets import check_live_release
+from reconciler.plan.releases.sync_requests import SyncOptions
+
+
+async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitSourceResponse:
+    """Take the steps that the next commit needs, if the request has confirmed all of them."""
+    name = require_source(ctx.local_cluster_state, call.name).name
+    commit, obstacles = await plan_next_commit(ctx, name)
+    state = ctx.local_cluster_state
+    source = require_source(state, name)
+    steps = decide_release_steps(state, source, commit, obstacles)
+    _check_steps_are_confirmed(call, source, steps)
+    if steps.is_needed:
+        check_live_release(state, name, call.release, f"cannot release {commit[:7]}")
+
+    # Nothing is awaited between the checks and the resume, which therefore ends no newer hold.
+    sources = ctx.server_dependencies.sources
+    if steps.hold:
+        await sources.resume(name, ctx.caller_name, commit)
+    else:
+        await sources.sync(name, SyncOptions(forced=bool(steps.retry)), commit)
+    if steps.approve:
+        await record_approval(ctx, name, commit)
+    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+
+
+def _check_steps_are_confirmed(
+    call: calls.ReleaseCommit, source: Source, steps: ReleaseSteps
+) -> None:
+    if call.commit != steps.commit:
+        cause = f"the next commit of {call.name} is {steps.commit[:7]}"
+    elif steps.blockers:
+        raise build_release_refusal(call.name, steps)
+    elif source.is_suspended:
+        cause = f"{call.name} is suspended"
+    elif steps.hold not in ("", call.hold):
+        cause = f"{call.name} has a hold whose end was not confirmed"
+    elif steps.retry not in ("", call.retry):
+        cause = "it needs a retry that was not confirmed"
+    elif steps.approve and not call.approve:
+        cause = "it needs an approval that was not confirmed"
+    else:
+        return
+    raise Conflict(
+        f"cannot release {call.commit[:7] or 'an unnamed commit'}: {cause}; nothing was changed",
+        hint=f"to review and confirm it, run on a terminal: mill git release {call.name}",
+    )
+
+
+CALLS = bind(calls.ReleaseCommit.handled_by(release_commit))

@@ -1,0 +1,159 @@
+"""`mill git release`: show a source's next commit, free it, and follow its deploy."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+from msgspec.structs import replace
+
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.sources import ReleaseCommit, ShowSource
+from reconciler.api.source_display import build_release_refusal, describe_obstacle
+from reconciler.cli.api_requests import run_with_client, send_call
+from reconciler.cli.commands.git_rollback import POLL_INTERVAL_S, expected_commit_option
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
+from reconciler.cli.options import MillCommand, pass_settings
+from reconciler.cli.output import (
+    format_plan,
+    print_notice,
+    print_result,
+    print_success,
+    sanitize_line,
+)
+from reconciler.cli.release_review_formatting import format_release_review
+from reconciler.cli.settings import CliSettings
+from reconciler.errors import Conflict, MillError, Unavailable
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.plans import DeployPlanResponse
+    from reconciler.plan.plan_json import ReleaseSteps
+
+START_TIMEOUT_S = 60.0
+"""How long an idle source may take to fetch and admit a released commit."""
+BUSY_TIMEOUT_S = 1200.0
+"""How long the commit may wait for other deploys or for capacity, as in `mill git wait`."""
+
+
+@click.command("release", cls=MillCommand)
+@click.argument("name", metavar="SOURCE")
+@expected_commit_option
+@confirmation_options
+@pass_settings
+def release_commit(settings: CliSettings, name: str, commit: str, dry_run: bool, yes: bool) -> int:
+    """Release the next commit of a source.
+
+    Shows the commit, its plan and its obstacles, asks once, and follows the deploy. It approves the
+    commit, ends the hold of a rollback or a cancel, and retries, as needed. With any other
+    obstacle, it changes nothing and exits with 6.
+
+    Without a terminal, or with --yes, it needs --commit and only approves.
+
+    Arguments:
+      SOURCE: Source name
+
+    Examples:
+      mill git release prod
+      mill git release prod --dry-run
+      mill git release prod --commit 9f3c1d2
+
+    See also:
+      docs/reference/gitops.md#why-a-commit-waits
+    """
+    from reconciler.api.calls.plans import PlanSourceCommit
+    from reconciler.cli.commands.deploy import follow_deploy_stream
+
+    asks = can_ask(settings) and not yes
+    if not (asks or commit or dry_run):
+        raise click.UsageError("without a terminal, or with --yes, name the commit with --commit")
+    try:
+        plan, raw = send_call(settings, PlanSourceCommit(name, next=True))
+    except MillError as error:
+        if error.problem_type != "bad-query":  # an older server does not know the parameter
+            raise
+        raise _build_old_server_error(name) from error
+    steps = plan.next_release
+    if not steps:
+        raise _build_old_server_error(name)
+    short = steps.commit[:7]
+    if not steps.commit.startswith(commit):
+        raise Conflict(
+            f"cannot release {commit[:7]}: the next commit of {name} is {short}",
+            hint=f"review it with: mill git release {name} --dry-run",
+        )
+    if steps.is_live:
+        print_result(settings, raw, lambda: [f"  {name}: {short} is already running"])
+        return 0
+
+    lines = _format_release(plan, steps)
+    call = ReleaseCommit(name, steps.commit, plan.release or "", approve=steps.approve)
+    if dry_run:
+        print_result(settings, raw, lambda: lines + [sanitize_line(f"  {n}") for n in steps.notes])
+    elif asks and steps.is_needed:
+        confirm_plan(lines, sanitize_line(" ".join((*steps.notes, f"Release {short} to {name}?"))))
+        call = replace(call, hold=steps.hold, retry=steps.retry)
+    elif not settings.json:
+        print_success(settings, raw, lambda: lines)
+    if steps.blockers:
+        raise build_release_refusal(name, steps)
+    if dry_run:
+        return 0
+
+    deploy = steps.deploy
+    if not deploy:
+        send_call(settings, call)
+        deploy = run_with_client(
+            settings, lambda client: _wait_for_deploy(settings, client, call, plan.index)
+        )
+    return follow_deploy_stream(settings, lambda client: client.follow_deploy(deploy))
+
+
+def _build_old_server_error(name: str) -> Conflict:
+    return Conflict(
+        f"cannot release a commit of {name}: the server runs an older version; nothing was changed",
+        hint="upgrade the cluster, or use mill git approve, resume or sync --retry",
+    )
+
+
+def _format_release(plan: DeployPlanResponse, steps: ReleaseSteps) -> list[str]:
+    """Format a plan and its obstacles. Each has its own command only if the release is refused."""
+    lines = [*(format_release_review(plan.review) if plan.review else ()), *format_plan(plan)]
+    for obstacle in () if steps.deploy else plan.obstacles or ():
+        text = describe_obstacle(obstacle) if steps.blockers else obstacle.text
+        lines.append(sanitize_line(f"  obstacle: {text}"))
+    return lines
+
+
+async def _wait_for_deploy(
+    settings: CliSettings, client: Client, call: ReleaseCommit, index: int
+) -> str:
+    """Return the commit's first deploy after log entry `index`. Raises Conflict if none starts."""
+    import asyncio
+
+    from reconciler.fsm.deploy_ids import deploy_number
+
+    loop = asyncio.get_running_loop()
+    started_s = busy_s = loop.time()
+    reported = status = "the cluster has no leader"
+    while loop.time() < min(busy_s + START_TIMEOUT_S, started_s + BUSY_TIMEOUT_S):
+        with suppress(Unavailable):  # the request is stored, so it survives an election
+            source = await client.call(ShowSource(call.name))
+            for deploy in reversed((await client.call(ListDeploys())).deploys):
+                origin = (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
+                if origin == ("git", call.name, call.commit) and deploy_number(deploy.id) > index:
+                    return deploy.id
+            status = f"{call.name} is {source.status} at {source.head[:7]}"
+            if source.reason:
+                status += f": {source.reason}"
+            if source.status in ("waiting", "deploying"):
+                busy_s = loop.time()
+                if source.reason and status != reported and not settings.json:
+                    print_notice(settings, sanitize_line(f"  waiting: {status}"))
+                    reported = status
+        await asyncio.sleep(POLL_INTERVAL_S)
+    raise Conflict(
+        f"{call.commit[:7]} is released, but its deploy has not started: {status}",
+        hint=f"check the source with: mill git show {call.name}",
+    )

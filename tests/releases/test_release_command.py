@@ -1,0 +1,157 @@
+"""`mill git release` and its button act only on what they showed, with the caller's rights."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.user import User
+from tests.releases.world import find_commands, find_form
+
+RELEASE = "mill git release prod"
+
+
+def yes() -> str:
+    return "y\n"
+
+
+@contextlib.contextmanager
+def held_stack(directory: Path, gates: str = "--approval") -> Iterator[Stack]:
+    with running_stack(directory) as stack:
+        stack.push("bug", "blog")
+        stack.settle()
+        assert stack.run(f"mill git gate prod {gates}").code == 0
+        assert stack.run("mill git rollback prod --reason 'posts vanish'").code == 0
+        stack.settle()
+        yield stack
+
+
+def assert_still_held(stack: Stack) -> None:
+    stack.settle()
+    assert {"hold", "approval"} <= {item["kind"] for item in stack.show()["obstacles"]}
+    assert not stack.is_serving("blog", "bug")
+
+
+def test_only_a_confirmed_question_ends_a_hold_and_approves(tmp_path: Path) -> None:
+    with held_stack(tmp_path) as stack:
+        assert RELEASE in stack.run("mill git show prod").text
+        question = stack.run(RELEASE, lambda: "n\n").text.partition("[y/N]")[0].splitlines()[-1]
+        assert "by root (posts vanish)" in question
+        assert "is the very commit that was rolled back" in question
+        fix = stack.push("fix", "blog")
+        assert f"{fix[:7]} is not the commit" in stack.user.read(f"{RELEASE} --dry-run")
+        assert stack.run(RELEASE).code == 2
+        assert stack.run(f"{RELEASE} --commit {fix}").code == 6
+        assert stack.run(f"{RELEASE} --commit {fix} --yes", yes).code == 6
+        assert_still_held(stack)
+
+        result = stack.run(RELEASE, yes)
+        assert (result.code, result.text.count("[y/N]")) == (0, 1)
+        assert stack.is_serving("blog", "fix")
+        assert "already running" in stack.user.read(f"{RELEASE} --commit {fix}")
+
+
+def test_release_is_refused_after_any_change_during_its_question(tmp_path: Path) -> None:
+    with held_stack(tmp_path) as stack:
+        shown = stack.show()["head"]
+
+        def hold_again() -> None:
+            stack.edit("fix", "db")
+            deploy = stack.user.read_json("mill deploy db.mill --detach")["id"]
+            stack.user.read(f"mill cancel {deploy} --hold")
+
+        def suspend() -> None:
+            for command in ("release", "resume", "sync"):
+                assert stack.run(f"mill git {command} prod --commit {shown}").code == 6
+            stack.user.read("mill git suspend prod")
+
+        for change in (lambda: stack.push("more", "blog"), hold_again, suspend):
+            result = stack.run(RELEASE, lambda change=change: (change(), yes())[1])
+            assert (result.code, "[y/N]" in result.text) == (6, True)
+            assert "hold" in stack.show()
+        stack.user.read("mill git resume prod")
+        assert_still_held(stack)
+
+
+def test_release_changes_nothing_unless_it_may_take_every_step(tmp_path: Path) -> None:
+    with held_stack(tmp_path, "--approval --protected") as stack:
+        token = stack.user.read_json("mill token create --name ada")["token"]
+        ada = User(stack.cluster, "ada", token)
+        assert "is protected" in ada.run(RELEASE, yes).stderr
+        assert not find_form(ada.open_page("/sources/prod"), "/release/")
+        stack.user.read("mill git gate prod --approvers ada --window '0 0 1 6 *'")
+        assert ada.run(RELEASE, yes).code == 6
+        stack.user.read("mill git gate prod --no-window")
+        assert "not one of its approvers" in stack.run(RELEASE, yes).stderr
+        assert_still_held(stack)
+
+        stack.faults["blog", "bug"] = Fault("crash")
+        assert ada.run(RELEASE, yes).code == 1
+        assert "is protected" in ada.run(RELEASE, yes).stderr  # a retry needs an admin
+
+
+def test_script_approves_behind_a_running_deploy_but_does_not_retry(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.has_container("migrate", "v2"), "v2 migrates")
+        stack.user.read("mill git gate prod --approval")
+        stack.faults["blog", "post"] = Fault("crash")
+        command = f"{RELEASE} --commit {stack.push('post', 'blog')}"
+        stack.cluster.loop.start_in(None, stack.cluster.kill_leader(2))
+        assert stack.run(command).code == 1
+        stack.faults.clear()
+        assert stack.run(command).code == 6
+
+        stack.push("more", "db")  # only its plan shows that it needs a retry too
+        stack.settle()
+        page = stack.user.open_page("/sources/prod")
+        assert not find_form(page, "/(approve|resume|retry)")
+        assert stack.user.submit(find_form(page, "/release/")).status_code == 303
+        stack.settle()
+        assert stack.is_serving("blog", "post")
+
+
+def test_older_server_refuses_each_expected_commit(tmp_path: Path) -> None:
+    with held_stack(tmp_path) as stack:
+        head = stack.show()["head"]
+        send = stack.cluster.network.send
+
+        async def send_unknown_parameter(request: httpx.Request) -> httpx.Response:
+            if {"next", "commit"} & {*request.url.params}:
+                request.url = request.url.copy_with(params={"unknown": "1"})
+            return await send(request)
+
+        stack.cluster.network.send = send_unknown_parameter
+        assert "older version" in stack.run(RELEASE, yes).stderr
+        for command in ("resume", "sync"):
+            assert stack.run(f"mill git {command} prod --commit {head}").code != 0
+        assert_still_held(stack)
+
+
+@pytest.mark.parametrize("has_run_on_staging", [True, False])
+def test_tag_that_staging_skipped_says_so_and_how_to_go_on(
+    tmp_path: Path, has_run_on_staging: bool
+) -> None:
+    with running_stack(tmp_path, "--after staging") as stack:
+        stack.user.read("mill git set prod --tags 'v*'")
+        stack.user.read("mill git suspend staging")
+        stack.push("v2", "app")
+        stack.git("push", "-q", "origin", "HEAD:refs/tags/v2")
+        stack.settle()
+        assert "has not deployed it yet" in stack.show()["reason"]
+        if has_run_on_staging:
+            stack.user.read("mill git resume staging")
+            stack.wait_until(lambda: stack.is_serving("web-staging", "v2"), "staging runs the tag")
+        stack.push("v3", "app")
+        stack.user.read("mill git resume staging")
+        stack.settle()
+        assert "staging has skipped this tag" in stack.show()["reason"]
+        (command,) = find_commands(stack.show()["reason"])
+        stack.user.read(command)
+        stack.settle()
+        assert stack.list_serving("web") == {frozenset({"v1", "v2"})}
