@@ -72,6 +72,8 @@ class TranscriptSummary:
                 return []
             case "stopped":
                 self._stopped.add(step.service)
+            case _:
+                pass
         return lines
 
     def take_unfinished_build_lines(self) -> list[str]:
