@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.alarms.hotfix_rules import evaluate_hotfix_alarms
 from reconciler.alarms.rollback_announcements import describe_impact_of_failure, describe_rollback
-from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
@@ -22,6 +22,7 @@ from reconciler.plan.releases.delayed_retry import add_retry_notice_to_hint
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
+from reconciler.plan.releases.obstacles import awaits_only_approval, list_source_obstacles
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
@@ -43,7 +44,7 @@ head commit in its place."""
 _HINTS_BY_STATUS = {
     "failing": "fix the cause and push {target}",
     "unreachable": "check that the repository is reachable and accepts the source's credentials",
-    "held": "confirm the change with mill git sync, or push a fix",
+    "held": "push a fix",
     "waiting": "fix the cause; the commit is then deployed automatically",
     "deploying": "wait for the deploy to finish",
 }
@@ -111,6 +112,9 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         reason = f"commit {source.head[:7]}: {reason}"
     target = "a higher tag" if source.tags else f"to {source.branch}"
     hint = step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target)
+    commands = [item.command for item in list_source_obstacles(state, source)]
+    if commands and commands[0] and not step:
+        hint += f"; to deploy this commit anyway, run: {commands[0]}"
     return Alarm(
         kind=AlarmKind.SOURCE,
         subject=name,
@@ -177,9 +181,7 @@ def _forge_alarms(state: State, source: Source, now_ms: int) -> Iterator[Alarm]:
 def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
     """Yield a notice once a commit waits only for its approval, and perhaps for the window."""
     verdict = find_gate_verdict_of_waiting_commit(source)
-    if verdict is None or source.gates is None or find_approval(source, verdict.commit):
-        return
-    if {gate.gate for gate in verdict.states if not gate.is_open} - {"window"} != {"approval"}:
+    if verdict is None or source.gates is None or not awaits_only_approval(state, source):
         return
     commit, approvers = verdict.commit[:7], " or ".join(source.gates.approvers)
     hotfixed = format_name_list([h.workload for h in list_hotfixed_workloads(state, source.name)])

@@ -74,3 +74,19 @@ def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
         f"cannot release {steps.commit[:7]} to {source}: {causes}",
         hint="nothing was changed; free those obstacles, or wait for them to end",
     )
+
+
+def list_obstacle_notes(source: SourceRow) -> list[tuple[str, str]]:
+    """Return each obstacle's text, or its kind if the status has the text, and its command.
+
+    While a source is paused, only the command that ends the pause is shown, since others may fail.
+    """
+    reasons = "\n".join(item.reason for item in source.conditions or ())
+    is_paused = source.status == "suspended" or source.hold
+    return [
+        (
+            item.kind if item.text in reasons else item.text.partition("\n")[0],
+            "" if is_paused and index else item.command,
+        )
+        for index, item in enumerate(source.obstacles or ())
+    ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from reconciler.api.source_display import describe_drift, summarize_source
+from reconciler.api.source_display import describe_drift, list_obstacle_notes, summarize_source
 from reconciler.cli.output import SHORT_COMMIT_CHARS, format_age, sanitize_line
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ def format_other_conditions(source: SourceRow) -> list[str]:
         reason = item.reason.partition("\n")[0]
         text = reason if reason.startswith(item.status) else f"{item.status}: {reason}"
         lines.append(f"  also       {text.removesuffix(': ')}")
+    for text, command in list_obstacle_notes(source):
+        lines.append(f"  obstacle   {text}" + (f"; freed by: {command}" if command else ""))
     return [sanitize_line(line) for line in lines]
 
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.environment_names import PRODUCTION_NAMES
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
@@ -16,6 +15,7 @@ from reconciler.plan.releases.next_step import (
     find_next_step_for_source,
     is_head_rolled_back,
 )
+from reconciler.plan.releases.obstacles import awaits_only_approval
 from reconciler.plan.releases.status import find_source_status
 
 _ADVICE_BY_STATUS = {
@@ -81,12 +81,9 @@ def find_next_step_for_stage(state: State, source: Source) -> NextStep | None:
         return step
     if status in _ADVICE_BY_STATUS:
         return NextStep(status, _ADVICE_BY_STATUS[status], show)
-    verdict = find_gate_verdict_of_waiting_commit(source)
-    if verdict is None or find_approval(source, verdict.commit):
+    if not awaits_only_approval(state, source):
         return None
-    if {gate.gate for gate in verdict.states if not gate.is_open} - {"window"} != {"approval"}:
-        return None
-    commit = verdict.commit[:7]
+    commit = source.head[:7]
     return NextStep(
         status, f"review and approve {commit}", f"mill plan --source {name} --commit {commit}"
     )

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, HotfixComparison, Service, Source
+from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.history import ManualRollback, find_release_history
 from reconciler.plan.releases.hotfixes import (
     RunningHotfix,
@@ -131,7 +132,15 @@ def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
         and not source.is_suspended
         and find_undone_hold(state, source) is None
         and is_head_rolled_back(state, source)
+        and not _is_head_only_refused(state, source)
     )
+
+
+def _is_head_only_refused(state: State, source: Source) -> bool:
+    """Return True if the head never ran, and is quarantined for what an earlier commit did."""
+    is_polled = state.sources.get(source.name, source).head == source.head
+    is_repeat = is_polled and any(item.kind == "repeat" for item in source.obstacles)
+    return is_repeat and find_last_git_deploy(state, source.name, source.head) is None
 
 
 def find_branch_head(source: Source) -> str:
@@ -230,6 +239,12 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             f"push a fix that includes the hotfix of {', '.join(hotfixes)}, and resume the source"
         )
         return NextStep(situation, advice, f"mill git show {name}")
+    if _is_head_only_refused(state, source):
+        advice = (
+            f"{source.head[:7]} has changes that failed or were cancelled: revert those too, or "
+            "review the plan and resume the source to deploy them"
+        )
+        return NextStep(situation, advice, f"mill plan --source {name}")
     if source.head and not is_head_rolled_back(state, source):
         advice = _advise_on_head(source, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.state import State
@@ -81,6 +81,12 @@ def list_source_obstacles(state: State, source: Source) -> list[Obstacle]:
     if source.status == "deploying":  # it has used up its options
         return list_obstacles(state, source, candidate, SyncOptions(forced=True))
     return list_obstacles(state, source, candidate, find_sync_options(source, source.head))
+
+
+def awaits_only_approval(state: State, source: Source) -> bool:
+    """Return True if a source's head waits only for its approval, and perhaps for the window."""
+    kinds = {item.kind for item in list_source_obstacles(state, source)}
+    return kinds - {"window"} == {"approval"} and not find_approval(source, source.head)
 
 
 def _add_sync_command(
