@@ -112,6 +112,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `allow_empty`: let a commit remove all services of its source.
     `verdict`: the state of a commit's gates, which its plan shows.
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
+    `discarded_changes`: the manual changes that ran when `discard_hotfix` was requested.
     `rollbacks`: the services whose rollback a resume has ended. That discards no hotfix.
     `resolved`: the workloads whose hotfix a user has resolved with this commit or an ancestor.
     `seen_hotfixes`: the ids of the hotfixes that ran when a manual deploy was requested.
@@ -139,6 +140,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     allow_empty: bool = False
     verdict: GateVerdict | None = None
     discard_hotfix: bool = False
+    discarded_changes: tuple[str, ...] | None = None
     discards: tuple[str, ...] = ()
     is_untrusted: bool = False
     may_decrypt: bool = False

@@ -35,7 +35,7 @@ from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.oci.build_context import FILE_MODE, BuildContextEntry
 from reconciler.plan import watches
 from reconciler.plan.releases import running, source_removal
-from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions, identify_manual_changes
 from tests.plan.cluster import PlanningCluster
 from tests.releases.model import (
     ADA,
@@ -416,7 +416,8 @@ class HotfixTableWorld(World):
 
     async def discard(self, source: str) -> None:
         sync = SourceSync(source, self.make_controller()._dependencies)
-        await sync.recorder.add_request(SyncOptions(discard_hotfix=True))
+        changes = tuple(identify_manual_changes(self.state, source))
+        await sync.recorder.add_request(SyncOptions(discard_hotfix=True, discarded_changes=changes))
         await sync.poll()
         self.is_hotfixed = False
 

@@ -24,6 +24,7 @@ def build_commit_request(
         retry=options.forced,
         allow_empty=options.allow_empty,
         discard_hotfix=options.discard_hotfix,
+        discarded_changes=options.discarded_changes,
         discards=options.discards,
         rollbacks=options.rollbacks,
         privileged=source.privileged,

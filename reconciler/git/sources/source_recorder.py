@@ -66,7 +66,7 @@ class SourceRecorder:
             retry=options.forced,
             allow_empty=options.allow_empty,
             no_cache=options.no_cache,
-            discarded_changes=() if options.discard_hotfix else None,
+            discarded_changes=(options.discarded_changes or ()) if options.discard_hotfix else None,
             at_ms=self._now_ms(),
         )
         pending = self.source.pending_sync

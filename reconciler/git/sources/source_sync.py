@@ -302,7 +302,10 @@ class SourceSync:
         if not isinstance(applied, CommitManifests):
             log.warning("applied_commit_not_read", source=source.name, result=repr(applied))
             return
-        obstacles = await self._deploy(applied, SyncOptions(discard_hotfix=options.discard_hotfix))
+        discard = replace(options, allow_empty=False, no_cache=False, rollbacks=())
+        obstacles = await self._deploy(
+            applied, discard if options.discard_hotfix else SyncOptions()
+        )
         await self._record_result(source, applied.sha, obstacles)
         if obstacles:
             reason = self.recorder.source.reason

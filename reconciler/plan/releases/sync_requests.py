@@ -11,7 +11,10 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PendingSync, Source
+from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
+from reconciler.plan.releases.hotfixes import find_running_hotfix
 from reconciler.plan.releases.next_commit import is_retried_by_resume
 
 REQUEST_LIFETIME_MS = 3_600_000
@@ -30,6 +33,8 @@ class SyncOptions(msgspec.Struct, frozen=True):
     forced: bool = False
     allow_empty: bool = False
     discard_hotfix: bool = False
+    discarded_changes: tuple[str, ...] | None = None
+    """If set, `discard_hotfix` applies only to these results of `identify_manual_changes`."""
     discards: tuple[str, ...] = ()
     no_cache: bool = False
     rollbacks: tuple[str, ...] = ()
@@ -38,6 +43,17 @@ class SyncOptions(msgspec.Struct, frozen=True):
     def requires_redeploy(self) -> bool:
         """True if the branch must be deployed again even though it has not moved."""
         return self.discard_hotfix or bool(self.discards) or self.no_cache
+
+
+def identify_manual_changes(state: State, source: str) -> dict[str, str]:
+    """Return a source's manually changed workloads, by a key that another such change alters."""
+    changes = {}
+    for name in list_workloads_with_hotfix(state, source):
+        if hotfix := find_running_hotfix(state, name):
+            changes[f"{name} {hotfix.deploy.id}"] = name
+        elif running := state.live_revision(name) or state.tasks.get(name):
+            changes[f"{name} {running.spec_hash} {running.digest}"] = name
+    return changes
 
 
 def list_unexpired_requests(source: Source, now_ms: int) -> list[PendingSync]:
@@ -73,6 +89,7 @@ def find_sync_options(source: Source, commit: str) -> SyncOptions:
         forced=pending.retry or is_retried_by_resume(source, commit),
         allow_empty=pending.allow_empty,
         discard_hotfix=pending.discarded_changes is not None,
+        discarded_changes=pending.discarded_changes,
         no_cache=pending.no_cache,
         rollbacks=source.hold.services if source.hold else source.resumed,
     )

@@ -20,7 +20,10 @@ from reconciler.executor.leader.admission.deploy_commands import (
     build_admitted_deploy,
 )
 from reconciler.executor.leader.admission.git_commit_safety_checks import review_commit
-from reconciler.executor.leader.admission.hotfix_protection import add_resolved_hotfixes
+from reconciler.executor.leader.admission.hotfix_protection import (
+    add_resolved_hotfixes,
+    spare_later_changes,
+)
 from reconciler.executor.leader.admission.hotfix_recording import record_hotfix
 from reconciler.executor.leader.admission.manifest_checks import check_build_contexts_uploaded
 from reconciler.executor.leader.admission.plan_stage import plan
@@ -58,7 +61,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         previews = await find_previews_to_evict(request, state, self)
         before, state = state, state_without_previews(state, previews)
         if isinstance(request, DeployRequest):
-            request = await add_resolved_hotfixes(request, state, self)
+            request = await add_resolved_hotfixes(spare_later_changes(request, state), state, self)
         intent = await read(request, state, self)
         intent = replace(intent, warnings=(*describe_evictions(before, previews), *intent.warnings))
         authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)

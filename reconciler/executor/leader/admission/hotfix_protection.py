@@ -27,9 +27,21 @@ from reconciler.plan.releases.hotfixes import (
     join_with_limit,
 )
 from reconciler.plan.releases.next_step import find_branch_head
+from reconciler.plan.releases.sync_requests import identify_manual_changes
 from reconciler.plan.tasks import TaskDiff
 
 NO_DISCARD_WARNING = "an approval does not discard a hotfix"
+
+
+def spare_later_changes(request: DeployRequest, state: State) -> DeployRequest:
+    """Keep a queued `--discard-hotfix` from discarding what was deployed after the request."""
+    if request.discarded_changes is None:
+        return request
+    changes = identify_manual_changes(state, request.origin.source)
+    names = tuple(name for key, name in changes.items() if key in request.discarded_changes)
+    if len(names) == len(changes):
+        return request
+    return replace(request, discard_hotfix=False, discards=names)
 
 
 async def add_resolved_hotfixes(

@@ -28,14 +28,14 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, workloads_owned_by_
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, SourceSuspension
-from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.git.repository_url import parse_location
+from reconciler.plan.releases.cancel_holds import list_sources_of_deploy
 from reconciler.plan.releases.next_step import (
     describe_resume,
     find_branch_head,
     would_resume_deploy_rolled_back_head,
 )
-from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions, identify_manual_changes
 from reconciler.util.containment import map_contained
 
 
@@ -92,6 +92,7 @@ async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceRes
 async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceResponse:
     """Check a git source for new commits now, without waiting for its next poll."""
     source = require_source(ctx.local_cluster_state, call.name)
+    changes = tuple(identify_manual_changes(ctx.local_cluster_state, source.name))
     is_forced = call.retry or call.no_cache
     if call.no_cache:
         check_nodes_support_no_cache(ctx.local_cluster_state)
@@ -105,15 +106,38 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
         no_cache=call.no_cache,
     )
     is_only_discard = options == SyncOptions(discard_hotfix=True) and not call.now
-    if is_only_discard and list_workloads_with_hotfix(ctx.local_cluster_state, source.name):
-        chosen = await ctx.server_dependencies.sources.discard_hotfix(source.name, options, commit)
-        outcome = f"{chosen.deploy} deploys {chosen.commit.sha[:7]}"
-        if chosen.obstacle:
-            outcome += f", and not the head: {chosen.obstacle}"
-        response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
-        return replace(response, outcome=outcome)
-    await ctx.server_dependencies.sources.sync(source.name, options, commit)
-    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    if call.discard_hotfix:
+        options = replace(options, discarded_changes=changes)
+    outcome = ""
+    if is_only_discard and changes:
+        outcome = await _discard_hotfixes(ctx, source.name, options, commit)
+    else:
+        await ctx.server_dependencies.sources.sync(source.name, options, commit)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    return replace(response, outcome=outcome or UNSET)
+
+
+async def _discard_hotfixes(
+    ctx: RequestContext, name: str, options: SyncOptions, commit: str
+) -> str:
+    """Start the deploy of a discard, or queue it behind a running deploy. Return the outcome."""
+    sources = ctx.server_dependencies.sources
+
+    def is_deploying() -> bool:
+        state = ctx.local_cluster_state
+        return any(name in list_sources_of_deploy(state, item) for item in state.running_deploys())
+
+    try:
+        chosen = None if is_deploying() else await sources.discard_hotfix(name, options, commit)
+    except Conflict:
+        if not is_deploying():  # a poll may have started a deploy in the meantime
+            raise
+        chosen = None
+    if chosen is None:
+        await sources.sync(name, options, commit)
+        return "the discard follows the running deploy, if the head can then be deployed"
+    outcome = f"{chosen.deploy} deploys {chosen.commit.sha[:7]}"
+    return outcome + (f", and not the head: {chosen.obstacle}" if chosen.obstacle else "")
 
 
 async def _check_expected_commit(ctx: RequestContext, call: calls.SyncSource) -> str:
