@@ -22,6 +22,10 @@ from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import is_head_rolled_back
+from reconciler.plan.releases.obstacle_effects import (
+    VersionAlreadyRolledBackError,
+    list_obstacles_of_error,
+)
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.releases.sync_requests import SyncOptions
@@ -77,6 +81,9 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
             if not self.ledger.is_leader:
                 raise  # the deploy may have started
             hint = error.hint or f"fix that, or see: mill git rollback {self.name} --dry-run"
+            if isinstance(error, VersionAlreadyRolledBackError):
+                command = f"mill git sync {self.name} --retry --discard-hotfix"
+                hint = f"commit a fix, or retry and discard all manual changes with: {command}"
             raise Conflict(f"cannot discard the hotfix: {error.what}", hint=hint) from error
 
     def _check_no_other_hotfix(self, seen: set[str]) -> None:
@@ -109,7 +116,8 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
                 self._check_earlier_attempts(commit.sha)
             await self._check_plan(commit)
         except MillError as error:
-            if not self._live:
+            # After a temporary error, the head may have the fix that the live commit lacks.
+            if not self._live or list_obstacles_of_error(error)[0].kind == "outage":
                 raise
             commit = await self.requests.read_commit(self.name, "", self._live, self.reader)
             await self._check_plan(commit)

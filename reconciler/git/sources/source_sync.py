@@ -193,8 +193,9 @@ class SourceSync:
         """Return the deploy whose build or pull has failed, if its automatic retry is due."""
         state = self._ledger.state
         source = self.recorder.source
-        deploy = find_deploy_to_retry(state, source)
-        if deploy is None or seconds_until_retry(state, source, self._ledger.clock.wall_ms()):
+        now_ms = self._ledger.clock.wall_ms()
+        deploy = find_deploy_to_retry(state, source, now_ms)
+        if deploy is None or seconds_until_retry(state, source, now_ms):
             return None
         # A gate might select this commit although the branch has a newer one.
         if source.gates and await self._repositories.find_head(source) not in ("", source.head):

@@ -15,6 +15,7 @@ from reconciler.fsm.images import find_workloads_without_image
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, Source
 from reconciler.plan.releases.history import list_deploys_of_source
+from reconciler.plan.releases.sync_requests import REQUEST_LIFETIME_MS
 
 RETRY_DELAY_MS = 300_000
 RETRY_NOTICE = "the source will retry this commit once, 5 minutes after the failure"
@@ -59,13 +60,15 @@ def decide_delayed_retry(state: State, deploy: Deploy, failure: DeployFailure) -
     return replace(failure, has_retry=bool(is_needed))
 
 
-def find_deploy_to_retry(state: State, source: Source) -> Deploy | None:
+def find_deploy_to_retry(state: State, source: Source, now_ms: int = 0) -> Deploy | None:
     """Return the failed deploy of a source's head that still awaits its retry, or None."""
     if source.hold is not None or source.is_suspended:
         return None
     deploy = _find_blamed_attempt(state, source.name, source.head)
     if deploy and deploy.is_finished and deploy.failure and deploy.failure.has_retry:
-        return deploy
+        # Otherwise a dropped retry would return once the deploy that dropped it is pruned.
+        age_ms = max(now_ms, state.time_ms) - deploy.ended_ms
+        return deploy if age_ms < REQUEST_LIFETIME_MS else None
     return None
 
 

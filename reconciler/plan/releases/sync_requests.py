@@ -18,7 +18,7 @@ from reconciler.plan.releases.hotfixes import find_running_hotfix
 from reconciler.plan.releases.next_commit import is_retried_by_resume
 
 REQUEST_LIFETIME_MS = 3_600_000
-"""How long a request or a due retry waits for a fetch. After that, nobody expects its deploy."""
+"""How long an unbound request or an automatic retry lasts. Later, nobody expects its deploy."""
 
 
 class SyncOptions(msgspec.Struct, frozen=True):
