@@ -23,6 +23,7 @@ from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.plan.releases.obstacles import awaits_only_approval, list_source_obstacles
+from reconciler.plan.stored_reasons import is_empty_repository, is_routine_wait
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 
@@ -33,14 +34,6 @@ BUSY_GRACE_MS = 2 * 3_600_000
 FORGE_GRACE_MS = 3_600_000
 """How long a commit may be gated because its checks cannot be read."""
 
-_EMPTY_REPOSITORY = "the repository has no commit yet"
-_ROUTINE_WAIT_RE = re.compile(
-    r"$|[0-9a-f]{40,64}$|nothing was pushed |deploy d-\d+ (is running|changes )"
-    r"|d-\d+ has begun |another deploy (waits|is already waiting) |replaced by the newer commit "
-    r"|postponed until "
-)
-"""Stored reasons of a `waiting` source that end without help. An event without a reason has the
-head commit in its place."""
 _HINTS_BY_STATUS = {
     "failing": "fix the cause and push {target}",
     "unreachable": "check that the repository is reachable and accepts the source's credentials",
@@ -204,7 +197,7 @@ def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
 def _has_no_push(source: Source) -> bool:
     if source.head:
         return False
-    return source.reason == _EMPTY_REPOSITORY or (
+    return is_empty_repository(source.reason) or (
         source.status == "waiting" and bool(source.tags or hosted_repository_name(source.url))
     )
 
@@ -227,7 +220,7 @@ def _problem_since_ms(state: State, source: Source, now_ms: int) -> int | None:
     elif episode.has_failed:
         is_problem = True
     else:
-        is_routine = _ROUTINE_WAIT_RE.match(source.reason)
+        is_routine = is_routine_wait(source.reason)
         is_problem = now_ms - since_ms >= (BUSY_GRACE_MS if is_routine else BLOCKED_GRACE_MS)
     return since_ms if is_problem else None
 
@@ -246,10 +239,10 @@ def _read_episode(state: State, name: str) -> _SourceEpisode:
             "source_gated",
         ):
             return _SourceEpisode(event.at_ms, since_ms, has_failed)
-        if note.kind in ("source_failing", "source_held") and note.message != _EMPTY_REPOSITORY:
+        if note.kind in ("source_failing", "source_held") and not is_empty_repository(note.message):
             since_ms, has_failed = event.at_ms, True
         elif note.kind == "source_unreachable" or (
-            note.kind == "source_waiting" and not _ROUTINE_WAIT_RE.match(note.message)
+            note.kind == "source_waiting" and not is_routine_wait(note.message)
         ):
             since_ms = event.at_ms
     return _SourceEpisode(0, since_ms, has_failed)

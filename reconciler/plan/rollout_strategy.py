@@ -25,7 +25,8 @@ from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.releases.watch_results import list_interrupted_watches
 from reconciler.plan.releases.watch_scope import list_changes_to_revert, list_watched_services
 from reconciler.plan.same_version import is_same_version_and_scale
-from reconciler.plan.worker_failures import OWN_FAILURE_REASONS, is_most_of_service
+from reconciler.plan.stored_reasons import is_own_failure
+from reconciler.plan.worker_failures import is_most_of_service
 
 if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
@@ -234,7 +235,7 @@ def find_alloc_failed_after_deploy(state: State, deploy: Deploy) -> Allocation |
             alloc.live
             and alloc.healthy_ms
             and alloc.status not in ("healthy", "stopping")
-            and (not alloc.reason or alloc.reason.startswith(OWN_FAILURE_REASONS))
+            and (not alloc.reason or is_own_failure(alloc.reason))
         ):
             unhealthy.setdefault(alloc.service, []).append(alloc)
     for service in list_watched_services(state, deploy) if unhealthy else ():

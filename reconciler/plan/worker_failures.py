@@ -19,15 +19,9 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.watch_results import list_interrupted_watches
 from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS, is_emergency, list_carried_watches
+from reconciler.plan.stored_reasons import is_program_failure
 
 MAX_WORKER_FAILURES = 3
-OWN_FAILURE_REASONS = ("unhealthy: ", "exited with code ", "was killed")
-"""The prefixes of the reasons from `describe_alloc_failure` that blame the program itself."""
-
-
-def is_program_failure(reason: str) -> bool:
-    """Return True for a crash or a failed health check; False for exit code 0 or a node's fault."""
-    return reason.startswith(OWN_FAILURE_REASONS) and not reason.startswith("exited with code 0")
 
 
 def list_replicas(state: State, service: str) -> list[Allocation]:

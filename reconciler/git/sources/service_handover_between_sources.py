@@ -39,6 +39,7 @@ from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.suffixed_names import matches_any_pattern
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.stored_reasons import is_waiting_for_source
 
 READ_TIMEOUT_S = 20.0
 """How long reading another source's manifests may delay a deploy."""
@@ -149,7 +150,7 @@ class WorkloadMoveCoordinator:
             for other in _list_other_sources(state, owner)
             if other.name in receivers
             or is_same_repository(owner.url, other.url)
-            or f"source {owner.name}" in other.reason  # it waits for a workload of this owner
+            or is_waiting_for_source(other, owner.name)
         ]
         # The owner's own head counts too: the move may be reverted before its commit is deployed.
         candidates += [owner] if candidates else []

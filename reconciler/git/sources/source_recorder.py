@@ -14,12 +14,13 @@ from reconciler.fsm.state_records import PendingSync, Source
 from reconciler.git.reader.reader_messages import CommitManifests, PollResult
 from reconciler.git.sources.sync_decisions import find_running_deploy, make_source_status_command
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, seconds_until_retry
+from reconciler.plan.releases.delayed_retry import seconds_until_retry
 from reconciler.plan.releases.sync_requests import (
     SyncOptions,
     bind_requests,
     list_unexpired_requests,
 )
+from reconciler.plan.stored_reasons import RETRY_NOTICE
 
 log = structlog.get_logger()
 

@@ -32,7 +32,7 @@ from reconciler.git.reader.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
-from reconciler.plan.releases.delayed_retry import RETRY_NOTICE, find_deploy_to_retry
+from reconciler.plan.releases.delayed_retry import find_deploy_to_retry
 from reconciler.plan.releases.hotfix_changes import needs_redeploy_to_end_hotfix
 from reconciler.plan.releases.obstacle_effects import (
     EFFECTS,
@@ -47,6 +47,7 @@ from reconciler.plan.releases.obstacles import (
     services_owned_by_source,
 )
 from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.stored_reasons import announces_retry
 
 MAX_REASON_CHARS = 2_000
 MAX_STORED_OBSTACLES = 10
@@ -138,7 +139,7 @@ def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePo
         return make_source_status_command(
             source, "synced", source.reason if source.status == "synced" else "", head=sha
         )
-    is_outdated = source.reason.endswith(RETRY_NOTICE) and not find_deploy_to_retry(state, source)
+    is_outdated = announces_retry(source) and not find_deploy_to_retry(state, source)
     is_recorded = source.status in ("failing", "held") and source.head == sha and not is_outdated
     if is_recorded or sha not in source.quarantined:
         return None

@@ -22,10 +22,8 @@ from reconciler.plan.releases.history import (
     list_deploys_of_source,
 )
 from reconciler.plan.releases.versions import ChangeSet, get_version, list_changes
+from reconciler.plan.stored_reasons import USER_CANCEL_REASON, is_cancelled_by_user
 from reconciler.plan.worker_order import select_waiting_workers
-
-_USER_REASON = "cancelled"
-"""The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
 
 
 def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
@@ -42,11 +40,7 @@ def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
         if not services.isdisjoint(routed):
             services.discard(worker)
     awaited = sorted(tasks or services) if deploy.pulls_done else []
-    return DeployFailure(reason=_USER_REASON, cancelled=True, awaited=tuple(awaited))
-
-
-def is_cancelled_by_user(deploy: Deploy) -> bool:
-    return deploy.failure is not None and deploy.failure.reason == _USER_REASON
+    return DeployFailure(reason=USER_CANCEL_REASON, cancelled=True, awaited=tuple(awaited))
 
 
 def list_cancelled_commits(state: State, source: str) -> list[Deploy]:

@@ -16,9 +16,9 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, Source
 from reconciler.plan.releases.history import list_deploys_of_source
 from reconciler.plan.releases.sync_requests import REQUEST_LIFETIME_MS
+from reconciler.plan.stored_reasons import RETRY_NOTICE, is_pull_failure
 
 RETRY_DELAY_MS = 300_000
-RETRY_NOTICE = "the source will retry this commit once, 5 minutes after the failure"
 
 
 def list_failed_attempts(state: State, source: str, commit: str) -> list[Deploy]:
@@ -99,10 +99,10 @@ def _has_only_failed_to_pull(state: State, deploy: Deploy, failure: DeployFailur
     runs = [run for run in state.runs.values() if run.deploy == deploy.id]
     return (
         failure.alloc in state.runs
-        and all(run.reason.startswith("cannot pull ") for run in runs)
+        and all(is_pull_failure(run.reason) for run in runs)
         and not deploy.vacated
         and all(
-            alloc.status in ("pending", "pulling") or alloc.reason.startswith("cannot pull ")
+            alloc.status in ("pending", "pulling") or is_pull_failure(alloc.reason)
             for alloc in state.allocs_of_deploy(deploy.id)
         )
     )

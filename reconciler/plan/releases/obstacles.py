@@ -18,7 +18,6 @@ from reconciler.fsm.service_handover_between_sources import list_moving_workload
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, GateVerdict, MissingHotfix, Obstacle, Source
 from reconciler.plan.deploy_plan import DeployPlan
-from reconciler.plan.releases.cancellations import is_cancelled_by_user
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hold_endings import can_commit_end_hold, changes_held_workload
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles
@@ -26,6 +25,7 @@ from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
 from reconciler.plan.releases.versions import list_changes
+from reconciler.plan.stored_reasons import is_cancelled_by_user
 
 GATE_KINDS = ("checks", "after", "window", "approval")
 RETRY_KINDS = ("failed", "cancelled", "repeat")

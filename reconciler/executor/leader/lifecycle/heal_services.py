@@ -72,12 +72,13 @@ from reconciler.plan.restore_placement import (
     plan_restored_services,
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
+from reconciler.plan.stored_reasons import is_program_failure
 from reconciler.plan.volumes import (
     is_volume_restored_for_running_deploy,
     is_volume_used_by_rolling_back_deploy,
 )
 from reconciler.plan.watches import make_standby_stop
-from reconciler.plan.worker_failures import is_program_failure, was_excused_since_start
+from reconciler.plan.worker_failures import was_excused_since_start
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
 

@@ -27,12 +27,12 @@ from reconciler.plan.releases.watch_scope import (
 )
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
+from reconciler.plan.stored_reasons import is_program_failure
 from reconciler.plan.watches import get_healthy_since_ms
 from reconciler.plan.worker_failures import (
     MAX_WORKER_FAILURES,
     get_excuses,
     is_most_of_service,
-    is_program_failure,
     list_replicas,
 )
 

@@ -1,0 +1,57 @@
+"""Classify the reasons that are stored only as text. Pure.
+
+Older versions wrote these texts, and read them during an upgrade, so they must keep their wording.
+Decisions about releases use these predicates, and never look at a text themselves.
+"""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.fsm.state_records import Deploy, Source
+
+USER_CANCEL_REASON = "cancelled"
+"""The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
+RETRY_NOTICE = "the source will retry this commit once, 5 minutes after the failure"
+_ROUTINE_WAIT_RE = re.compile(
+    r"$|[0-9a-f]{40,64}$|nothing was pushed |deploy d-\d+ (is running|changes )"
+    r"|d-\d+ has begun |another deploy (waits|is already waiting) |replaced by the newer commit "
+    r"|postponed until "
+)
+"""Stored reasons of a `waiting` source that end without help. An event without a reason has the
+head commit in its place."""
+
+
+def is_cancelled_by_user(deploy: Deploy) -> bool:
+    return deploy.failure is not None and deploy.failure.reason == USER_CANCEL_REASON
+
+
+def is_pull_failure(reason: str) -> bool:
+    return reason.startswith("cannot pull ")
+
+
+def is_own_failure(reason: str) -> bool:
+    """Return True if a reason from `describe_alloc_failure` blames the program itself."""
+    return reason.startswith(("unhealthy: ", "exited with code ", "was killed"))
+
+
+def is_program_failure(reason: str) -> bool:
+    """Return True for a crash or a failed health check; False for exit code 0 or a node's fault."""
+    return is_own_failure(reason) and not reason.startswith("exited with code 0")
+
+
+def is_routine_wait(reason: str) -> bool:
+    return bool(_ROUTINE_WAIT_RE.match(reason))
+
+
+def is_empty_repository(reason: str) -> bool:
+    return reason == "the repository has no commit yet"
+
+
+def announces_retry(source: Source) -> bool:
+    return source.reason.endswith(RETRY_NOTICE)
+
+
+def is_waiting_for_source(source: Source, owner: str) -> bool:
+    """Return True if a source's commit needs something that belongs to the source `owner`."""
+    return f"source {owner}" in source.reason
