@@ -76,6 +76,9 @@ class User:
         assert response.status_code == 200, f"GET {path}: {response.text}"
         return json.loads(response.content)
 
+    def post(self, path: str) -> httpx.Response:
+        return self._send("POST", path, {"authorization": f"Bearer {self._token}"})
+
     def open_page(self, path: str) -> Element:
         """Return the main part of a page of the web UI."""
         response = self._send("GET", path, {"cookie": self._sign_in()})
