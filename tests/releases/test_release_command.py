@@ -33,7 +33,8 @@ def held_stack(directory: Path, gates: str = "--approval") -> Iterator[Stack]:
 
 def assert_still_held(stack: Stack) -> None:
     stack.settle()
-    assert {"hold", "approval"} <= {item["kind"] for item in stack.show()["obstacles"]}
+    obstacles = stack.user.read_json(f"{RELEASE} --dry-run")["obstacles"]
+    assert [item["kind"] for item in obstacles] == ["hold", "approval"]
     assert not stack.is_serving("blog", "bug")
 
 
@@ -53,7 +54,15 @@ def test_only_a_confirmed_question_ends_a_hold_and_approves(tmp_path: Path) -> N
         result = stack.run(RELEASE, yes)
         assert (result.code, result.text.count("[y/N]")) == (0, 1)
         assert stack.is_serving("blog", "fix")
+        assert stack.run(f"{RELEASE} --commit {fix}").code == 0
+        stack.settle()
         assert "already running" in stack.user.read(f"{RELEASE} --commit {fix}")
+
+        stack.user.read("mill git set prod --poll 1h")
+        stack.settle()
+        stack.user.read("mill git rollback prod")  # no poll has withdrawn the approval yet
+        assert stack.run(RELEASE, yes).code == 0
+        assert stack.is_serving("blog", "fix")
 
 
 def test_release_is_refused_after_any_change_during_its_question(tmp_path: Path) -> None:
@@ -155,3 +164,15 @@ def test_tag_that_staging_skipped_says_so_and_how_to_go_on(
         stack.user.read(command)
         stack.settle()
         assert stack.list_serving("web") == {frozenset({"v1", "v2"})}
+
+
+def test_commits_that_keep_or_contain_a_hotfix_are_released(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.user.read("mill git gate prod --approval")
+        stack.edit("fix", "app")
+        assert stack.run("mill deploy --hold").code == 0
+        stack.git("clean", "-qf")
+        for change, part in (("post", "blog"), ("fix", "app")):
+            stack.push(change, part)
+            assert stack.run(RELEASE, yes).code == 0
+            assert stack.is_serving("web", "fix")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -63,6 +62,7 @@ def release_commit(settings: CliSettings, name: str, commit: str, dry_run: bool,
       docs/reference/gitops.md#why-a-commit-waits
     """
     from reconciler.api.calls.plans import PlanSourceCommit
+    from reconciler.api.client.connection import RequestRejectedError
     from reconciler.cli.commands.deploy import follow_deploy_stream
 
     asks = can_ask(settings) and not yes
@@ -70,8 +70,8 @@ def release_commit(settings: CliSettings, name: str, commit: str, dry_run: bool,
         raise click.UsageError("without a terminal, or with --yes, name the commit with --commit")
     try:
         plan, raw = send_call(settings, PlanSourceCommit(name, next=True))
-    except MillError as error:
-        if error.problem_type != "bad-query":  # an older server does not know the parameter
+    except RequestRejectedError as error:
+        if not error.problem.type.endswith(":bad-query"):
             raise
         raise _build_old_server_error(name) from error
     steps = plan.next_release
@@ -119,8 +119,15 @@ def _build_old_server_error(name: str) -> Conflict:
 
 def _format_release(plan: DeployPlanResponse, steps: ReleaseSteps) -> list[str]:
     """Format a plan and its obstacles. Each has its own command only if the release is refused."""
-    lines = [*(format_release_review(plan.review) if plan.review else ()), *format_plan(plan)]
-    for obstacle in () if steps.deploy else plan.obstacles or ():
+    obstacles = () if steps.deploy else plan.obstacles or ()
+    texts = tuple(obstacle.text for obstacle in obstacles)
+    warnings = tuple(warning for warning in plan.warnings if not warning.startswith(texts))
+    lines = [
+        sanitize_line(f"  next commit: {steps.commit[:7]}"),
+        *(format_release_review(plan.review) if plan.review else ()),
+        *format_plan(replace(plan, warnings=warnings)),
+    ]
+    for obstacle in obstacles:
         text = describe_obstacle(obstacle) if steps.blockers else obstacle.text
         lines.append(sanitize_line(f"  obstacle: {text}"))
     return lines
@@ -138,9 +145,14 @@ async def _wait_for_deploy(
     started_s = busy_s = loop.time()
     reported = status = "the cluster has no leader"
     while loop.time() < min(busy_s + START_TIMEOUT_S, started_s + BUSY_TIMEOUT_S):
-        with suppress(Unavailable):  # the request is stored, so it survives an election
+        try:
             source = await client.call(ShowSource(call.name))
-            for deploy in reversed((await client.call(ListDeploys())).deploys):
+            deploys = (await client.call(ListDeploys())).deploys
+        except MillError as error:
+            if error.status != Unavailable.status:  # the stored request survives an election
+                raise
+        else:
+            for deploy in reversed(deploys):
                 origin = (deploy.origin.kind, deploy.origin.source, deploy.origin.commit)
                 if origin == ("git", call.name, call.commit) and deploy_number(deploy.id) > index:
                     return deploy.id

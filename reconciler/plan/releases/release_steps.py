@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from reconciler.fsm.apply_release_gates import find_approval
+from reconciler.fsm.commands import WithdrawApproval
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.next_step import (
     describe_hold,
     find_branch_head,
@@ -24,10 +26,11 @@ _FREED_KINDS = frozenset({"approval", "hold", *RETRY_KINDS})
 def decide_release_steps(
     state: State, source: Source, commit: str, obstacles: Sequence[ObstacleRow]
 ) -> ReleaseSteps:
-    """Return the steps that free a commit, or the refusal if an obstacle needs something else."""
+    """Return the steps that free a commit, or else the obstacles that no step frees."""
     short = commit[:7]
     last = find_last_git_deploy(state, source.name, commit)
-    if last and last.outcome == "running":
+    is_unrecorded = (source.status, source.head) == ("deploying", commit) and not obstacles
+    if last and (last.outcome == "running" or is_unrecorded):
         return ReleaseSteps(commit=commit, deploy=last.id)
     if blockers := tuple(item for item in obstacles if item.kind not in _FREED_KINDS):
         return ReleaseSteps(commit=commit, blockers=blockers)
@@ -56,9 +59,10 @@ def decide_release_steps(
         notes.append(f"{source.name} is {describe_hold(source)}; this commit ends that by itself.")
     # A poll does not read the gates for a commit that has failed, so they may not be listed.
     is_gated = source.gates is not None and source.gates.approval and commit != source.applied
-    if is_gated and not find_approval(source, commit):
+    is_outdated = WithdrawApproval(source.name, commit) in list_source_corrections(state, source)
+    if is_gated and (is_outdated or not find_approval(source, commit)):
         steps = replace(steps, approve=True)
-        notes.append("Your approval is recorded.")
+        notes.append("This counts as your approval.")
     return replace(steps, notes=tuple(notes))
 
 

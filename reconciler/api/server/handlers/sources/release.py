@@ -14,6 +14,7 @@ from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict
 from reconciler.fsm.state_records import Source
 from reconciler.plan.plan_json import ReleaseSteps
+from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.sync_requests import SyncOptions
@@ -21,7 +22,11 @@ from reconciler.plan.releases.sync_requests import SyncOptions
 
 async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitSourceResponse:
     """Take the steps that the next commit needs, if the request has confirmed all of them."""
-    name = require_source(ctx.local_cluster_state, call.name).name
+    name = call.name
+    state = ctx.local_cluster_state
+    # End an approval from before a rollback now, or the next poll might withdraw the new one.
+    for command in list_source_corrections(state, require_source(state, name)):
+        await ctx.server_dependencies.ledger.propose_command(command)
     commit, obstacles = await plan_next_commit(ctx, name)
     state = ctx.local_cluster_state
     source = require_source(state, name)
