@@ -38,7 +38,7 @@ LOCAL_COMMANDS = {
 NOT_SENT = {
     *("--yes", "--no-tty", "--node", "--alloc", "alarms --check", "deploy --allow-empty"),
     *("logs --timestamps", "secret list --long", "spawn --wait", "token revoke --id"),
-    "cluster plan --check",
+    *("cluster plan --check", "git release --dry-run", "git release --commit"),
 }
 """Options that act in the client. In each table, an option without a command stands for all."""
 

@@ -44,6 +44,7 @@ from reconciler.executor.agent.volumes import (
 from reconciler.executor.builds.builder import (
     BUILD_IMAGE_RPC,
     KEPT_FILES_RPC,
+    WATCH_BUILD_RPC,
     BuildImageRequest,
     BuildProgress,
 )
@@ -138,6 +139,10 @@ async def _start_buildkit(_request: bool) -> bool:
     return True
 
 
+async def _watch_build(_request: object) -> AsyncIterator[BuildProgress]:
+    yield BuildProgress()
+
+
 async def _copy_image(_request: object) -> AsyncIterator[ReplicationProgress]:
     yield ReplicationProgress(done=True)
 
@@ -172,6 +177,7 @@ class NodeProcess:
             LOGS_RPC: self.runtime.read_logs,
             KEPT_FILES_RPC: self._list_kept_files,
             BUILD_IMAGE_RPC: self._build_image,
+            WATCH_BUILD_RPC: _watch_build,
             REPLICATE_IMAGE_RPC: _copy_image,
             CHECK_VOLUME_SOURCE_RPC: _check_volume_source,
             FETCH_VOLUME_RPC: self._fetch_volume,

@@ -65,9 +65,11 @@ def cancel(options: str = "") -> Action:
 
 
 def deploy_hotfix(stack: Stack) -> None:
-    stack.edit("fix", "app")
+    """Ship a change of the file that the commit then changes in another way."""
+    (stack.checkout / "app" / "v1").write_text("the hotfix\n")
+    stack.edit("fix")
     assert stack.run("mill deploy --hold").code == 0
-    stack.git("clean", "-qf")
+    (stack.checkout / "app" / "v1").write_text("the final fix\n")
 
 
 def require_secret(stack: Stack) -> None:

@@ -139,6 +139,7 @@ def test_older_server_refuses_each_expected_commit(tmp_path: Path) -> None:
         assert "older version" in stack.run(RELEASE, yes).stderr
         for command in ("resume", "sync"):
             assert stack.run(f"mill git {command} prod --commit {head}").code != 0
+        stack.cluster.network.send = send
         assert_still_held(stack)
 
 

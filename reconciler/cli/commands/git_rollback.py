@@ -54,7 +54,7 @@ def _validate_commit_option(
 
 expected_commit_option = click.option(
     "--commit",
-    metavar="ID",
+    metavar="COMMIT",
     callback=_validate_commit_option,
     help="Commit that you reviewed; fails if another one is next",
 )
