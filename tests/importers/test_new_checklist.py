@@ -79,6 +79,7 @@ def test_server_trusts_the_ingress_in_a_form_that_its_version_accepts(
         (javascript("@astrojs/node", start="node entry.mjs"), "HOST", "0.0.0.0"),
         (javascript("@sveltejs/adapter-node"), "ADDRESS_HEADER", "x-real-ip"),
         ({"Gemfile": 'gem "sinatra"', "config.ru": ""}, "RACK_ENV", "production"),
+        ({"app.py": "import streamlit"}, "STREAMLIT_CLIENT_SHOW_ERROR_DETAILS", "none"),
     ],
 )
 def test_framework_gets_its_default(

@@ -54,6 +54,7 @@ def test_every_process_is_connected_and_the_queue_has_no_backup(
     ("files", "variable", "value", "text"),
     [
         (python("psycopg", ""), "DATABASE_URL", f"postgresql://{LOGIN}", "guessed: the app reads"),
+        (python("psycopg", "getenv('SHOP', 'postgres:///a')"), "SHOP", f"postgresql://{LOGIN}", ""),
         (python("asyncpg sqlalchemy"), "DATABASE_URL", f"postgresql+asyncpg://{LOGIN}", ""),
         (python("redis", "os.getenv('REDIS_HOST')"), "REDIS_HOST", "a-redis", "reads no password"),
         (

@@ -58,6 +58,16 @@ def find_connection_variables(project: StorageProject, server: DatabaseServer) -
             names.append("CELERY_BROKER_URL")  # Celery reads it without the app's help
     url = choose_url(project, server)
     variables = {name: url for name in names if re.fullmatch(url_pattern, name)}
+    # A variable with any other name counts if its example or default is such a URL.
+    defaults = re.findall(
+        rf"""{VARIABLE_READ_PATTERN}["'\])]* *(?:,|\|\||\?\?|or) *["'](\S+)""", code
+    )
+    for name, value in (
+        *((name, row.example) for name, row in project.variables.items()),
+        *defaults,
+    ):
+        if re.match(rf"{server.short_name}[\w+]*://", value) and not re.search("TEST|SHADOW", name):
+            variables[name] = url
     parts = {
         name: template
         for suffixes, template in _LOGIN_PART_BY_SUFFIX.items()
@@ -138,7 +148,7 @@ def find_reason_against_service(project: StorageProject, server: DatabaseServer)
     texts = {
         path: read_code(directory, path) for path in (*paths, "config/database.yml", "app.json")
     }
-    scheme = server.image.partition(":")[0]
+    scheme = server.short_name
     places = [
         rf"""\b{scheme}[\w+]*://([^\s"']*@|(?![^\s"']*@))""",
         rf"""(?m:^)({server.prefixes})_?HOST=["']?""",

@@ -110,7 +110,7 @@ class DatabasePlan(msgspec.Struct):
         if existing:
             service = min(existing, key=lambda spec: "test" in spec.name)
             return service.name, [], read_login(server, service)
-        name = self.reserve_name(server.image.partition(":")[0])
+        name = self.reserve_name(server.short_name)
         blocks, login = describe_service(server, name)
         omit_queue_backup(blocks[-1], self.project.directory)
         return name, blocks, login

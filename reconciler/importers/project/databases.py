@@ -63,6 +63,11 @@ class DatabaseServer(NamedTuple):
     is_primary: bool = True
     """False if apps often run without it, so that its URL is not a required secret."""
 
+    @property
+    def short_name(self) -> str:
+        """The name of its image, with which the schemes of its URLs start too."""
+        return self.image.partition(":")[0]
+
 
 DATABASE_SERVERS = (
     DatabaseServer(

@@ -18,7 +18,7 @@ from reconciler.oci.dockerignore import DockerignoreMatcher
 
 _SECRET_FILE_RULES = (
     *(".env", ".env.*", "*/**/.env", "*/**/.env.*", "!**/.env.example", ".envrc", ".kamal"),
-    *("config/master.key", "config/credentials/*.key"),
+    *("config/master.key", "config/credentials/*.key", ".streamlit/secrets.toml"),
 )
 _DEVELOPMENT_FILE_RE = re.compile(r"\.(example|sample|template|dist|local|dev\w*|test\w*)$")
 _LITERAL_TOKEN_RE = re.compile(r"""(?i)(auth(token)?|_password)\s*[=:]\s*["']?[^\s$"']""")
@@ -41,7 +41,13 @@ def list_settings_file_todos(
     directory = project.directory
     is_omitted = DockerignoreMatcher(rules)
     may_hold_secrets = DockerignoreMatcher("\n".join(_SECRET_FILE_RULES))
-    parents = {"", "config", "config/credentials", *list_parent_directories(project.sources)}
+    parents = {
+        "",
+        ".streamlit",
+        "config",
+        "config/credentials",
+        *list_parent_directories(project.sources),
+    }
     paths = [
         posixpath.join(parent, name)
         for parent in sorted(parents)
@@ -60,7 +66,7 @@ def list_settings_file_todos(
             continue
         if not is_omitted(path):
             admitted += [] if path in is_omitted.explicitly_included else [path]
-        elif re.search(r"\.env\b", path) and not _DEVELOPMENT_FILE_RE.search(path):
+        elif re.search(r"\.(env|toml)\b", path) and not _DEVELOPMENT_FILE_RE.search(path):
             yield _describe_omitted_file(path, text)
     if admitted and re.search(
         r"(?mi)^(COPY|ADD) (--\S+ )*\./? ", app.dockerfile + project.dockerfile

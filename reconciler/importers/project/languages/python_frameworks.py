@@ -13,7 +13,10 @@ from reconciler.importers.project.checklist import (
 )
 from reconciler.importers.project.directory import list_project_root, read_code
 from reconciler.importers.project.languages.python import read_requirements, to_import_name
-from reconciler.importers.project.languages.python_servers import check_python_server
+from reconciler.importers.project.languages.python_servers import (
+    allows_version,
+    check_python_server,
+)
 from reconciler.importers.project.settings import list_read_variables
 
 _ARGUMENTS_PATTERN = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
@@ -26,6 +29,7 @@ def check_python(checklist: Checklist) -> None:
     _check_flask(checklist)
     _check_wsgi(checklist)
     _check_starlette(checklist)
+    _check_litestar_and_quart(checklist)
     _check_streamlit(checklist)
     _check_debug_mode(checklist)
     _check_alembic(checklist)
@@ -100,14 +104,39 @@ def _check_starlette(checklist: Checklist) -> None:
         )
 
 
-def _check_streamlit(checklist: Checklist) -> None:
-    config = read_code(checklist.project.directory, ".streamlit/config.toml")
-    if "streamlit run" in checklist.start and "showErrorDetails" not in config:
-        checklist.set_default(
-            "STREAMLIT_CLIENT_SHOW_ERROR_DETAILS",
-            "false",
-            "Show an exception's message only in the log.",
+def _check_litestar_and_quart(checklist: Checklist) -> None:
+    app = checklist.find_code(r"\bLitestar\(")
+    if app and not checklist.find_code("logging_config|StructlogPlugin"):
+        checklist.add_todo(
+            "by default, Litestar 2 logs exceptions only in debug mode.",
+            format_step(
+                f"Import LoggingConfig from litestar.logging in {app.path}, and give the app",
+                'logging_config=LoggingConfig(log_exceptions="always"),',
+            ),
         )
+    app = checklist.find_code(f"{_ASSIGNMENT_PATTERN}Quart{_ARGUMENTS_PATTERN}")
+    if app and not checklist.find_code("SEND_FILE_MAX_AGE_DEFAULT"):
+        checklist.add_todo(
+            "Quart lets browsers keep the previous release's files for 12 hours.",
+            app.format_insertion(f'{app.match[1]}.config["SEND_FILE_MAX_AGE_DEFAULT"] = 0'),
+        )
+
+
+def _check_streamlit(checklist: Checklist) -> None:
+    directory = checklist.project.directory
+    config = read_code(directory, ".streamlit/config.toml")
+    if "streamlit run" not in checklist.start or "showErrorDetails" in config:
+        return
+    value = "none"
+    if allows_version("streamlit", (1, 41), read_requirements(directory)) is False:
+        value = "false"
+        checklist.add_todo(
+            "Streamlit shows visitors the code of an exception. Upgrade to 1.41 or later, and set "
+            "STREAMLIT_CLIENT_SHOW_ERROR_DETAILS=none."
+        )
+    checklist.set_default(
+        "STREAMLIT_CLIENT_SHOW_ERROR_DETAILS", value, "Keep the details of an exception in the log."
+    )
 
 
 def _check_debug_mode(checklist: Checklist) -> None:

@@ -78,13 +78,17 @@ def _sets_own_concurrency(checklist: Checklist) -> bool:
 
 
 def _accepts_networks(server: str, requirements: str) -> bool | None:
-    """Return whether a server's pinned version accepts networks, or None if nothing limits it."""
+    return allows_version(server, _FIRST_VERSION_WITH_NETWORKS[server], requirements)
+
+
+def allows_version(package: str, version: tuple[int, int], requirements: str) -> bool | None:
+    """Return whether a package's pin reaches a version, or None if nothing limits the package."""
     limits = re.findall(
-        rf"""\b{server}(?:"\s+version = "|": \{{[^}}]*"==|\s*= (?:\{{.*version = )?"[\^~=]*"""
+        rf"""\b{package}(?:"\s+version = "|": \{{[^}}]*"==|\s*= (?:\{{.*version = )?"[\^~=]*"""
         r"""|(?:\[[\w, ]*\])?(?: = ")?[ (]*(?:>[^,\n]*, *)?(?:==|~=|<=|(<)) *)(\d+)(?:\.(\d+))?""",
         requirements,
     )
     if not limits:
         return None
     highest = min((int(major), int(minor or 0) - bool(below)) for below, major, minor in limits)
-    return highest >= _FIRST_VERSION_WITH_NETWORKS[server]
+    return highest >= version

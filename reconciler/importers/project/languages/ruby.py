@@ -17,7 +17,12 @@ from reconciler.importers.project.detected_app import (
     missing_entry_point_hint,
     render_dockerfile,
 )
-from reconciler.importers.project.directory import ProjectDirectory, list_gems, list_project_root
+from reconciler.importers.project.directory import (
+    ProjectDirectory,
+    list_gems,
+    list_project_root,
+    read_code,
+)
 from reconciler.importers.project.procfiles import read_procfile
 
 RACK_SERVER_COMMANDS = {
@@ -136,13 +141,16 @@ def _check_rails(checklist: Checklist, gems: list[str]) -> None:
     directory = checklist.project.directory
     checklist.migrations.append(Migration("bundle exec rails db:prepare", is_certain=True))
     queue = next((gem for gem in _WORKER_BY_GEM if gem in gems), "")
+    config = "config/environments/production.rb"
+    adapter = re.search(r"queue_adapter *= *:(\w+)", read_code(directory, config))
+    if adapter and adapter[1] in _WORKER_BY_GEM:
+        queue = adapter[1]
     if queue == "solid_queue" and directory.read_text("bin/jobs") is None:
         checklist.add_todo(
             "Solid Queue lacks bin/jobs.", format_step("Run", "bin/rails solid_queue:install")
         )
     if queue and not checklist.find_code(r"^plugin :solid_queue *$"):
         checklist.workers["jobs"] = _WORKER_BY_GEM[queue]
-    config = "config/environments/production.rb"
     if directory.read_text(config) and not checklist.find_code("trusted_proxies"):
         checklist.add_todo(
             "Rails lets any client in a private network forge its address.",
