@@ -103,6 +103,10 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         "pipelines": [_module(f"tests.proof.pipelines {size['pipelines']}")],
         "registry": [_module("tests.proof.registry")],
         "new-projects": [_module("tests.proof.new_projects")],
+        "real-programs": [
+            _module("tests.proof.real_programs --nodes 1"),
+            _module("tests.proof.real_programs --nodes 3"),
+        ],
         "witness": [_module(f"tests.witness --pairs --sample {size['witness']}")],
         "false-alarms": [_module(f"tests.witness --quiet {size['false-alarms']}")],
         "traffic": [_module("tests.proof.traffic")],

@@ -1,0 +1,1 @@
+../django/handlers.py

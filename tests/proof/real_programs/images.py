@@ -1,0 +1,168 @@
+"""Build stand-ins for the official language images from this machine's Debian packages.
+
+As in the official images, `/bin/sh` is dash, bash is installed, and the stop signal is SIGTERM. Lab
+machines reach no package registry, so each image also has its app's dependencies, and the installer
+in the generated Dockerfile finds nothing left to do. Layers are cached under `.venv`.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from tests.images.build import BuiltTestImage, build_image, digest_of
+from tests.images.compile import IMAGE_CACHE_DIR
+from tests.images.system_packages import run_package_tool
+
+PIP = "pip==25.2"
+NPM = "npm@10.9.3"
+_UNNEEDED_PATH_RE = re.compile(
+    r"^/usr/(include|lib/node_modules|share/(doc|man|ri))/|/python[\d.]+/test/"
+    r"|/ruby/.*/(rdoc/|irb/|bundler/|rbs-)"
+    r"|/node_modules/.*(\.(map|ts|md|html|py|lua|\d)$|/dist/esm/)"
+    r"|/django/contrib/(?!sessions|__init__)|\.[mp]o$"
+)
+
+
+def build_python_image(app: Path) -> BuiltTestImage:
+    return _build_image(_install_python, app / "requirements.txt", ["PIP_NO_INDEX=1"])
+
+
+def build_node_image(app: Path) -> BuiltTestImage:
+    env = ["npm_config_offline=true", "npm_config_update_notifier=false"]
+    return _build_image(_install_node, app / "package.json", env, ["docker-entrypoint.sh"])
+
+
+def build_ruby_image(app: Path) -> BuiltTestImage:
+    return _build_image(_install_ruby, app / "Dockerfile", [])
+
+
+def _build_image(
+    install: Callable[[Path, Path], None],
+    dependencies: Path,
+    env: list[str],
+    entrypoint: list[str] | None = None,
+) -> BuiltTestImage:
+    key = hashlib.sha256(Path(__file__).read_bytes() + dependencies.read_bytes()).hexdigest()
+    cached = IMAGE_CACHE_DIR / f"program-{key[:16]}.tar.gz"
+    if not cached.exists():
+        IMAGE_CACHE_DIR.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=IMAGE_CACHE_DIR, prefix="new-") as directory:
+            root = Path(directory, "root")
+            _install_shell(root)
+            install(root, dependencies)
+            _copy_libraries(root)
+            run_package_tool("tar", "-I", "gzip -1", "-cf", "../layer", ".", directory=root)
+            Path(directory, "layer").replace(cached)
+    layer = cached.read_bytes()
+    config = {"Env": ["PATH=/usr/local/bin:/usr/bin:/bin", "LANG=C.UTF-8", *env]}
+    return build_image(
+        [(layer, digest_of(gzip.decompress(layer)))], {**config, "Entrypoint": entrypoint}
+    )
+
+
+def _install_shell(root: Path) -> None:
+    for name in ("bin", "lib", "lib64"):
+        (root / "usr" / name).mkdir(parents=True)
+        (root / name).symlink_to(f"usr/{name}")
+    for name in ("etc", "root", "tmp", "usr/local/bin"):
+        (root / name).mkdir(parents=True)
+    (root / "tmp").chmod(0o1777)
+    (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")
+    (root / "etc/group").write_text("root:x:0:\n")
+    _copy_files(root, ["/bin/sh", "/bin/bash", "/usr/bin/env"])
+
+
+def _install_python(root: Path, requirements: Path) -> None:
+    python = Path("/usr/bin/python3").resolve()
+    _copy_files(root, [str(python)])
+    _copy_packages(root, f"lib{python.name}-stdlib", "libpython")
+    for name in ("python", "python3"):
+        (root / "usr/bin" / name).symlink_to(python.name)
+    packages = root / "usr/local/lib" / python.name / "dist-packages"
+    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
+    run_package_tool(*pip, "--target", str(packages), PIP, "-r", str(requirements))
+    (packages / "bin").replace(root / "usr/local/bin")
+    _remove_unneeded_files(root)
+    library = root / "usr/lib" / python.name
+    (library / "EXTERNALLY-MANAGED").unlink(missing_ok=True)
+    run_package_tool(str(python), "-m", "compileall", "-qb", str(library), str(packages))
+    _zip_modules(library, library.with_name(python.name.replace(".", "") + ".zip"))
+    _zip_modules(packages, packages / "modules.zip")
+    (packages / "modules.pth").write_text("modules.zip\n")
+
+
+def _zip_modules(directory: Path, archive_path: Path) -> None:
+    """Move compiled pure Python packages into an archive. That saves each node 3,000 files."""
+    for source in list(directory.rglob("*.py")):
+        source.unlink()
+    with zipfile.ZipFile(archive_path, "w") as archive:
+        for marker in list(directory.glob("*/__init__.pyc")):
+            if not any(marker.parent.rglob("*.so")):
+                for path in marker.parent.rglob("*"):
+                    archive.write(path, path.relative_to(directory))
+                shutil.rmtree(marker.parent)
+
+
+def _install_node(root: Path, package_json: Path) -> None:
+    _copy_packages(root, "nodejs", "node|libnode")
+    (root / "app").mkdir()
+    shutil.copy(package_json, root / "app")
+    install = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts"]
+    run_package_tool(*install, "--global", "--prefix", str(root / "usr/local"), NPM)
+    run_package_tool(*install, directory=root / "app")
+    _remove_unneeded_files(root)
+    entrypoint = root / "usr/local/bin/docker-entrypoint.sh"
+    entrypoint.write_text('#!/bin/sh\nexec "$@"\n')
+    entrypoint.chmod(0o755)
+
+
+def _install_ruby(root: Path, _dockerfile: Path) -> None:
+    for package in ("puma", "ruby-sidekiq"):
+        _copy_packages(root, package, "ruby|libruby")
+
+
+def _copy_packages(root: Path, package: str, dependency_pattern: str) -> None:
+    """Copy an installed package, and those of its dependencies whose names match the pattern."""
+    listing = run_package_tool("dpkg-query", "-W", "-f=${Package}\t${Depends}\n")
+    dependencies = dict(line.split("\t") for line in listing.splitlines())
+    packages = [package]
+    for name in packages:
+        for other in re.findall(r"[\w.+-]+", dependencies[name]):
+            is_new = other in dependencies and other not in packages
+            if is_new and re.match(dependency_pattern, other):
+                packages.append(other)
+    _copy_files(root, run_package_tool("dpkg-query", "-L", *packages).splitlines())
+
+
+def _copy_libraries(root: Path) -> None:
+    programs = [*root.glob("usr/bin/*"), *(root / "usr").rglob("*.so")]
+    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
+    libraries = set(re.findall(r"(/\S+) \(0x", linked))
+    _copy_files(root, [path for path in libraries if not path.startswith(str(root))])
+
+
+def _copy_files(root: Path, paths: Iterable[str]) -> None:
+    for path in paths:
+        if os.path.isfile(path) and not _UNNEEDED_PATH_RE.search(path):
+            copy = root / path[1:]
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, copy)
+
+
+def _remove_unneeded_files(root: Path) -> None:
+    for path in sorted([*root.glob("usr/local/**/*"), *root.glob("app/**/*")], reverse=True):
+        if not path.is_dir():
+            if _UNNEEDED_PATH_RE.search(f"/{path.relative_to(root)}"):
+                path.unlink()
+        elif not any(path.iterdir()):
+            path.rmdir()
