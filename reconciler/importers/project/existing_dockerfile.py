@@ -70,13 +70,13 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
 def _read_start_command(instructions: dict[str, str]) -> str:
     """Return ENTRYPOINT and CMD as one shell line. The JSON form counts as `exec`."""
     parts = [instructions[name] for name in ("ENTRYPOINT", "CMD") if name in instructions]
-    words = []
+    words: list[str] = []
     for part in parts:
         is_json = part.startswith("[")
         words += re.findall(r'"((?:\\.|[^"\\])*)"', part) if is_json else ["sh", "-c", part]
     for shell, option, script in zip(words, words[1:], words[2:], strict=False):
         if shell.endswith("sh") and option == "-c":
-            return add_exec(script) if shell.endswith("bash") else str(script)
+            return add_exec(script) if shell.endswith("bash") else script
     return f"exec {shlex.join(words)}" if words else ""
 
 
