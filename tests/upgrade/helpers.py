@@ -39,5 +39,6 @@ RELEASES = {
     "0.12.0": 12,
     "0.13.0": 13,
     "0.14.0": 14,
+    "0.15.0": 15,
 }
 """The format version of each release."""
