@@ -11,7 +11,7 @@ from reconciler.errors import Conflict
 if TYPE_CHECKING:
     from reconciler.api.types.releases import ReleaseRow
     from reconciler.api.types.sources import SourceRow
-    from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
+    from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 
 MAX_CLAUSE_CHARS = 120
 MAX_LISTED_NAMES = 4

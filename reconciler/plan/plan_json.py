@@ -17,6 +17,7 @@ from reconciler.fsm.state_records import (
     FieldChange,
     ReplicaSlot,
 )
+from reconciler.plan.obstacle_json import ObstacleRow
 
 if TYPE_CHECKING:
     from reconciler.plan.diff import ServiceDiff
@@ -100,16 +101,6 @@ class RolledBackPlan(msgspec.Struct, frozen=True):
     needs_retry: bool
 
 
-class ObstacleRow(msgspec.Struct, frozen=True):
-    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it."""
-
-    kind: str
-    text: str
-    command: str
-    workloads: tuple[str, ...] = ()
-    deploy: str = ""
-
-
 class PlanView(msgspec.Struct, frozen=True):
     """The API form of a whole deploy plan: its changes to services, tasks and alarms, and its
     warnings.
@@ -185,25 +176,3 @@ def _build_service_plan(
 def format_pinned_image(image: str, digest: str) -> str:
     """Return an image reference with its digest: `HOST/NAME:TAG@sha256:…`."""
     return image if not digest or "@" in image else f"{image}@{digest}"
-
-
-class ReleaseSteps(msgspec.Struct, frozen=True, kw_only=True):
-    """What a release of `commit` does. To confirm it, send `approve`, `hold` and `retry` back.
-
-    `hold` identifies the hold that it ends, and `retry` the attempt that it repeats. `notes` say so
-    in sentences. With `blockers`, it is refused. `deploy` is already deploying the commit.
-    """
-
-    commit: str
-    approve: bool = False
-    hold: str = ""
-    retry: str = ""
-    notes: tuple[str, ...] = ()
-    blockers: tuple[ObstacleRow, ...] = ()
-    deploy: str = ""
-    is_live: bool = False
-    is_rolled_back: bool = False
-
-    @property
-    def is_needed(self) -> bool:
-        return bool(self.approve or self.hold or self.retry)

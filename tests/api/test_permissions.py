@@ -263,6 +263,9 @@ async def test_only_an_admin_resumes_a_suspended_source(cluster: ApiTestCluster)
     for role, status in (("bound", 403), ("deploy", 403), ("admin", 200), ("bound", 200)):
         response = await cluster.client(token=tokens_by_kind[role]).post("/v1/sources/shop/resume")
         assert response.status_code == status, role
+    for step in ("approve=true", "retry=d-1"):
+        client = cluster.client(token=tokens_by_kind["bound"])
+        assert (await client.post(f"/v1/sources/shop/release?{step}")).status_code == 403
 
 
 async def test_service_scoped_token_can_only_access_its_own_service(

@@ -54,7 +54,7 @@ async def test_commit_is_the_last_column(mill: CliRunner, cluster: ApiTestCluste
         assert lines[header_index + 1].endswith("bbbbbbb Break prices")
 
 
-async def test_web_ui_says_that_resume_deploys_the_head(cluster: ApiTestCluster) -> None:
+async def test_web_ui_says_that_a_release_deploys_the_head(cluster: ApiTestCluster) -> None:
     await deploy_two_commits(cluster)
     await deploy_new_digest(
         cluster,
@@ -63,4 +63,5 @@ async def test_web_ui_says_that_resume_deploys_the_head(cluster: ApiTestCluster)
         SourceDeployHold(source="shop", services=("web",)),
     )
     page = await (await sign_in(cluster)).get("/sources")
-    assert "Ends the hold and deploys bbbbbbb" in page.text
+    assert "This ends the hold" in page.text
+    assert "Release bbbbbbb to shop" in page.text

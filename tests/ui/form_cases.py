@@ -193,6 +193,7 @@ class FormCluster:
         comparison = HotfixComparison(hotfix=hotfix, commit=FIRST, can_resolve=True)
         await propose(c.RecordPendingSync("website", None, (comparison,)))
         await propose(c.ApproveCommit("prod", FIRST, "t-admin"))
+        await propose(c.SuspendSource("prod", "ada"))
         await propose(
             c.RecordSourcePoll(name="shop", status="failing", head=FIRST, quarantine=FIRST)
         )
@@ -234,12 +235,7 @@ class FormCluster:
                 lambda s: self.node.sources.synced and s.sources["shop"].head == FIRST,
                 push("shop", "failing"),
             ),
-            FormCase(
-                "/sources/website/release",
-                DEPLOY,
-                lambda s: not s.sources["website"].hold and s.sources["website"].head == FIRST,
-                push("website", "held"),
-            ),
+            FormCase("/sources/prod/resume", ADMIN, lambda s: not s.sources["prod"].is_suspended),
             FormCase(
                 "/sources/website/resolve",
                 DEPLOY,

@@ -9,11 +9,10 @@ from msgspec import UNSET, UnsetType, field
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_reviews import ReleaseReview
 from reconciler.api.types.releases import ReleaseRow
+from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 from reconciler.plan.plan_json import (
     AlarmPlan,
     LogExportPlan,
-    ObstacleRow,
-    ReleaseSteps,
     RolledBackPlan,
     SecretPlan,
     ServicePlan,

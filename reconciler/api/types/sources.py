@@ -12,7 +12,7 @@ from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
 from reconciler.api.types.releases import NextStepRow, ReleaseRow, WatchResultRow
 from reconciler.fsm.statuses import SourceStatus
-from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
+from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 
 
 class CommitStatusSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

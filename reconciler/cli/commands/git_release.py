@@ -28,7 +28,7 @@ from reconciler.errors import Conflict, MillError, Unavailable
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.types.plans import DeployPlanResponse
-    from reconciler.plan.plan_json import ReleaseSteps
+    from reconciler.plan.obstacle_json import ReleaseSteps
 
 START_TIMEOUT_S = 60.0
 """How long an idle source may take to fetch and admit a released commit."""

@@ -10,7 +10,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Obstacle, ObstacleKind, SourceStatus
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.diff import OwnershipConflictError
-from reconciler.plan.plan_json import ObstacleRow
+from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles, list_missing_hotfixes
 from reconciler.plan.releases.obstacles import describe_failed_deploy
 

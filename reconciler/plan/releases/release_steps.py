@@ -10,7 +10,7 @@ from reconciler.fsm.apply_release_gates import find_approval
 from reconciler.fsm.commands import WithdrawApproval
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.plan.plan_json import ObstacleRow, ReleaseSteps
+from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.next_step import (

@@ -18,7 +18,7 @@ from reconciler.fsm.state_records import GateVerdict
 from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.sources.sync_decisions import find_running_deploy
 from reconciler.git.sources.sync_memory import needs_repair
-from reconciler.plan.plan_json import ObstacleRow
+from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.sync_requests import SyncOptions

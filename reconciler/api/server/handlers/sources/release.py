@@ -13,7 +13,7 @@ from reconciler.api.source_display import build_release_refusal
 from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict
 from reconciler.fsm.state_records import Source
-from reconciler.plan.plan_json import ReleaseSteps
+from reconciler.plan.obstacle_json import ReleaseSteps
 from reconciler.plan.releases.next_commit import list_source_corrections
 from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.rollback_targets import check_live_release

@@ -1,0 +1,37 @@
+"""The JSON form of a commit's obstacles. Every source has it, so it imports no stored records."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class ObstacleRow(msgspec.Struct, frozen=True):
+    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it."""
+
+    kind: str
+    text: str
+    command: str
+    workloads: tuple[str, ...] = ()
+    deploy: str = ""
+
+
+class ReleaseSteps(msgspec.Struct, frozen=True, kw_only=True):
+    """What a release of `commit` does. To confirm it, send `approve`, `hold` and `retry` back.
+
+    `hold` identifies the hold that it ends, and `retry` the attempt that it repeats. `notes` say so
+    in sentences. With `blockers`, it is refused. `deploy` is already deploying the commit.
+    """
+
+    commit: str
+    approve: bool = False
+    hold: str = ""
+    retry: str = ""
+    notes: tuple[str, ...] = ()
+    blockers: tuple[ObstacleRow, ...] = ()
+    deploy: str = ""
+    is_live: bool = False
+    is_rolled_back: bool = False
+
+    @property
+    def is_needed(self) -> bool:
+        return bool(self.approve or self.hold or self.retry)
