@@ -25,9 +25,8 @@ ROLLBACK = Figure(
     is_headline=True,
 )
 ROLLBACK_WITHOUT_STANDBY = Figure(
-    "the automatic rollback of that release with `standby = false`, from going live",
+    "the automatic rollback of a release that fails 30 % of its requests, with `standby = false`",
     "s",
-    is_headline=True,
 )
 SLOW_ROLLBACKS = Figure(
     f"automatic rollbacks for failed requests that take over {LIMIT_S:g} s", COUNT, limit=0
