@@ -42,11 +42,12 @@ def test_restart_continues_the_watch_for_a_whole_period(world: StoryWorld) -> No
     assert world.reader.get_json("/v1/sources/staging")["watch"]["result"] == "passed"
 
 
+@pytest.mark.parametrize("standby", ["true", "false"])
 def test_failure_after_a_restart_restores_the_old_code_with_the_new_secret(
-    world: StoryWorld,
+    world: StoryWorld, standby: str
 ) -> None:
     deploy_api(world, "v1", ROUTE)
-    deploy_api(world, "v2-500", ROUTE)
+    deploy_api(world, "v2-500", f"standby = {standby}; {ROUTE}")
     world.admin.read("mill secret set smtp new")
     world.admin.read("mill restart api")
     world.cluster.has_traffic = True
