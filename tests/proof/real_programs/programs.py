@@ -18,7 +18,7 @@ class Program:
     """Also the name of its web service and of its git source."""
     build_base_image: Callable[[Path], BuiltTestImage]
     clean_exit_lines: Mapping[str, str]
-    """For each service, the text that it logs at the end of a clean shutdown."""
+    """For each service, the last text that it logs in a clean shutdown."""
     signal_line: str
     """The text that the worker logs when it gets its stop signal."""
     generator: tuple[str, ...] = ("new", "--domain", DOMAIN)
@@ -69,7 +69,7 @@ _PROGRAMS = (
     Program(
         "puma",
         build_ruby_image,
-        {"puma": "Goodbye!", "puma-worker": "Bye!"},
+        {"puma": "Gracefully stopping", "puma-worker": "Bye!"},
         "Shutting down",
         generator=("import", "config/deploy.yml", "--output", "app.mill"),
         web_stop_timeout_s=30,
