@@ -194,12 +194,13 @@ class NodeDrainProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     moved to `node`. `moving`: the replacement of `alloc` is starting on `node`. `moved`: the
     replacement on `node` is serving, `alloc` has stopped, and `left` remain. `warning`: the drain
     continues despite `reason`. `done`: the node is empty. `failed`: `left` allocations remain
-    because of `reason`, and the node stays draining. `waiting`: `reason` describes a preparation.
+    because of `reason`, and the node stays draining.
+    A later `draining` step has a `reason`, which describes what the drain waits for.
 
     `elapsed` is the time since the start, in seconds. For a volume, `moving` and `moved` have its
     name in `volume`."""
 
-    phase: Literal["draining", "leader", "moving", "moved", "waiting", "warning", "done", "failed"]
+    phase: Literal["draining", "leader", "moving", "moved", "warning", "done", "failed"]
     service: str = ""
     alloc: str = ""
     node: str = ""
@@ -212,7 +213,7 @@ class NodeDrainProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 class VolumeMoveProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The progress of a volume move. The stream ends after one `done` or `failed`.
 
-    `waiting`: `reason` describes the pull that precedes the move.
+    `moving` without a `node`: `message` describes the pull that precedes the move.
     `moving`: the move to `node` was recorded; `message` names the volumes that move with it.
     `stopping`: `service` is being stopped. `copying`: `bytes` of about `total` have been copied.
     `starting`: the volume is on `node`, and `service` is starting there. `done`: the service is
@@ -220,7 +221,7 @@ class VolumeMoveProgress(msgspec.Struct, frozen=True, kw_only=True, omit_default
 
     `elapsed` is the time since the start, in seconds."""
 
-    phase: Literal["waiting", "moving", "stopping", "copying", "starting", "done", "failed"]
+    phase: Literal["moving", "stopping", "copying", "starting", "done", "failed"]
     volume: str
     node: str = ""
     service: str = ""

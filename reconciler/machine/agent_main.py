@@ -259,7 +259,7 @@ class MachineShutdownHandler:
                         else MIGRATION_STEP_TIMEOUT_S
                     ):
                         step = await anext(steps)
-                    if step.phase == "waiting":
+                    if step.phase == "draining" and step.reason:
                         continue  # it is repeated for as long as a pull or a deploy runs
                     log.info(
                         "drain",

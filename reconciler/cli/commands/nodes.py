@@ -223,6 +223,8 @@ def format_drain_step(step: ProgressEventData) -> list[str]:
     if step.volume:
         service = f"volume {sanitize_line(step.volume)}"
     match step.phase:
+        case "draining" if step.reason:
+            return [f"  {sanitize_line(step.reason)}..."]
         case "draining":
             return [f"  draining {node} ({format_count(step.left or 0, 'allocation')})..."]
         case "leader":
@@ -231,8 +233,6 @@ def format_drain_step(step: ProgressEventData) -> list[str]:
             return [f"  {service}: moving to {node}"]
         case "moved":
             return [f"  {service}: moved to {node}" if node else f"  {service}: moved"]
-        case "waiting":
-            return [f"  {sanitize_line(step.reason)}..."]
         case "warning":
             return [f"  warning: {sanitize_line(step.reason)}"]
         case "done":

@@ -162,7 +162,9 @@ class _DrainReporter(msgspec.Struct):
         for text in filter(None, (*waits, removal_wait)):
             if self.is_shutdown or text not in self._reported_waits:
                 self._reported_waits.add(text)
-                yield NodeDrainProgress(phase="waiting", reason=text)
+                yield NodeDrainProgress(
+                    phase="draining", node=self.name, left=len(self._remaining), reason=text
+                )
 
     def _describe_removal_wait(self, state: State) -> str:
         """Return why a leaving node cannot be removed although it is empty, or ""."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.fsm.images import digests_in_use, strip_cluster_registry_prefix
+from reconciler.fsm.images import list_digests_to_preserve, strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 
 
@@ -27,7 +27,7 @@ def list_sole_copies(
     repositories = [name for name, record in state.repositories.items() if is_sole(record.nodes)]
     external = () if shares_disk else list_sole_external_images(state, agents, node)
     images = [image for image, _ in external]
-    for stored in filter(None, map(state.images.get, _list_needed_digests(state))):
+    for stored in filter(None, map(state.images.get, list_digests_to_preserve(state))):
         if is_sole(stored.nodes):
             images.append(f"{stored.names[0].repository}@{stored.digest[:19]}")
     return [
@@ -42,7 +42,7 @@ def list_sole_external_images(state: State, agents: AgentPool, node: str) -> set
     """
     agent = agents.get_if_connected(node)
     others = filter(None, map(agents.get, _list_ready_nodes(state)))
-    needed = _list_needed_digests(state) - {
+    needed = list_digests_to_preserve(state) - {
         digest for other in others for _, digest in other.images
     }
     return {
@@ -54,9 +54,3 @@ def list_sole_external_images(state: State, agents: AgentPool, node: str) -> set
 
 def _list_ready_nodes(state: State) -> set[str]:
     return {name for name, node in state.nodes.items() if node.status == "ready"}
-
-
-def _list_needed_digests(state: State) -> set[str]:
-    """Return the images in use, and those of removed services that a rollback would restore."""
-    removed = (service for deploy in state.deploys.values() for service in deploy.removed)
-    return digests_in_use(state) | {r.digest for service in removed for r in service.revisions}
