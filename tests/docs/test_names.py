@@ -16,7 +16,8 @@ from tests.docs.pages import PAGES, ROOT, find_inline_code, read_prose, relative
 USER_PAGES = [
     page
     for page in PAGES
-    if page.parent.name != "internals" and page.name not in ("dependencies.md", "upgrading.md")
+    if page.parent.name != "internals"
+    and page.name not in ("CHANGELOG.md", "dependencies.md", "upgrading.md")
 ]
 """The other pages also name functions, other packages, and names that no longer exist."""
 OTHER_NAMES = """
