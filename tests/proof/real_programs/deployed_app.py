@@ -163,8 +163,9 @@ class DeployedApp:
         for service in self.program.services:
             row = self.get_service(service)
             verdicts = {alloc["id"]: alloc.get("ended_by") for alloc in row["ended"]}
-            for alloc in sorted(allocs - {alloc["id"] for alloc in row["allocations"]}):
+            running = {alloc["id"] for alloc in row["allocations"]} - self.cell.shut_down_allocs
+            for alloc in sorted(allocs - running):
                 if alloc.rpartition("-")[0] == service:
-                    log = self.mill("logs", alloc)
+                    log = self.mill("logs", alloc, "--tail", "1000")
                     stops.append(Stop(service, alloc, log, verdicts.get(alloc) or "missing"))
         return stops

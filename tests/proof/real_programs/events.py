@@ -118,9 +118,11 @@ def stop_nodes(apps: Apps) -> None:
     """Shut machines down in order, and boot them. Clients avoid them, as behind a load balancer."""
     machines = apps[0].machines
     if len(machines.agents) == 1:
+        allocs = frozenset(machines.allocations())
         stopped_s = time.time()
         _reboot(apps, 1)
         for app in apps:
+            app.cell.shut_down_allocs = allocs
             app.cell.outage_s = (stopped_s, time.time())
         return
     for node in _visit_used_nodes(apps):

@@ -36,6 +36,8 @@ class Cell:
     broken_version: str = ""
     """The version that the test made respond with 500."""
     crashed_alloc: str = ""
+    shut_down_allocs: frozenset[str] = frozenset()
+    """The containers that stopped with the only node, so that no leader recorded a verdict."""
     outage_s: tuple[float, float] = (0, 0)
     """From the loss of the only web container, or the only node, until the app responds again."""
     rollback_s: float = 0
@@ -111,7 +113,7 @@ def check_stops(cell: Cell) -> Iterator[str]:
             continue
         if cell.program.clean_exit_lines[stop.service] not in stop.log:
             yield f"{stop.alloc} did not shut down (verdict: {stop.verdict}): {stop.log[-200:]!r}"
-        elif stop.verdict != "exit":
+        elif stop.verdict != "exit" and stop.alloc not in cell.shut_down_allocs:
             yield f"{stop.alloc} shut down cleanly, but the verdict is {stop.verdict}"
 
 
