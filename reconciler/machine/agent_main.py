@@ -18,6 +18,7 @@ from reconciler.api.calls.nodes import SHUTDOWN_PREFIX, DrainNode
 from reconciler.errors import Conflict, MillError, NotFound
 from reconciler.executor.agent.volumes import measure_disk_usage
 from reconciler.executor.containerd import containers
+from reconciler.fsm.allocation_index import select_by_status
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.ledger.replicated_state import Ledger
@@ -218,7 +219,14 @@ class MachineShutdownHandler:
             + SHUTDOWN_MARGIN_S
         )
         if _can_migrate(ledger.state, self._config.name):
-            await self._migrate_allocations(await list_small_volumes(ledger.state, self._config))
+            volumes = await list_small_volumes(ledger.state, self._config)
+            deadline = ledger.clock.monotonic() + MIGRATION_TIMEOUT_S
+            await self._migrate_allocations(volumes)
+            # Once the agent has exited, nothing drains a replaced container or reports its verdict.
+            await ledger.wait_until_or_timeout(
+                max(0.0, deadline - ledger.clock.monotonic()),
+                lambda state: not _has_stopping_allocs(state, self._config.name),
+            )
         self._waves = plan_alloc_stop_order(ledger.state, self._config.name)
         local_allocs = [ledger.state.allocations[alloc] for wave in self._waves for alloc in wave]
         agent.begin_shutdown()
@@ -335,6 +343,10 @@ def count_connections(pid: int, port: int) -> int:
         int(local.partition(":")[2], 16) == port and state == _TCP_ESTABLISHED
         for _, local, _, state, *_ in fields
     )
+
+
+def _has_stopping_allocs(state: State, node: str) -> bool:
+    return any(alloc.node == node for alloc in select_by_status(state.allocations, {"stopping"}))
 
 
 def _can_migrate(state: State, name: str) -> bool:

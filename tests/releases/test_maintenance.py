@@ -11,12 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Unavailable
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.leader.image_replication import RunningImageReplicator
 from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.rpc.messages import PullReport
 from reconciler.executor.storage.image_rpc_messages import REPLICATE_IMAGE_RPC, ReplicationProgress
 from reconciler.fsm.commands import SetImageNodes
 from reconciler.fsm.state_records import HostedRepository
+from reconciler.fsm.stop_verdict import StopVerdict
 from tests.releases.maintenance import drain, leave, list_nodes, reboot
 from tests.releases.ordinary_stack import HEALTH, Fault, Stack, running_stack
 
@@ -177,3 +179,23 @@ def test_repository_and_external_image_count_until_a_ready_node_has_them(stack: 
     assert list_sole_copies(state, agents, node) == ["repository sole", f"image {old_image}"]
     replicator = RunningImageReplicator(leader.ledger, calls=None, agents=agents)
     assert old_image in {name.split()[0] for name in replicator.names_to_replicate(state)}
+
+
+@pytest.mark.parametrize(("job_s", "verdict"), [(25, "exit"), (600, None)])
+def test_reboot_waits_up_to_a_minute_for_the_verdict_of_a_moved_worker(
+    stack: Stack, job_s: int, verdict: str | None
+) -> None:
+    (worker, *_) = stack.reader.get_json("/v1/services/worker")["allocations"]
+    runtime = stack.cluster.runtimes[worker["node"]]
+    stop = runtime.stop
+
+    async def stop_after_job(alloc: str, grace_s: float) -> ContainerExit:
+        if alloc == worker["id"]:
+            await asyncio.sleep(job_s)
+        await stop(alloc, grace_s)
+        return ContainerExit(0, oom=False, stop_verdict=StopVerdict("exit", 0))
+
+    runtime.stop = stop_after_job
+    assert reboot(stack, worker["node"]) < min(job_s, 60) + 10
+    ended = stack.reader.get_json("/v1/services/worker")["ended"]
+    assert [row.get("ended_by") for row in ended if row["id"] == worker["id"]] == [verdict]
