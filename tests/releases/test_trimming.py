@@ -136,7 +136,7 @@ def list_decisions(state: State) -> dict[str, object]:
         "targets": list(map(describe, targets)),
         "revisions": [rollback_targets.find_previous_revision(state, s) for s in services.values()],
         "failed": {(f.name, f.deploy.id) for f in rolled_back.list_failed_versions(state, "shop")},
-        "secrets": set(rolled_back.find_rolled_back_secrets(state, "shop")),
+        "secrets": set(find_release_history(state, "shop").rolled_back_secrets),
         "watch": watch and watch.result,
         "promotable": source.applied in promotable,
         "differences": [(d.name, d.kind) for d in running.list_differences_from_git(state, source)],

@@ -20,7 +20,6 @@ from reconciler.git.sources.source_requests import SourceRequests
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
-from reconciler.plan.releases.next_commit import is_retried_by_resume
 from reconciler.plan.releases.next_step import is_head_rolled_back
 from reconciler.plan.releases.obstacle_effects import (
     VersionAlreadyRolledBackError,
@@ -28,7 +27,7 @@ from reconciler.plan.releases.obstacle_effects import (
 )
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
-from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
 
 
 class ChosenDiscard(NamedTuple):
@@ -104,7 +103,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
         source = self._source
         if commit.sha == self._live:
             return self.options
-        forced = is_retried_by_resume(source, commit.sha)
+        forced = find_sync_options(source, commit.sha).forced
         return replace(self.options, forced=forced, rollbacks=source.resumed)
 
     async def _choose(self, *, is_dry_run: bool) -> ChosenDiscard:

@@ -98,11 +98,9 @@ class SourceRecorder:
     async def record(self, command: RecordSourcePoll | None) -> None:
         if command is None:
             return
-        source = self._ledger.state.sources.get(command.name)
-        if source is not None and (
-            source.status == "suspended"
-            or (self.is_suspended and not can_store_suspensions(self._ledger.state))
-        ):
+        source = self.source
+        is_stored = can_store_suspensions(self._ledger.state)
+        if source.status == "suspended" or (self.is_suspended and not is_stored):
             # Only the status records this suspension, so the deploy's result must not replace it.
             command = make_source_status_command(
                 source,
@@ -114,7 +112,7 @@ class SourceRecorder:
             )
             if command is None:
                 return
-        if source is not None and command.status == "failing" and command.head:
+        if command.status == "failing" and command.head:
             # The status is lost with the next commit, but `mill git wait` may ask later.
             is_known = command.head in (source.applied, command.quarantine, *source.quarantined)
             command = replace(command, rejects_head=not is_known)
@@ -132,15 +130,14 @@ class SourceRecorder:
 
     async def record_crash(self, error: Exception) -> None:
         """Record an unexpected error in a source's status, which would otherwise stay `synced`."""
-        source = self._ledger.state.sources.get(self._name)
-        if source is None or find_running_deploy(self._ledger.state, self._name) is not None:
+        if find_running_deploy(self._ledger.state, self._name) is not None:
             return
         reason = (
             f"the sync failed with an unexpected {type(error).__name__}; see "
             "source_look_broke in the leader's log"
         )
         try:
-            await self.record(make_source_status_command(source, "unreachable", reason))
+            await self.record(make_source_status_command(self.source, "unreachable", reason))
         except MillError as rejected:
             log.warning("source_not_recorded", source=self._name, reason=str(rejected))
 

@@ -271,12 +271,9 @@ class SourceSync:
             deploy = await self.start_deploy(commit, options)
         except MillError as error:
             return list_obstacles_of_error(error)
-        async with self._polling_during_build(self._name, commit.files):
-            state = await self._ledger.wait_until(
-                lambda now: deploy not in now.deploys or now.deploys[deploy].is_finished
-            )
+        await self._follow_deploy(deploy, commit.files)
         log.info("source_applied", source=self._name, commit=commit.sha, deploy=deploy)
-        return list_obstacles_of_deploy(state, deploy)
+        return list_obstacles_of_deploy(self._ledger.state, deploy)
 
     async def start_deploy(self, commit: CommitManifests, options: SyncOptions) -> str:
         """Start a commit's deploy and return its id. Raises MillError if it does not start.
@@ -317,64 +314,54 @@ class SourceSync:
 
     async def _finish_inherited_deploy(self) -> None:
         """Wait for a deploy that no poll of this leader has started, and record its result."""
-
-        def find_leftover() -> Deploy | RecordSourcePoll | None:
-            source = self.recorder.source
-            return find_unrecorded_deploy_of_previous_leader(self._ledger.state, source)
-
-        if isinstance(leftover := find_leftover(), Deploy):
-            async with self._polling_during_build(self._name, None):
-                while isinstance(leftover := find_leftover(), Deploy):
-                    state = self._ledger.state
-                    await self.recorder.record_deploying(leftover.id, leftover.origin.commit)
-                    await self._ledger.wait_for_change(state)
+        while True:
+            state = self._ledger.state
+            leftover = find_unrecorded_deploy_of_previous_leader(state, self.recorder.source)
+            if not isinstance(leftover, Deploy):
+                break
+            await self._follow_deploy(leftover.id, None)
         await self.recorder.record(leftover)
 
-    @asynccontextmanager
-    async def _polling_during_build(
-        self, name: str, files: Mapping[str, bytes] | None
-    ) -> AsyncGenerator[None, None]:
-        """Keep polling while the source's deploy builds. `files` are those of its commit."""
+    async def _follow_deploy(self, deploy_id: str, files: Mapping[str, bytes] | None) -> None:
+        """Wait for a deploy, and keep polling while it builds. An inherited one has no `files`."""
         replaced = self._replaced_builds
-        polling = asyncio.create_task(self._replace_outdated_build(name, files))
+        polling = asyncio.create_task(self._replace_outdated_build(files))
+        state = self._ledger.state
         try:
-            yield
+            while (deploy := state.deploys.get(deploy_id)) and not deploy.is_finished:
+                if files is None:  # only this status shows that its result is not recorded yet
+                    await self.recorder.record_deploying(deploy_id, deploy.origin.commit)
+                state = await self._ledger.wait_for_change(state)
         finally:
             polling.cancel()
             await asyncio.gather(polling, return_exceptions=True)
             if self._replaced_builds == replaced:
                 self._replaced_builds = 0
 
-    async def _replace_outdated_build(self, name: str, files: Mapping[str, bytes] | None) -> None:
+    async def _replace_outdated_build(self, files: Mapping[str, bytes] | None) -> None:
         """Cancel the source's deploy if a newer commit arrives before its builds have finished."""
-        await self._ledger.wait_until(
-            lambda now: find_deploy_still_building_images(now, name) is not None
-        )
+        name = self._name
+        find_build = partial(find_deploy_still_building_images, source=name)
+        await self._ledger.wait_until(lambda state: find_build(state) is not None)
         last = ""
         await asyncio.sleep(delay_before_superseding_build_s(self._replaced_builds))
         try:
             while True:
                 await self.wait_for_next_poll()
                 self.timer.wake.clear()
-                state = self._ledger.state
-                source, deploy = (
-                    state.sources.get(name),
-                    find_deploy_still_building_images(state, name),
-                )
-                if source is None or deploy is None:
+                source = self.recorder.source
+                if (deploy := find_build(self._ledger.state)) is None:
                     return
                 # The newer commit of a gated source may never pass, so it replaces no build.
                 if self.recorder.is_suspended or source.gates is not None:
                     continue
                 fetched = await self._repositories.poll(source, last or deploy.origin.commit)
                 await self.recorder.bind_requests(source, get_fetched_head(fetched))
-                head = reject_unapproved_commit(state, source, fetched)
+                head = reject_unapproved_commit(self._ledger.state, source, fetched)
                 if not isinstance(head, CommitManifests):
                     continue
                 last, command = head.sha, make_supersede_deploy_command(deploy, files, head)
-                if command is not None and find_deploy_still_building_images(
-                    self._ledger.state, name
-                ):
+                if command is not None and find_build(self._ledger.state):
                     log.info("source_build_replaced", source=name, deploy=deploy.id, commit=last)
                     self._replaced_builds += 1
                     await self._ledger.propose_command(command)

@@ -16,16 +16,24 @@ from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.service_handover_between_sources import list_moving_workloads
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, GateVerdict, MissingHotfix, Obstacle, Source
+from reconciler.fsm.state_records import (
+    Deploy,
+    GateVerdict,
+    MissingHotfix,
+    Obstacle,
+    Source,
+    SourceDeployHold,
+)
 from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
-from reconciler.plan.releases.hold_endings import can_commit_end_hold, changes_held_workload
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles
-from reconciler.plan.releases.next_step import describe_hold
+from reconciler.plan.releases.next_step import describe_hold, find_undone_hold
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
-from reconciler.plan.releases.versions import list_changes
+from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 from reconciler.plan.stored_reasons import is_cancelled_by_user
+from reconciler.plan.tasks import TaskDiff
 
 GATE_KINDS = ("checks", "after", "window", "approval")
 RETRY_KINDS = ("failed", "cancelled", "repeat")
@@ -105,6 +113,7 @@ def _add_sync_command(
 
 
 def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Iterator[Obstacle]:
+    """Yield the source's hold, unless the commit describes the held workloads as they run."""
     hold = source.hold
     plan = candidate.plan
     if hold is None or (candidate.is_started and not candidate.commit):
@@ -114,12 +123,43 @@ def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Ite
     if plan is None:
         yield replace(obstacle, is_undecided=True)
     elif isinstance(plan, Deploy):
-        if hold.at_ms <= plan.started_ms and changes_held_workload(state, plan, hold):
+        if hold.at_ms <= plan.started_ms and any(
+            _changes_held_workload(state, hold, name, get_version(state, change))
+            for name, change in list_changes(plan).items()
+        ):
             text = f"source {source.name} is held, and this commit does not build what is running"
             yield replace(obstacle, text=text)
-    elif not can_commit_end_hold(plan, state, source):
-        may_end = can_commit_end_hold(plan, state, source, awaits_build=candidate.may_build_revert)
-        yield replace(obstacle, is_undecided=may_end)
+    elif (
+        find_undone_hold(state, source)  # what runs is the bad version again
+        or any(change.action == "update" for change in plan.secrets)
+        or list_moving_workloads(state, source.name) & {*hold.services}
+    ):
+        yield obstacle
+    elif changed := list(_iter_changes_of_held_workloads(state, hold, plan)):
+        are_unbuilt = all(item.spec and item.spec.build and not item.digest for item in changed)
+        yield replace(obstacle, is_undecided=are_unbuilt and candidate.may_build_revert)
+
+
+def _iter_changes_of_held_workloads(
+    state: State, hold: SourceDeployHold, plan: DeployPlan
+) -> Iterator[WorkloadVersion]:
+    diffs: dict[str, ServiceDiff | TaskDiff] = {diff.service: diff for diff in plan.diffs}
+    diffs |= {diff.task: diff for diff in plan.task_diffs}
+    for name, diff in diffs.items():
+        version = WorkloadVersion(diff.spec_hash, diff.digest, diff.spec)
+        restarts = isinstance(diff, ServiceDiff) and not diff.keeps_containers
+        if _changes_held_workload(state, hold, name, version, differs=diff.diverged or restarts):
+            yield version
+
+
+def _changes_held_workload(
+    state: State, hold: SourceDeployHold, name: str, new: WorkloadVersion, *, differs: bool = False
+) -> bool:
+    # A revert may leave a migration in place, since that cannot be undone, unless it was cancelled.
+    if name not in hold.services or (new.runs_only_in_deploys and name not in hold.cancelled):
+        return False
+    running = state.live_revision(name) or state.tasks.get(name)
+    return differs or running is None or not new.is_same_as(get_version(state, running))
 
 
 def _iter_removals(

@@ -15,7 +15,6 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PendingSync, Source
 from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.plan.releases.hotfixes import find_running_hotfix
-from reconciler.plan.releases.next_commit import is_retried_by_resume
 
 REQUEST_LIFETIME_MS = 3_600_000
 """How long an unbound request or an automatic retry lasts. Later, nobody expects its deploy."""
@@ -82,11 +81,12 @@ def bind_requests(
 
 def find_sync_options(source: Source, commit: str) -> SyncOptions:
     """Return the options that a stored request and a resume give to a source's commit."""
+    resume = source.resume
     pending = source.pending_sync
     if pending is None or pending.commit != commit:
         pending = PendingSync(commit=commit)
     return SyncOptions(
-        forced=pending.retry or is_retried_by_resume(source, commit),
+        forced=pending.retry or bool(resume and resume.is_retry and resume.commit == commit),
         allow_empty=pending.allow_empty,
         discard_hotfix=pending.discarded_changes is not None,
         discarded_changes=pending.discarded_changes,

@@ -15,12 +15,12 @@ from reconciler.fsm.state_records import (
     SourceSuspension,
 )
 from reconciler.plan.releases.next_commit import (
-    is_retried_by_resume,
     list_next_commits,
     list_source_corrections,
     make_command_to_keep_suspension,
 )
 from reconciler.plan.releases.obstacle_effects import VersionAlreadyRolledBackError
+from reconciler.plan.releases.sync_requests import find_sync_options
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.promotion_sources import add_sources, commit, digest, stage
 from tests.executor.leader.release_shop import ADA, Shop, app, shop  # noqa: F401
@@ -46,11 +46,11 @@ async def test_resume_retries_only_its_own_commit_and_only_once(shop: Shop):
     await shop.roll_back()
     held_ms = shop.state.sources["shop"].hold.at_ms
     source = shop.harness.cluster.submit(c.ResumeHeldSource("shop", bad, held_ms)).sources["shop"]
-    assert is_retried_by_resume(source, bad)
-    assert not is_retried_by_resume(source, "f" * 40)
+    assert find_sync_options(source, bad).forced
+    assert not find_sync_options(source, "f" * 40).forced
     request = shop.same_commit(bad, app(2), FIRST, discards=("web",))
     shop.harness.execute(await shop.harness.admission.admit(shop.state, request))
-    assert not is_retried_by_resume(shop.state.sources["shop"], bad)
+    assert not find_sync_options(shop.state.sources["shop"], bad).forced
 
 
 async def test_rollback_withdraws_only_the_earlier_approval_of_the_commit_that_it_undid(shop: Shop):

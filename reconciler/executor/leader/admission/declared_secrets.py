@@ -62,7 +62,7 @@ from reconciler.language.suffixed_names import environment_secret_name, matches_
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan
 from reconciler.plan.diff import MANUAL_OWNER
 from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
-from reconciler.plan.releases.rolled_back import find_rolled_back_secrets, uses_secret
+from reconciler.plan.releases.rolled_back import uses_secret
 from reconciler.versioned_structs import DataFormatRequirement
 
 DECLARED_VARIABLES_FORMAT = 12
@@ -509,7 +509,7 @@ class _DeclaredSecretsPlanner:
         recognized as already rolled back.
         """
         secret = self._state.secrets.get(name)
-        rolled_back = find_rolled_back_secrets(self._state, self._source)
+        rolled_back = find_release_history(self._state, self._source).rolled_back_secrets
         for version in (
             *secret_versions_of_failed_deploys(self._state, name),
             *(

@@ -31,7 +31,6 @@ from reconciler.plan.releases.commit_deploys import list_removed_services
 from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.next_step import describe_hold
 from reconciler.plan.releases.rollback_targets import list_good_revisions
-from reconciler.plan.releases.rolled_back import find_rolled_back_secrets
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.same_version import is_same_version, without_build_inputs
@@ -250,7 +249,7 @@ def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) 
 
     live = service.find_revision(service.live)
     new_pins = set(change.secrets) - set(live.secrets if live else ())
-    if new_pins & find_rolled_back_secrets(state, service.owner).keys():
+    if new_pins & find_release_history(state, service.owner).rolled_back_secrets.keys():
         return "a secret's value that was rolled back"
     if not any(map(is_version, list_good_revisions(state, service))):
         return "a version that was rolled back"
