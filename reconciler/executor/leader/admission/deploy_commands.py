@@ -126,7 +126,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
     )
     source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
-    # A held source's commit gets this far only if it has passed `check_git_commit_is_deployable`.
+    # A held source's commit gets this far only if it has passed `review_commit`.
     start = replace(start, ends_hold=source is not None and source.hold is not None)
     if (
         source is not None
