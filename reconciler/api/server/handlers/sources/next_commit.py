@@ -24,13 +24,7 @@ from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.sync_requests import SyncOptions
 
 
-async def plan_next_commit(ctx: RequestContext, name: str) -> tuple[str, tuple[ObstacleRow, ...]]:
-    """Fetch a source's next commit, and return it with its obstacles."""
-    commit, verdict = await ctx.server_dependencies.sources.read_next_commit(name)
-    return commit.sha, await _list_obstacles(ctx, name, commit, verdict)
-
-
-async def _list_obstacles(
+async def list_planned_obstacles(
     ctx: RequestContext, name: str, commit: CommitManifests, verdict: GateVerdict | None
 ) -> tuple[ObstacleRow, ...]:
     state = ctx.local_cluster_state
@@ -60,13 +54,15 @@ async def describe_effect_of_settings(
 async def _describe_next_deploy(ctx: RequestContext, name: str, has_new_variables: bool) -> str:
     state = ctx.local_cluster_state
     source = require_source(state, name)
-    commit, obstacles = await plan_next_commit(ctx, name)
+    fetched, verdict = await ctx.server_dependencies.sources.read_next_commit(name)
+    commit = fetched.sha
+    obstacles = await list_planned_obstacles(ctx, name, fetched, verdict)
     kinds = {item.kind for item in obstacles}
     is_gated = not kinds.isdisjoint(GATE_KINDS) and kinds.isdisjoint(("failed", "cancelled"))
     if is_gated and needs_repair(state, source, SyncOptions()):
         live = await ctx.server_dependencies.sources.read_commit(name, "", source.applied)
         commit = live.sha
-        obstacles = await _list_obstacles(ctx, name, live, None)
+        obstacles = await list_planned_obstacles(ctx, name, live, None)
     if not obstacles:
         if running := find_running_deploy(state, name):
             return f"the change applies once deploy {running.id} has ended"

@@ -6,7 +6,7 @@ from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.sources.gates import record_approval
-from reconciler.api.server.handlers.sources.next_commit import plan_next_commit
+from reconciler.api.server.handlers.sources.next_commit import list_planned_obstacles
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.source_display import build_release_refusal
@@ -27,7 +27,12 @@ async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitS
     # End an approval from before a rollback now, or the next poll might withdraw the new one.
     for command in list_source_corrections(state, require_source(state, name)):
         await ctx.server_dependencies.ledger.propose_command(command)
-    commit, obstacles = await plan_next_commit(ctx, name)
+    sources = ctx.server_dependencies.sources
+    fetched, verdict = await sources.read_next_commit(name)
+    commit = fetched.sha
+    if commit != call.commit:
+        raise _build_mismatch(call, f"the next commit of {name} is {commit[:7]}")
+    obstacles = await list_planned_obstacles(ctx, name, fetched, verdict)
     state = ctx.local_cluster_state
     source = require_source(state, name)
     steps = decide_release_steps(state, source, commit, obstacles)
@@ -36,7 +41,6 @@ async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitS
         check_live_release(state, name, call.release, f"cannot release {commit[:7]}")
 
     # Nothing is awaited between the checks and the resume, which therefore ends no newer hold.
-    sources = ctx.server_dependencies.sources
     if steps.hold:
         await sources.resume(name, ctx.caller_name, commit)
     else:
@@ -49,21 +53,20 @@ async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitS
 def _check_steps_are_confirmed(
     call: calls.ReleaseCommit, source: Source, steps: ReleaseSteps
 ) -> None:
-    if call.commit != steps.commit:
-        cause = f"the next commit of {call.name} is {steps.commit[:7]}"
-    elif steps.blockers:
+    if steps.blockers:
         raise build_release_refusal(call.name, steps)
-    elif source.is_suspended:
-        cause = f"{call.name} is suspended"
-    elif steps.hold not in ("", call.hold):
-        cause = f"{call.name} has a hold whose end was not confirmed"
-    elif steps.retry not in ("", call.retry):
-        cause = "it needs a retry that was not confirmed"
-    elif steps.approve and not call.approve:
-        cause = "it needs an approval that was not confirmed"
-    else:
-        return
-    raise Conflict(
+    if source.is_suspended:  # since the plan began
+        raise _build_mismatch(call, f"{call.name} is suspended")
+    if steps.hold not in ("", call.hold):
+        raise _build_mismatch(call, f"{call.name} has a hold whose end was not confirmed")
+    if steps.retry not in ("", call.retry):
+        raise _build_mismatch(call, "it needs a retry that was not confirmed")
+    if steps.approve and not call.approve:
+        raise _build_mismatch(call, "it needs an approval that was not confirmed")
+
+
+def _build_mismatch(call: calls.ReleaseCommit, cause: str) -> Conflict:
+    return Conflict(
         f"cannot release {call.commit[:7] or 'an unnamed commit'}: {cause}; nothing was changed",
         hint=f"to review and confirm it, run on a terminal: mill git release {call.name}",
     )
