@@ -82,7 +82,7 @@ def list_obstacle_notes(source: SourceRow) -> list[tuple[str, str]]:
     While a source is paused, only the command that ends the pause is shown, since others may fail.
     """
     reasons = "\n".join(item.reason for item in source.conditions or ())
-    is_paused = source.status == "suspended" or source.hold
+    is_paused = any(item.kind in ("suspended", "hold") for item in source.obstacles or ())
     return [
         (
             item.kind if item.text in reasons else item.text.partition("\n")[0],

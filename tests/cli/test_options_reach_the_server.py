@@ -120,6 +120,8 @@ NEEDS = {
     "cp": "web:/x out",
     "folder set": "--nodes x --for x web /x",
     "registry set": "--mirrors x web",
+    "git release": "--commit abcd123 web",
+    "git release --commit": "--dry-run web",
     "git previews": "--host *.example.com web",
     "git previews --off": "web",
     "logs": "--grep x web",

@@ -21,6 +21,7 @@ from reconciler.git.sources.sync_memory import needs_repair
 from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.plan.releases.release_steps import decide_release_steps
+from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.releases.sync_requests import SyncOptions
 
 
@@ -60,8 +61,8 @@ async def _describe_next_deploy(ctx: RequestContext, name: str, has_new_variable
     kinds = {item.kind for item in obstacles}
     is_gated = not kinds.isdisjoint(GATE_KINDS) and kinds.isdisjoint(("failed", "cancelled"))
     if is_gated and needs_repair(state, source, SyncOptions()):
-        live = await ctx.server_dependencies.sources.read_commit(name, "", source.applied)
-        commit = live.sha
+        commit = find_live_commit(state, source)
+        live = await ctx.server_dependencies.sources.read_commit(name, "", commit)
         obstacles = await list_planned_obstacles(ctx, name, live, None)
     if not obstacles:
         if running := find_running_deploy(state, name):
