@@ -8,6 +8,7 @@ from reconciler.fsm.state_records import Allocation, Deploy, persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec
 from reconciler.language.value_formatting import format_duration
+from reconciler.plan.alloc_stops import get_stop_timeout_ms
 from reconciler.plan.first_starts import get_health_deadline_ms
 
 EXCUSED_OUTAGE_MS = 60_000
@@ -26,12 +27,12 @@ def find_deploy_outage(
     if any(alloc.status == "healthy" and (alloc.live or alloc.is_routed_early) for alloc in allocs):
         return None
     old = [alloc for alloc in allocs if alloc.deploy != deploy.id]
-    since_ms = _find_outage_start_ms(deploy, spec, old)
+    since_ms = _find_outage_start_ms(state, deploy, old)
     if now_ms - since_ms < EXCUSED_OUTAGE_MS:
         return None
-    if any(alloc.status == "stopping" for alloc in old):
+    if stopping := [alloc for alloc in old if alloc.status == "stopping"]:
         awaited = "the old version to stop"
-        deadline_ms = spec.stop_timeout_ms
+        deadline_ms = max(get_stop_timeout_ms(state, alloc) for alloc in stopping)
     else:
         awaited = "the new version to become healthy"
         deadline_ms = get_health_deadline_ms(state, state.specs[change.spec_hash])
@@ -55,12 +56,12 @@ def find_deploy_outage(
     )
 
 
-def _find_outage_start_ms(deploy: Deploy, spec: ServiceSpec, old: list[Allocation]) -> int:
+def _find_outage_start_ms(state: State, deploy: Deploy, old: list[Allocation]) -> int:
     """Return when the old replicas lost their traffic or, if they have no port, exited."""
     times_ms = [deploy.started_ms]
     for alloc in old:
         if alloc.port is None:
-            times_ms.append(alloc.ended_ms or alloc.vacated_ms + spec.stop_timeout_ms)
+            times_ms.append(alloc.ended_ms or alloc.vacated_ms + get_stop_timeout_ms(state, alloc))
         else:
             times_ms.append(alloc.vacated_ms or alloc.ended_ms)
     return max(times_ms)

@@ -10,9 +10,13 @@ from reconciler.plan.dependency_order import find_spec_of_alloc, group_allocs_by
 def get_stop_timeout_ms(state: State, alloc: Allocation) -> int:
     """Return the longer `stop_timeout` of an allocation's revision and the live revision.
 
+    If a deploy stops the allocation before its switch, that deploy's revision counts too.
     The container may have started with an even longer timeout, which only its node knows.
     """
-    specs = (find_spec_of_alloc(state, alloc), state.live_spec(alloc.service))
+    specs = [find_spec_of_alloc(state, alloc), state.live_spec(alloc.service)]
+    deploy = state.running_deploy_for_workload(alloc.service) if alloc.vacated_ms else None
+    if deploy and (change := deploy.find_service_change(alloc.service)):
+        specs.append(state.specs.get(change.spec_hash))
     return max((spec.stop_timeout_ms for spec in specs if spec), default=0)
 
 

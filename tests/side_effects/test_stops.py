@@ -90,3 +90,19 @@ def test_lease_outlasts_the_stop_of_a_singleton(world: World, tmp_path: Path) ->
         runtime.stop = partial(check_lease, runtime.stop)
     world.run("mill scale jobs=0")
     assert extensions_s == [pytest.approx(JOB_S, abs=3)]
+
+
+@pytest.mark.parametrize("more", ["singleton = true", 'replicas = 2; strategy = "rolling"'])
+def test_deploy_that_raises_the_timeout_applies_it_before_its_switch(
+    world: World, more: str
+) -> None:
+    deploy(world, 1, "5s", more)
+    assert "killed" not in deploy(world, 2, "30s", more)
+    assert "exited with code 0 after 20.0s" in world.run("mill ps")
+
+
+def test_restart_uses_a_timeout_that_was_raised_after_the_start(world: World) -> None:
+    deploy(world, 1, "5s")
+    deploy(world, 1, "30s")
+    world.run("mill restart jobs")
+    assert world.run("mill ps").count("exited with code 0 after 20.0s") == 2

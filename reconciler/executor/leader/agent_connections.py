@@ -119,7 +119,6 @@ class AgentConnection(msgspec.Struct):
     removed_allocs: set[str] = msgspec.field(default_factory=set)
     stop_reports: dict[str, AllocReport] = msgspec.field(default_factory=dict)
     """The reports that say how the containers of removed allocations ended."""
-    """The removed allocations that had to be stopped with SIGKILL."""
     awaiting_permit: set[str] = msgspec.field(default_factory=set)
     """The runs that were refused a permit to start."""
     probes: dict[str, bool | None] = msgspec.field(default_factory=dict)
