@@ -80,7 +80,7 @@ def evaluate_interrupted_watch_alarms(
     """Yield an alarm for each version that runs although its watch was interrupted.
 
     It lasts for a day, or for as long as another source waits for that watch. If `earlier` has an
-    alarm about a later failure, that alarm replaces this one.
+    alarm about a later failure, that alarm replaces this one, unless a rollback has failed.
     """
     ids = {alarm.id for alarm in earlier}
     failed = [deploy for deploy in state.deploys.values() if f"deploy:{deploy.id}" in ids]
@@ -93,11 +93,12 @@ def evaluate_interrupted_watch_alarms(
                 for name, s in state.sources.items()
                 if s.gates and s.gates.after == owner != ""
             )
-            if (
-                f"source:{owner}" in ids
-                or any(other.find_service_change(name) for other in failed for name in services)
-                or (now_ms - deploy.started_ms >= ROLLBACK_ALARM_DURATION_MS and not waiting)
-            ):
+            is_replaced = f"source:{owner}" in ids or any(
+                other.find_service_change(name) for other in failed for name in services
+            )
+            if is_replaced and not deploy.pending_revert:
+                continue
+            if now_ms - deploy.started_ms >= ROLLBACK_ALARM_DURATION_MS and not waiting:
                 continue
             subject = (
                 f"{describe_commit(deploy.origin)} on {owner}"

@@ -175,11 +175,13 @@ class PostDeployWatchRow(msgspec.Struct, frozen=True, kw_only=True):
     to it.
 
     Monitoring ends at `until`. `services` lists the services whose failure reverts the deploy.
+    `failure` is present while a rollback waits for the old version to start.
     """
 
     deploy: str
     until: str
     services: tuple[str, ...]
+    failure: str | UnsetType = UNSET
 
 
 class DeployResponse(DeployRecord, frozen=True, kw_only=True):

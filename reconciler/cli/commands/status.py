@@ -121,6 +121,12 @@ def _format_status(
             f"{describe_deploy_state(running)} for {format_seconds(running.elapsed)}"
         )
     for watch in response.watches or ((response.watch,) if response.watch else ()):
+        if watch.failure:
+            output.append(
+                f"{watch.deploy} is about to be rolled back, once its old version has started: "
+                f"{sanitize_line(watch.failure)}"
+            )
+            continue
         output.append(
             f"{watch.deploy} is watched until {watch.until}: {', '.join(watch.services)} "
             "can roll back automatically"

@@ -129,6 +129,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
             deploy=deploy.id,
             until=responses.format_rfc3339(deploy.watch_until_ms),
             services=list_watched_services(state, deploy) + list_watched_workers(state, deploy),
+            failure=deploy.pending_revert.failure.reason if deploy.pending_revert else UNSET,
         )
         for deploy in state.deploys_in_post_deploy_watch()
     )
