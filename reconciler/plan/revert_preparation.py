@@ -35,6 +35,16 @@ def describe_obstacle_to_revert(
     return ""
 
 
+def is_blocked_by_node_fault(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange], failed_service: str
+) -> bool:
+    """Return True if only the faults of ready nodes leave an old version without a node."""
+    if not _find_service_without_node(state, deploy, changes, failed_service):
+        return False
+    repaired = replace(state, nodes={k: replace(n, fault="") for k, n in state.nodes.items()})
+    return not _find_service_without_node(repaired, deploy, changes, failed_service)
+
+
 def _find_service_without_node(
     state: State, deploy: Deploy, changes: Sequence[ServiceChange], failed_service: str
 ) -> str:
@@ -85,6 +95,13 @@ def select_changes_to_start_first(
         elif spec.routes and not runs_alone:
             selected.append(change)
     return selected if any(_is_serving(state, change.service) for change in selected) else []
+
+
+def list_down_services(state: State, deploy: Deploy) -> list[str]:
+    """Return a watch's routed services that should run, but have no healthy replica."""
+    specs = filter(None, map(state.live_spec, list_watched_services(state, deploy)))
+    routed = (spec.name for spec in specs if spec.routes and state.desired_replicas(spec))
+    return [name for name in routed if not _is_serving(state, name)]
 
 
 def _is_serving(state: State, service: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack
@@ -88,7 +89,10 @@ def test_new_version_stays_and_does_not_pass_if_the_old_one_does_not_start(stack
     stack.settle()
     assert list_web_containers(stack) == ["v1.v2"]
     assert stack.run("mill git wait prod --watch").code
+    stack.faults["build", "v3"] = Fault("crash")  # the source's own alarm must not hide this one
+    assert stack.run(f"mill git wait prod --commit {stack.push('v3', 'app')}").code
     alarms = stack.run("mill alarms").text
+    assert "source prod is failing" in alarms
     for fact in ("but stays", "the old version did not start", "has not passed"):
         assert fact in alarms
 
@@ -147,3 +151,60 @@ def test_old_version_that_needs_a_failing_server_starts_after_the_switch(tmp_pat
         stack.wait_until(lambda: not stack.has_container("web", "v2"), "the switch")
         stack.faults.clear()
         stack.wait_until(lambda: stack.list_serving("web") == {V1}, "v1 serves")
+
+
+def break_new_web(stack: Stack) -> None:
+    stack.faults["web", "v2"] = Fault("crash", 0.1)
+    stack.crash("web", "v2")
+
+
+def test_building_hotfix_goes_first_only_while_the_service_is_up(stack: Stack) -> None:
+    begin_slow_rollback(stack)
+    assert "is about to be rolled back" in stack.run("mill status").text
+    stack.faults["build", "fix"] = Fault("hang")
+    stack.edit("fix", "app")
+    assert not stack.run("mill deploy --yes --detach").code
+    stack.cluster.wait(3)
+    assert stack.builds
+    break_new_web(stack)
+    stack.cluster.wait(3)
+    assert not stack.builds
+    stack.wait_until(lambda: stack.list_serving("web") == {V1}, "v1 serves")
+
+
+@pytest.mark.parametrize("is_down", [True, False])
+def test_only_a_service_that_is_up_waits_for_another_old_version(
+    tmp_path: Path, is_down: bool
+) -> None:
+    blog = FILES["blog.mill"].replace("port  = 80", "port = 80; standby = false")
+    with running_stack(tmp_path, files={"app.mill": APP, "blog.mill": blog}) as stack:
+        stack.edit("v2", "blog")
+        release_and_break_all_workers(stack)
+        stack.faults["blog", "v1"] = Fault("sick", 0)
+        if is_down:
+            break_new_web(stack)
+        stack.wait_until(lambda: "v1" in list_web_containers(stack), "the old web starts")
+        assert stack.is_serving("blog", "v2")
+        stack.cluster.wait(5)
+        assert (stack.list_serving("web") == {V1}) == is_down
+
+
+@pytest.mark.parametrize("fault_s", [5, 65])
+def test_only_a_lasting_fault_of_the_only_node_costs_the_rollback(
+    tmp_path: Path, fault_s: int
+) -> None:
+    app = APP.replace("port  = 80", 'port = 80; nodes = ["node-2"]')
+    with running_stack(tmp_path, files={"app.mill": app}) as stack:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: list_web_containers(stack) == ["v1.v2"], "only v2 runs")
+        agent = stack.cluster.processes["node-2"].agent
+        healthy = agent._build_heartbeat
+        agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
+        stack.cluster.wait(8)
+        break_new_web(stack)
+        stack.cluster.wait(fault_s)
+        assert stack.is_serving("worker", "v2")
+        assert stack.show()["watch"]["result"] == ("running" if fault_s < 60 else "interrupted")
+        agent._build_heartbeat = healthy
+        stack.settle()
+        assert (stack.list_serving("web") == {V1}) == (fault_s < 60)

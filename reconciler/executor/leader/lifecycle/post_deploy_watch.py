@@ -46,6 +46,8 @@ from reconciler.plan.releases.watch_scope import (
 from reconciler.plan.revert_preparation import (
     describe_obstacle_to_revert,
     find_last_failed_start,
+    is_blocked_by_node_fault,
+    list_down_services,
     select_changes_to_start_first,
 )
 from reconciler.plan.rollout_strategy import (
@@ -82,6 +84,8 @@ EVIDENCE_POLL_INTERVAL_S = 1.0
 """How often the agents' reports are read while they do not confirm what the state says."""
 WORKER_POLL_INTERVAL_S = 5.0
 """How often workers' reports are polled. A failed start reaches the log only after its backoff."""
+NODE_FAULT_TIMEOUT_S = 60.0
+"""How long a revert waits for the end of a fault that leaves its old version without a node."""
 MAX_OVERTIME_MS = 15 * 60_000
 """One leader continues a watch for at most this long beyond three periods. That leaves time for a
 machine to come back, and ends the watch of replicas that never stay healthy.
@@ -305,11 +309,25 @@ class PostDeployWatchController(msgspec.Struct):
             replace(command, requests=errors.requests_seen if errors else None)
         )
 
+    async def _wait_for_faulty_nodes(self, deploy: Deploy, failed_service: str) -> None:
+        """Wait for a node's brief fault to end, which would otherwise cost a watch its rollback."""
+
+        def can_proceed(state: State) -> bool:
+            current = self._find_watched_deploy(state, deploy.id)
+            if current is None or current.carried_watch:
+                return True
+            kept = [alloc.id for alloc in old_allocs_kept_for_revert(state, current)]
+            changes = plan_deploy_revert(state, current, kept, failed_service)
+            return not is_blocked_by_node_fault(state, current, changes, failed_service)
+
+        await self.ledger.wait_until_or_timeout(NODE_FAULT_TIMEOUT_S, can_proceed)
+
     async def _wait_for_conflicting_deploys(self, deploy: Deploy) -> None:
         """Wait until no running deploy keeps `deploy` from being reverted, or its watch has ended.
 
         A deploy that is still building is cancelled; its source then tries it again. But a
-        person's deploy that began while the old version was starting goes first.
+        person's deploy that began while the old version was starting goes first, unless a service
+        is down.
         """
         while (
             current := self._find_watched_deploy(state := self.ledger.state, deploy.id)
@@ -321,7 +339,8 @@ class PostDeployWatchController(msgspec.Struct):
             ]
             if not blockers:
                 return
-            for other in () if current.pending_revert else blockers:
+            can_wait = current.pending_revert and not list_down_services(state, current)
+            for other in () if can_wait else blockers:
                 if other.outcome == "running" and images_still_to_build(state, other):
                     await self._preempt(other, deploy)
             await self.ledger.wait_for_change(state)
@@ -344,6 +363,7 @@ class PostDeployWatchController(msgspec.Struct):
             if isinstance(cause, DeployFailure)
             else self._describe_alloc_failure(self.ledger.state, cause)
         )
+        await self._wait_for_faulty_nodes(deploy, name)
         await self._wait_for_conflicting_deploys(deploy)
 
         def is_version_settled(state: State) -> bool:

@@ -22,6 +22,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.revert_preparation import (
+    list_down_services,
     list_failed_starts,
     list_started_standbys,
     place_standbys,
@@ -45,6 +46,7 @@ class StandbyStarter(msgspec.Struct, frozen=True):
         """Take the next step in starting the replicas of `changes`, or wait for a change.
 
         Returns True if the revert should switch now: all are healthy, or there is no room for them.
+        A service that is down does not wait for the old versions of those that still serve.
         """
         assert deploy.pending_revert is not None
         state = self.ledger.state
@@ -70,12 +72,15 @@ class StandbyStarter(msgspec.Struct, frozen=True):
                     secrets=change.secrets,
                 )
             )
-        are_ready = [
-            await self._advance_alloc(alloc, change)
+        awaited = {
+            change.service
             for change in changes
             for alloc in list_started_standbys(state, deploy, change)
-        ]
-        if placements == [] and all(are_ready):
+            if not await self._advance_alloc(alloc, change)
+        }
+        if down := {change.service for change in changes} & {*list_down_services(state, deploy)}:
+            awaited &= down
+        if placements == [] and not awaited:
             return True
         await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
         return False
