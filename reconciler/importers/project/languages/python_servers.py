@@ -12,6 +12,9 @@ _FIRST_VERSION_WITH_NETWORKS = {"gunicorn": (24, 1), "uvicorn": (0, 31)}
 """Older versions ignore a network in FORWARDED_ALLOW_IPS, or do not start with one."""
 _LISTED_NODES = 32
 _CONCURRENCY_OPTION_RE = re.compile(r"\s(-[wk]|--(workers|worker-class|threads)\b)")
+_OTHER_WORKER_CLASS_RE = re.compile(
+    r"(\s-k|worker.class)(?!\W*(sync|gthread|gevent|eventlet)\b)|import \*"
+)
 _CONCURRENCY_SETTING_RE = re.compile(r"\b(workers|worker_class|threads)\b|import \*")
 
 
@@ -30,7 +33,7 @@ def check_python_server(checklist: Checklist, requirements: str) -> None:
             )
     elif not re.search(r"uvicorn|fastapi run|\bpython", start):
         return
-    if not re.search(r"uvicorn|fastapi", start + requirements):
+    if not _may_run_uvicorn(checklist, requirements):
         if has_gunicorn:
             checklist.set_default(
                 "FORWARDED_ALLOW_IPS",
@@ -60,21 +63,39 @@ def check_python_server(checklist: Checklist, requirements: str) -> None:
     checklist.set_default("FORWARDED_ALLOW_IPS", trusted, reason)
 
 
+def _may_run_uvicorn(checklist: Checklist, requirements: str) -> bool:
+    """Return True if the project mentions uvicorn, or gunicorn's worker class is unknown."""
+    project = checklist.project
+    options, config = _read_gunicorn_settings(checklist)
+    if config is None or _OTHER_WORKER_CLASS_RE.search(f"{options}\n{config}"):
+        return True
+    texts = [checklist.start, requirements, project.dockerfile, *project.dependencies]
+    texts += [read_code(project.directory, "Procfile"), *project.sources.values()]
+    return any("uvicorn" in text or "fastapi" in text for text in texts)
+
+
 def _sets_own_concurrency(checklist: Checklist) -> bool:
-    """Return True if gunicorn's options or its configuration file may choose workers or threads."""
+    """Return True if the project may choose gunicorn's workers or threads."""
+    project = checklist.project
+    options, config = _read_gunicorn_settings(checklist)
+    return bool(
+        config is None
+        or _CONCURRENCY_SETTING_RE.search(config)
+        or _CONCURRENCY_OPTION_RE.search(options)
+        or "WEB_CONCURRENCY" in checklist.start + project.dockerfile
+        or "GUNICORN_CMD_ARGS" in project.variables
+    )
+
+
+def _read_gunicorn_settings(checklist: Checklist) -> tuple[str, str | None]:
+    """Return gunicorn's options, and its configuration file, or None if that cannot be read."""
     project = checklist.project
     options = " ".join(re.findall(r"gunicorn.*", checklist.start.replace("\\\n", " ")))
-    if _CONCURRENCY_OPTION_RE.search(options):
-        return True
-    if "WEB_CONCURRENCY" in checklist.start + project.dockerfile:
-        return True
     if named := re.search(r"\s(?:-c|--config)[= ]*(\S+)", options):
-        config = read_code(project.directory, named[1])
-        return not config or bool(_CONCURRENCY_SETTING_RE.search(config))
-    return any(
-        path.endswith("gunicorn.conf.py") and _CONCURRENCY_SETTING_RE.search(code)
-        for path, code in project.sources.items()
-    )
+        path = named[1].removeprefix(f"{project.workdir}/")
+        return options, read_code(project.directory, path) or None
+    files = (code for path, code in project.sources.items() if path.endswith("gunicorn.conf.py"))
+    return options, "\n".join(files)
 
 
 def _accepts_networks(server: str, requirements: str) -> bool | None:
