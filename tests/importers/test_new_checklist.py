@@ -131,7 +131,7 @@ def test_settings_files_stay_out_of_the_image_and_tracked_ones_are_named(tmp_pat
     files = javascript("vite", build="vite build") | dict.fromkeys(paths, "KEY=hunter2\n")
     output = generate(tmp_path, files | {"api/a.js": "", ".npmrc": "_authToken=hunter2"})
     assert re.findall(r"the build omits (\S+),", output) == list(paths[:2])
-    assert "the token in .npmrc" in output
+    assert ".npmrc" not in output  # only the stage that builds the site has it
     assert all(map(DockerignoreMatcher((tmp_path / ".dockerignore").read_text()), paths))
     assert "hunter2" not in output + (tmp_path / "app.mill").read_text()
 
@@ -177,6 +177,7 @@ def serve_site(directory: Path, pages: list[str]) -> Iterator[httpx.Client]:
     [
         (javascript("vite", build="vite build"), "assets/index-B_x9a-Qc.js", 200, "index.html"),
         (javascript("astro", build="astro build"), "_astro/a.js", 404, "404.html"),
+        (javascript("gatsby", build="gatsby build"), "static/0a1b2c3d4e/a.png", 404, "404.html"),
         ({"index.html": ""}, "main.0a1b2c3d.js", 404, ""),
     ],
 )
@@ -197,9 +198,95 @@ def test_site_serves_each_page_and_only_hashed_files_stay_cached(
             assert (response.text, response.headers["cache-control"]) == (page, "no-cache")
         assert client.get("/docs?a=1").headers["location"] == "/docs/?a=1"
         assert "immutable" in client.get(hashed).headers["cache-control"]
-        missing = client.get(hashed.replace(".js", ".css"))
+        missing = client.get(str(Path(hashed).with_suffix(".css")))
         assert (missing.status_code, missing.headers["cache-control"]) == (404, "no-cache")
         for path in ("/users/jane.doe", "/assets/"):
             response = client.get(path)
             assert (response.status_code, response.headers["cache-control"]) == (status, "no-cache")
             assert fallback in response.text
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"gunicorn.conf.py": "worker_class = 'uvicorn.workers.UvicornWorker'"},
+        {"Procfile": "web: gunicorn -c scripts/g.py a", "scripts/g.py": "worker_class = 'x.Y'"},
+        {"Procfile": "web: gunicorn -k $WORKER a"},
+        {"Procfile": "web: gunicorn -c python:library.settings a"},
+        {"Procfile": "web: gunicorn a\nevents: uvicorn b:app"},
+        {"Dockerfile": "FROM python\nRUN pip install uvicorn\nCMD exec gunicorn a"},
+        {"requirements/web.txt": "uvicorn"},
+    ],
+)
+def test_image_that_may_run_uvicorn_does_not_trust_every_address(
+    files: dict[str, str], tmp_path: Path
+) -> None:
+    assert generate_env(tmp_path, FLASK | files)["FORWARDED_ALLOW_IPS"].startswith("10.77.1.1,")
+
+
+@pytest.mark.parametrize("rules", ["venv\n", "venv\n!.env\n"])
+def test_own_ignore_file_is_kept_and_admits_only_secrets_that_it_names(
+    rules: str, tmp_path: Path
+) -> None:
+    secrets = {".env": "A=b", ".env.production": "A=b", ".npmrc": "_authToken=hunter2"}
+    output = generate(tmp_path, FLASK | secrets | {".dockerignore": rules})
+    is_omitted = DockerignoreMatcher((tmp_path / "Dockerfile.dockerignore").read_text())
+    assert all(map(is_omitted, ("venv", ".env.production", ".npmrc")))
+    assert is_omitted(".env") == ("!" not in rules)
+    assert "the build omits .env.production" in output
+    assert (tmp_path / ".dockerignore").read_text() == rules
+
+
+@pytest.mark.parametrize("ignore_file", ["unused", ".gitignore", ".dockerignore"])
+def test_registry_token_reaches_only_the_installation(ignore_file: str, tmp_path: Path) -> None:
+    files = {".npmrc": "fund=false\n//a/:_authToken=hunter2\n", ignore_file: ".npmrc\n"}
+    assert "TODO" not in generate(tmp_path, javascript("a") | files)
+    dockerfile = (tmp_path / "Dockerfile").read_text()
+    if ignore_file != "unused":
+        assert re.findall(r"\.npmrc\S*", dockerfile) == [".npmrc*"]
+        return
+    _, source, image = dockerfile.split("\nFROM ")
+    subprocess.run(["sh", "-c", re.search("RUN (.*)", source)[1]], cwd=tmp_path, check=True)
+    assert (tmp_path / ".npmrc").read_text() == "fund=false\n"
+    assert set(re.findall(r"COPY (\S+)", image)) == {"--from=source"}
+    assert "source=.npmrc,target=/app/.npmrc npm install" in image
+    assert not DockerignoreMatcher((tmp_path / ".dockerignore").read_text())(".npmrc")
+
+
+@pytest.mark.parametrize(
+    ("files", "text"),
+    [
+        (javascript("nuxt"), 'Last-Modified = ""'),
+        (javascript("@sveltejs/adapter-node"), 'Last-Modified = ""'),
+        (javascript("a", start="react-router-serve ./out/server/a.js"), '"./out/server/a.js"'),
+        (javascript("a", start="remix-serve build/index.js"), '"@remix-run/express"'),
+        (javascript("hono", "app.use(csrf())"), "x-forwarded-proto"),
+        (javascript("vite", build="vite build") | {"vite.config.js": "base: '/a/'"}, "below /a/"),
+        ({"Dockerfile": "FROM node\nCOPY . .", ".npmrc": "_authToken=a"}, "the token in .npmrc"),
+    ],
+)
+def test_manifest_covers_a_need_that_no_variable_sets(
+    files: dict[str, str], text: str, tmp_path: Path
+) -> None:
+    generate(tmp_path, files)
+    assert read_generated_manifest(tmp_path).services
+    assert text in (tmp_path / "app.mill").read_text()
+
+
+@pytest.mark.parametrize(("view", "apps"), [("api.urls", ""), ("root", "'rest_framework'")])
+def test_root_of_a_django_api_is_not_probed(view: str, apps: str, tmp_path: Path) -> None:
+    settings = f"ROOT_URLCONF = 'urls'\nINSTALLED_APPS = [{apps}]"
+    generate(tmp_path, {"manage.py": "", "settings.py": settings, "urls.py": f"path('', {view})"})
+    assert "tcp = true" in (tmp_path / "app.mill").read_text()
+
+
+def test_settings_of_the_project_are_neither_questioned_nor_hidden(tmp_path: Path) -> None:
+    files = {
+        "manage.py": '"DJANGO_SETTINGS_MODULE", "a.settings.dev"',
+        "Dockerfile": "FROM python\nENV DJANGO_SETTINGS_MODULE=a.live\nCMD exec gunicorn a",
+        "app.json": '{"env": {"GUNICORN_CMD_ARGS": "--workers=3"}}',
+    }
+    output = generate(tmp_path, files)
+    assert "DJANGO_SETTINGS_MODULE" not in output
+    assert "asks for GUNICORN_CMD_ARGS" in output
+    assert "--threads" not in (tmp_path / "app.mill").read_text()

@@ -56,6 +56,13 @@ def test_every_process_is_connected_and_the_queue_has_no_backup(
         (python("psycopg", ""), "DATABASE_URL", f"postgresql://{LOGIN}", "guessed: the app reads"),
         (python("psycopg", "getenv('SHOP', 'postgres:///a')"), "SHOP", f"postgresql://{LOGIN}", ""),
         (python("asyncpg sqlalchemy"), "DATABASE_URL", f"postgresql+asyncpg://{LOGIN}", ""),
+        (python("rq"), "RQ_REDIS_URL", "redis://:<a-redis.password>@a-redis:6379/0", ""),
+        (
+            python("psycopg", "getenv('DB_HOST'), envsecret('DB_PASSWORD'), 'backends.sqlite3'"),
+            "DB_PASSWORD",
+            "<a-postgres.password>",
+            "TODO: the app can also use SQLite",
+        ),
         (python("redis", "os.getenv('REDIS_HOST')"), "REDIS_HOST", "a-redis", "reads no password"),
         (
             python("psycopg") | {".env": "DATABASE_URL=postgres://j.doe:a.b@127.0.0.1/x"},
@@ -94,6 +101,7 @@ def test_app_gets_the_variables_that_it_reads(
         python("psycopg pymysql"),
         python("psycopg aiosqlite"),
         python("psycopg supabase"),
+        python("psycopg") | {"Dockerfile": "FROM python\nENV DB_HOST=db.example.net"},
         python("psycopg") | {".env": "DATABASE_URL=postgres://a:hunter2@db.example.net/a"},
         python("psycopg") | {".env.example": "DB_HOST=10.0.0.5"},
     ],
@@ -118,6 +126,7 @@ def test_databases_of_a_compose_file_are_reused(tmp_path: Path) -> None:
     assert env_as_text(specs["a"]) == {
         "DATABASE_URL": "postgresql://u:<db.postgres-password>@db:5432/u",
         "REDIS_URL": "redis://queue:6379/0",
+        "RQ_REDIS_URL": "redis://queue:6379/0",
     }
     assert not specs["queue"].volumes[0].backup
     assert specs["admin"].routes[0].tls
@@ -138,3 +147,36 @@ def test_migration_needs_no_terminal(
     package = {"scripts": scripts, "dependencies": {"pg": "8", tool: "1"}}
     specs = generate_specs(tmp_path, {"package.json": json.dumps(package)})[1]
     assert specs["a-release"].command[-1].endswith(command)
+
+
+@pytest.mark.parametrize(
+    ("files", "todo"),
+    [
+        (python("rq", "import rq"), "worker: rq worker"),
+        ({"Gemfile": 'gem "rails"\ngem "sidekiq"'}, "jobs: bundle exec sidekiq"),
+        ({"Gemfile": 'gem "rails"\ngem "solid_queue"'}, "solid_queue:install"),
+        (
+            {
+                "Gemfile": 'gem "rails"\ngem "good_job"',
+                "config/application.rb": "config.active_job.queue_adapter = :async",
+            },
+            "no worker was found",
+        ),
+    ],
+)
+def test_worker_that_could_not_start_is_a_todo(
+    files: dict[str, str], todo: str, tmp_path: Path
+) -> None:
+    generate(tmp_path, files)
+    assert len(read_generated_manifest(tmp_path).services) == 1
+    assert todo in (tmp_path / "app.mill").read_text()
+
+
+def test_migration_tool_that_the_own_image_omits_is_named(tmp_path: Path) -> None:
+    package = {"dependencies": {"pg": "8"}, "devDependencies": {"drizzle-kit": "1"}}
+    files = {"package.json": json.dumps(package), "Dockerfile": "FROM node\nRUN npm ci --omit=dev"}
+    assert "Move drizzle-kit" in generate_specs(tmp_path, files | {"drizzle/1.sql": ""})[0]
+
+
+def test_static_site_gets_no_advice_on_drivers(tmp_path: Path) -> None:
+    assert "driver" not in generate_specs(tmp_path, {"index.html": ""})[0].partition("next:")[0]

@@ -382,7 +382,7 @@ def _print_scaffold_summary(
     if result.new_databases:
         click.echo(f"  note: new databases start empty: {', '.join(result.new_databases)}")
     elif options.databases:
-        click.echo("  note: --databases added no service. It looks for drivers, such as psycopg")
+        click.echo("  note: --databases found no database to add")
     hints = [] if options.databases else ["--databases to add the app's databases"]
     hints += [] if options.tls else ["--tls for HTTPS"]
     if hints:

@@ -64,6 +64,8 @@ class Checklist(msgspec.Struct):
     """The path to probe, "" to probe only the port, or None if no framework decides."""
     removed_headers: tuple[str, ...] = ()
     """Request headers that the server would accept from the ingress, but that a client can set."""
+    has_uncontrolled_caching: bool = False
+    """Whether the server sends files with ETag and Last-Modified, but without Cache-Control."""
 
     def set_default(self, variable: str, value: str, reason: str) -> None:
         """Set a variable, unless the project's command or Dockerfile does."""

@@ -146,12 +146,13 @@ def find_reason_against_service(project: StorageProject, server: DatabaseServer)
     directory = project.directory
     paths = [name for name in list_project_root(directory) if re.search(r"\benv\b", name)]
     texts = {
-        path: read_code(directory, path) for path in (*paths, "config/database.yml", "app.json")
+        path: read_code(directory, path)
+        for path in (*paths, "config/database.yml", "app.json", "Dockerfile")
     }
     scheme = server.short_name
     places = [
         rf"""\b{scheme}[\w+]*://([^\s"']*@|(?![^\s"']*@))""",
-        rf"""(?m:^)({server.prefixes})_?HOST=["']?""",
+        rf"""(?m:^)(ENV )?({server.prefixes})_?HOST=["']?""",
     ]
     if server.is_primary:  # Django's settings and Rails' database.yml
         places += [r"""["']HOST["']: *["']""", r"(?m:^) +host: (?=[\w-]+\.[a-z0-9.-]+\n)"]

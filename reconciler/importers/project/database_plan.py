@@ -74,6 +74,8 @@ class DatabasePlan(msgspec.Struct):
         if not server.is_primary or not variable or "alembic" in project.dependencies:
             # Generated workers and the lines of TODOs read this variable.
             templates[server.conventional_variable] = choose_url(project, server)
+        if server.name == "Redis" and "rq" in project.dependencies:
+            templates["RQ_REDIS_URL"] = server.url  # `rq worker` reads only this variable
         name, blocks, login = self._find_service(server)
         env = fill_variables(project, server, templates, login) if login else {}
         reason = find_reason_against_service(project, server)
@@ -145,3 +147,8 @@ class DatabasePlan(msgspec.Struct):
             todo := describe_unread_database(self.project.sources, known)
         ):
             self.todos.append(todo)
+        elif server.is_primary and uses_sqlite(self.project) and "@" not in "".join(known.values()):
+            self.todos.append(
+                f"the app can also use SQLite. If a variable selects {server.name}, set it in "
+                "`env`, or each deploy loses the data."
+            )

@@ -163,6 +163,10 @@ def describe_service(
     backup = create_backup_block()
     if server.dump:
         backup.attributes["dump"] = server.dump
+        backup.add_comment(
+            "A preview starts from this backup, and so needs this database's password.\n"
+            "Use `mill git previews` with --secrets, or with --volumes empty."
+        )
     env: dict[str, OutputValue] = {
         key: value.format_map(login._asdict()) for key, value in server.env.items()
     }

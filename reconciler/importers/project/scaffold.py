@@ -32,7 +32,6 @@ from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
     list_dependencies,
-    list_project_root,
     read_code,
     read_json_object,
     read_sources,
@@ -44,10 +43,7 @@ from reconciler.importers.project.settings import (
     find_loopback_listener,
     has_root_route,
 )
-from reconciler.importers.project.settings_files import (
-    list_settings_file_todos,
-    render_dockerignore,
-)
+from reconciler.importers.project.settings_files import plan_ignore_file
 from reconciler.importers.project.stop_signals import (
     SCRIPT_SHELL_SETTING,
     StartCommand,
@@ -172,7 +168,8 @@ class _ScaffoldBuilder:
                 self._add_migration(processes)
             self._add_workers(processes)
         self._add_variable_todo()
-        ignore_file = self._check_ignore_file()
+        ignore_file, todos = plan_ignore_file(self._project, app)
+        self._todos += todos
         if self._directory.read_text("config/deploy.yml") is not None:
             self._todos.append(
                 "config/deploy.yml was not read. To keep the settings and volumes that Kamal uses, "
@@ -213,20 +210,6 @@ class _ScaffoldBuilder:
             self._required_secrets,
             tuple(self._databases.services) if self._options.databases else (),
         )
-
-    def _check_ignore_file(self) -> dict[str, str]:
-        """Add the TODOs on settings files, and return the ignore file to write, if any."""
-        app = self._app
-        files = {}
-        if app.dockerfile and ".dockerignore" not in list_project_root(self._directory):
-            files[".dockerignore"] = render_dockerignore(app)
-        rules = (
-            read_code(self._directory, f"{app.dockerfile_name}.dockerignore")
-            or files.get(".dockerignore")
-            or read_code(self._directory, ".dockerignore")
-        )
-        self._todos += list_settings_file_todos(self._project, app, rules)
-        return files
 
     def _reserve_name(self, suffix: str) -> str:
         name = to_valid_mill_name(f"{self._name}-{suffix}", self._names)
@@ -318,10 +301,21 @@ class _ScaffoldBuilder:
         is_started = any(re.search(rf"(?i)\b{name}", self._checklist.start) for name in queues)
         if is_started or processes.keys() - {"web", "release"}:
             return
-        for name, command in self._checklist.workers.items():
+        workers = self._checklist.workers
+        if workers and dependencies & REDIS_QUEUES and "REDIS_URL" not in self._env:
+            # A worker without its broker would fail the deploy.
+            self._todos.append(
+                "nothing runs the jobs, because their broker is not connected.\n"
+                + format_step(
+                    "Use --databases. For your own broker, run `mill new --force` with a Procfile",
+                    *(f"{name}: {command}" for name, command in workers.items()),
+                )
+            )
+            return
+        for name, command in workers.items():
             processes[name] = command
             self._assumptions.append(f"the job queue needs `{command}`")
-        if queues and not self._checklist.workers:
+        if queues and not workers:
             self._todos.append(
                 f"no worker was found for {queues[0]}. Unless the web process runs the jobs, add "
                 "`worker: COMMAND` to the Procfile, and run `mill new` again with --force."
@@ -395,6 +389,10 @@ class _ScaffoldBuilder:
         if names := self._checklist.removed_headers:
             headers = ManifestOutputBlock("request_headers", attributes=dict.fromkeys(names, ""))
             headers.add_comment("The server trusts the ingress, so clients must not set these.")
+            route.blocks.append(headers)
+        if self._checklist.has_uncontrolled_caching:
+            headers = ManifestOutputBlock("headers", attributes={"Last-Modified": ""})
+            headers.add_comment("With this header, browsers keep the previous release's pages.")
             route.blocks.append(headers)
         return route
 

@@ -19,7 +19,7 @@ ENV_EXAMPLE_RE = re.compile(
     r"\.?env(\.\w+)?[.-](example|sample|template|dist)|(example|sample)\.env"
 )
 VARIABLE_READ_PATTERN = (
-    r"(?:\b(?:(?:environ|ENV|env)(?:\.\w+)?|[gG]et[eE]nv|LookupEnv|config)"
+    r"(?:\b(?:(?:ENV|(?:get_)?env\w*)(?:\.\w+)?|[gG]et[eE]nv|LookupEnv|config)"
     r"""[\[(]\s*["']|\benv\.)([A-Z][A-Z0-9_]+)\b"""
 )
 """A read of an environment variable in Python, Ruby, JavaScript or Go. The group is its name."""

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterator
 
 from reconciler.importers.project.checklist import format_step
 from reconciler.importers.project.copied_sources import is_ignored_by_git
 from reconciler.importers.project.detected_app import DetectedApp
-from reconciler.importers.project.directory import read_code
+from reconciler.importers.project.directory import ProjectDirectory, list_project_root, read_code
 from reconciler.importers.project.settings import ENV_EXAMPLE_RE
 from reconciler.importers.project.storage import StorageProject
 from reconciler.language.env_lines import split_env_lines
@@ -21,64 +20,114 @@ _SECRET_FILE_RULES = (
     *("config/master.key", "config/credentials/*.key", ".streamlit/secrets.toml"),
 )
 _DEVELOPMENT_FILE_RE = re.compile(r"\.(example|sample|template|dist|local|dev\w*|test\w*)$")
-_LITERAL_TOKEN_RE = re.compile(r"""(?i)(auth(token)?|_password)\s*[=:]\s*["']?[^\s$"']""")
+_SECRETS_COMMENT = "# These may hold secrets, and staging shares production's image."
+_UNUSED_FILE_RULES = (
+    "# The app does not need these.",
+    ".git",
+    "*.mill",
+    "Dockerfile",
+    ".dockerignore",
+)
+_TOKEN_KEY_PATTERN = "(_auth|authToken|authIdent|_password) *[=:]"  # noqa: S105
+_LITERAL_TOKEN_RE = re.compile(rf"""(?i){_TOKEN_KEY_PATTERN} *["']?[^\s$"']""")
 
 
-def render_dockerignore(app: DetectedApp) -> str:
-    """Return the .dockerignore for a generated Dockerfile."""
-    secrets = (
-        "# These may hold secrets, and staging shares production's image.",
-        *_SECRET_FILE_RULES,
-    )
-    rules = ("# The app does not need these.", ".git", "*.mill", "Dockerfile", ".dockerignore")
-    return "\n".join((*secrets, *rules, *app.dockerignore, ""))
-
-
-def list_settings_file_todos(
-    project: StorageProject, app: DetectedApp, rules: str
-) -> Iterator[str]:
-    """Yield TODOs for the settings that the ignore `rules` omit, and the secrets they admit."""
+def plan_ignore_file(project: StorageProject, app: DetectedApp) -> tuple[dict[str, str], list[str]]:
+    """Return the ignore file to write, if any, and the TODOs on settings files and secrets."""
     directory = project.directory
-    is_omitted = DockerignoreMatcher(rules)
-    may_hold_secrets = DockerignoreMatcher("\n".join(_SECRET_FILE_RULES))
-    parents = {
-        "",
-        ".streamlit",
-        "config",
-        "config/credentials",
-        *list_parent_directories(project.sources),
-    }
+    dockerfile = app.dockerfile or project.dockerfile
+    is_protected = _TOKEN_KEY_PATTERN in dockerfile or (app.is_static and "--from=" in dockerfile)
+    tokens = [] if is_protected else _list_token_files(directory)
+    secret_rules = "\n".join((_SECRETS_COMMENT, *_SECRET_FILE_RULES, *tokens, ""))
+    paths = _list_tracked_files(project, DockerignoreMatcher(secret_rules))
+    specific_name = f"{app.dockerfile_name}.dockerignore"
+    own_name = specific_name if specific_name in list_project_root(directory) else ".dockerignore"
+    rules = directory.read_text(own_name)
+    files = {}
+    todos = []
+    if app.dockerfile and rules is None:
+        rules = secret_rules + "\n".join((*_UNUSED_FILE_RULES, *app.dockerignore, ""))
+        files[own_name] = rules
+    is_omitted = DockerignoreMatcher(rules or "")
+    admitted = [
+        path for path in paths if not (is_omitted(path) or path in is_omitted.explicitly_included)
+    ]
+    if admitted and re.search(r"(?mi)^(COPY|ADD) (--\S+ )*\./? ", dockerfile):
+        names = ", ".join(f"the token in {path}" if path in tokens else path for path in admitted)
+        reason = f"{own_name} admits secrets to the image: {names}."
+        if app.dockerfile and own_name != specific_name:
+            files[specific_name] = "\n".join((rules or "", _SECRETS_COMMENT, *admitted, ""))
+            is_omitted = DockerignoreMatcher(files[specific_name])
+            reason += f" {specific_name} overrides it; delete that after this step."
+        elif tokens:
+            reason += " Pass a token through `secrets` in `build`."
+        todos.append(f"{reason}\n{format_step(f'Add to the end of {own_name}', *admitted)}")
+    for path in filter(is_omitted, paths):
+        if re.search(r"\.(env|toml)\b", path) and not _DEVELOPMENT_FILE_RE.search(path):
+            todos.append(_describe_omitted_file(path, read_code(directory, path)))
+    return files, todos
+
+
+def is_uploaded(directory: ProjectDirectory, name: str) -> bool:
+    """Return True if the project's root has a file that none of its ignore files excludes."""
+    if name not in list_project_root(directory):
+        return False
+    is_omitted = DockerignoreMatcher(read_code(directory, ".dockerignore"))
+    if name in is_omitted.explicitly_included:
+        return True
+    return not is_omitted(name) and not is_ignored_by_git(directory, name)
+
+
+def hide_registry_tokens(directory: ProjectDirectory, dockerfile: str) -> str:
+    """Rewrite a single-stage Dockerfile so that its commands get the tokens, but no layer does."""
+    paths = _list_token_files(directory)
+    if not paths:
+        return dockerfile
+    mounts = "".join(f"--mount=type=bind,source={path},target=/app/{path} " for path in paths)
+    image = re.sub(r"(?m)^COPY (.*) ", _copy_from_token_stage, dockerfile)
+    return "\n".join(
+        (
+            "# Keep the package registry's token out of the image. Only RUN steps see it.",
+            dockerfile.partition("\n")[0] + " AS source",
+            "WORKDIR /app",
+            "COPY . .",
+            f"RUN sed -i -E '/{_TOKEN_KEY_PATTERN}/Id' {' '.join(paths)}",
+            "",
+            image.replace("\nRUN ", f"\nRUN {mounts}"),
+        )
+    )
+
+
+def _copy_from_token_stage(copy: re.Match[str]) -> str:
+    return f"COPY --from=source {''.join(f'/app/{path} ' for path in copy[1].split())}"
+
+
+def _list_token_files(directory: ProjectDirectory) -> list[str]:
+    return [
+        path
+        for path in (".npmrc", ".yarnrc.yml")
+        if is_uploaded(directory, path)
+        and _LITERAL_TOKEN_RE.search(directory.read_text(path) or "")
+    ]
+
+
+def _list_tracked_files(project: StorageProject, matcher: DockerignoreMatcher) -> list[str]:
+    """Return the matching files that git may track, without empty ones and examples."""
+    directory = project.directory
+    parents = {"", ".streamlit", "config", "config/credentials"}
     paths = [
         posixpath.join(parent, name)
-        for parent in sorted(parents)
+        for parent in sorted(parents | list_parent_directories(project.sources))
         for name in directory.list_directory(parent) or ()
+        if not ENV_EXAMPLE_RE.fullmatch(name)
     ]
-    admitted = []
-    for path in filter(may_hold_secrets, paths):
-        text = read_code(directory, path)
+    return [
+        path
+        for path in filter(matcher, paths)
+        if re.search(r"(?m)^\s*[^#\s]", directory.read_text(path) or "")
         # Starters tell git to ignore every .env file, so this one is often added by force.
-        may_be_tracked = path.endswith(".env.production") or not is_ignored_by_git(directory, path)
-        if (
-            not may_be_tracked
-            or not text.strip()
-            or ENV_EXAMPLE_RE.fullmatch(posixpath.basename(path))
-        ):
-            continue
-        if not is_omitted(path):
-            admitted += [] if path in is_omitted.explicitly_included else [path]
-        elif re.search(r"\.(env|toml)\b", path) and not _DEVELOPMENT_FILE_RE.search(path):
-            yield _describe_omitted_file(path, text)
-    if admitted and re.search(
-        r"(?mi)^(COPY|ADD) (--\S+ )*\./? ", app.dockerfile + project.dockerfile
-    ):
-        reason = f"the image would contain {', '.join(admitted)}, which may hold secrets."
-        yield f"{reason}\n{format_step('Add to the end of .dockerignore', *admitted)}"
-    for path in (".npmrc", ".yarnrc.yml"):
-        if not is_omitted(path) and _LITERAL_TOKEN_RE.search(read_code(directory, path)):
-            yield (
-                f"the image would contain the token in {path}. Replace it with ${{NPM_TOKEN}}, and "
-                "pass that through `secrets` in `build`."
-            )
+        and (path.endswith(".env.production") or not is_ignored_by_git(directory, path))
+    ]
 
 
 def _describe_omitted_file(path: str, text: str) -> str:

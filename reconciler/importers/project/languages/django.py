@@ -32,7 +32,8 @@ def check_django(checklist: Checklist) -> None:
     # gunicorn opens its port before it imports the app, so only a path shows that the app works.
     module = settings.read("ROOT_URLCONF").strip("\"' ")
     urls = project.sources.get(f"{module.replace('.', '/')}.py", "")
-    if re.search(r"""\bpath\(["']{2},(?!\s*include)""", urls):
+    has_root = re.search(r"""\bpath\(["']{2},(?!\s*(include|csrf_exempt|\w+\.urls))""", urls)
+    if has_root and "rest_framework" not in settings.code:  # an API may respond with 401
         checklist.health_path = "/"
     elif admin := re.search(r"""(?m)^ {4}path\(["']([\w/-]+)["'], admin\.site\.urls""", urls):
         checklist.health_path = f"/{admin[1]}login/"
@@ -119,7 +120,8 @@ def _check_host(checklist: Checklist, settings: _DjangoSettings) -> None:
 
 
 def _check_production_mode(checklist: Checklist, settings: _DjangoSettings) -> None:
-    if _DEVELOPMENT_FILE_RE.search(f"{settings.module}.py"):
+    is_chosen = "DJANGO_SETTINGS_MODULE" in checklist.project.dockerfile
+    if not is_chosen and _DEVELOPMENT_FILE_RE.search(f"{settings.module}.py"):
         module = settings.path.removesuffix(".py").replace("/", ".")
         checklist.add_todo(
             f"manage.py uses {settings.module}. Set DJANGO_SETTINGS_MODULE for production.",

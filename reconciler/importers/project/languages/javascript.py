@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 from reconciler.errors import NotFound
+from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project.databases import find_database_servers
 from reconciler.importers.project.detected_app import (
     DetectedApp,
@@ -26,6 +27,7 @@ from reconciler.importers.project.directory import (
 from reconciler.importers.project.languages.javascript_packages import plan_installation
 from reconciler.importers.project.languages.static_sites import SiteLayout, render_site_dockerfile
 from reconciler.importers.project.procfiles import read_procfile
+from reconciler.importers.project.settings_files import hide_registry_tokens
 from reconciler.importers.project.stop_signals import SCRIPT_SHELL_SETTING
 
 NODEJS_PORT = 3000
@@ -44,15 +46,16 @@ _START_COMMAND_BY_FRAMEWORK = {
     "nuxt": "node .output/server/index.mjs",
 }
 """The command that starts each framework's build output, if package.json has no start script."""
+_WEBPACK_HASH = r"/.*[./-](?!\d+[./])[0-9a-f]{8,}([./].*)?\.(js|css|png|jpe?g|svg|webp|woff2?)$"
 _LAYOUT_BY_SITE_TOOL = {
     "@angular/cli": SiteLayout("dist/*/browser", "index.html", r"/[\w.-]+-[A-Z0-9]{8}\.(js|css)$"),
-    "@docusaurus/core": SiteLayout("build"),
+    "@docusaurus/core": SiteLayout("build", hashed=_WEBPACK_HASH),
     "@sveltejs/adapter-static": SiteLayout("build", hashed="/_app/immutable/"),
-    "@vue/cli-service": SiteLayout("dist", "index.html"),
+    "@vue/cli-service": SiteLayout("dist", "index.html", _WEBPACK_HASH),
     "astro": SiteLayout("dist", hashed="/_astro/"),
-    "gatsby": SiteLayout("public"),
+    "gatsby": SiteLayout("public", hashed=_WEBPACK_HASH),
     "next": SiteLayout("out", hashed="/_next/static/"),
-    "react-scripts": SiteLayout("build", "index.html"),
+    "react-scripts": SiteLayout("build", "index.html", _WEBPACK_HASH),
     # A word or a date of eight characters is no hash.
     "vite": SiteLayout("dist", "index.html", r"/assets/[^/]+-(?![a-z-]+\.|[\d-]+\.)[\w-]{8}\.\w+$"),
 }
@@ -106,7 +109,10 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
             is_port_known=True,
             is_static=True,
             dockerignore=_NODEJS_DOCKERIGNORE,
-            notes=(f"{manager} run build writes the site to {site.output}/",),
+            notes=(
+                f"{manager} run build writes the site to {site.output}/",
+                *_list_base_path_todos(directory),
+            ),
             dockerfile=render_site_dockerfile(base, steps, site),
         )
     if not start_command:
@@ -129,6 +135,9 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
     ]
     # A Procfile may name the programs of packages, as scripts do.
     path = " PATH=/app/node_modules/.bin:$PATH" if read_procfile(directory) else ""
+    dockerfile = render_dockerfile(
+        base, steps, port=NODEJS_PORT, settings=f"NODE_ENV=production{path}"
+    )
     return DetectedApp(
         description="JavaScript, detected from package.json",
         port=NODEJS_PORT,
@@ -136,12 +145,7 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         command=start_command,
         needs_init=manager != "bun",
         notes=(assumption,) if assumption else (),
-        dockerfile=render_dockerfile(
-            base,
-            steps,
-            port=NODEJS_PORT,
-            settings=f"NODE_ENV=production{path}",
-        ),
+        dockerfile=hide_registry_tokens(directory, dockerfile),
     )
 
 
@@ -253,6 +257,17 @@ def _find_site_layout(directory: ProjectDirectory, package: dict[str, object]) -
         # These files keep their names, which may look hashed, as Inter-SemiBold.woff2 does.
         site = site._replace(hashed=site.hashed.replace(r"\w+$", "(js|css)$"))
     return site
+
+
+def _list_base_path_todos(directory: ProjectDirectory) -> Iterator[str]:
+    """Yield a TODO if a site is built for a subdirectory, as on GitHub Pages."""
+    for tool in ("vite", "astro", "next", "svelte", "docusaurus", "vue"):
+        pattern = r"""\b(base|baseUrl|basePath|publicPath): *["'](/\w[\w./-]*)"""
+        if option := re.search(pattern, read_tool_config(directory, tool)):
+            yield (
+                f"{TODO_PREFIX}the site expects its files below {option[2]}, but is served at /. "
+                f"Reset `{option[1]}` in {tool}.config."
+            )
 
 
 def _list_build_placeholders(directory: ProjectDirectory) -> Iterator[str]:

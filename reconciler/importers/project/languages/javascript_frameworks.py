@@ -25,6 +25,8 @@ _PROXY_SETTINGS = (
     ("Koa", r"new Koa\(\)", "APP.proxy = true; APP.maxIpsCount = 1;"),
 )
 """Rows of (framework, expression that creates the app, line that trusts one hop)."""
+_MIGRATION_TOOLS = {"prisma", "drizzle-kit", "knex", "sequelize-cli"}
+_PRUNING_RE = re.compile(r"--omit[= ]dev|--(only=)?prod(uction)?\s")
 _NOT_A_MIGRATION_RE = re.compile(
     r"\b(push|dev|test|reset|fresh|generate|make|create|new|undo|rollback|revert|down|status|show)\b"
 )
@@ -39,6 +41,10 @@ def check_javascript(checklist: Checklist) -> None:
         return
     _check_express_and_koa(checklist)
     _check_fastify(checklist)
+    _check_react_router(checklist)
+    _check_hono(checklist)
+    if project.dependencies & {"nuxt", "@sveltejs/adapter-node"}:
+        checklist.has_uncontrolled_caching = True
     if "@sveltejs/adapter-node" in project.dependencies:
         _check_sveltekit(checklist)
     if "@astrojs/node" in project.dependencies:
@@ -51,6 +57,12 @@ def check_javascript(checklist: Checklist) -> None:
     runner = plan_installation(project.directory, package)[0]
     scripts = get_section(package, "scripts")
     _check_migrations(checklist, runner, scripts)
+    tools = _MIGRATION_TOOLS & get_section(package, "devDependencies").keys()
+    if tools and checklist.migrations and _PRUNING_RE.search(project.dockerfile):
+        checklist.add_todo(
+            f"the image omits devDependencies. Move {min(tools)} to `dependencies`, and copy its "
+            "configuration and migrations into the image."
+        )
     worker = next((name for name in scripts if re.fullmatch("(start:)?workers?", name)), "")
     if worker and project.dependencies & (REDIS_QUEUES | DATABASE_QUEUES):
         checklist.workers["worker"] = f"{runner} run {worker}"
@@ -100,6 +112,48 @@ def _check_fastify(checklist: Checklist) -> None:
                 "Fastify listens only on localhost.",
                 format_step(f"Add to the options of listen() in {listen.path}", 'host: "0.0.0.0",'),
             )
+
+
+def _check_react_router(checklist: Checklist) -> None:
+    server = re.search(r"\b(remix|react-router)-serve (?:\./)?([\w./-]+)", checklist.start)
+    if not server:
+        return
+    adapter = "@remix-run/express" if server[1] == "remix" else "@react-router/express"
+    checklist.add_todo(
+        f"{server[1]}-serve takes HTTPS for HTTP, which can break forms and redirects.",
+        HOPS_ADVICE,
+        format_step(
+            f"Install express and {adapter}, and start `node server.mjs` with",
+            'import express from "express";',
+            f'import {{ createRequestHandler }} from "{adapter}";',
+            f'import * as build from "./{server[2]}";',
+            "const files = build.assetsBuildDirectory;",
+            'const server = express().set("trust proxy", 1)',
+            '  .use("/assets", express.static(files + "/assets", { maxAge: "1y" }))',
+            "  .use(build.publicPath, express.static(files))",
+            '  .use(express.static("public"), createRequestHandler({ build }))',
+            "  .listen(process.env.PORT);",
+            'process.once("SIGTERM", () => server.close(() => process.exit()));',
+        ),
+    )
+
+
+def _check_hono(checklist: Checklist) -> None:
+    if "hono" not in checklist.project.dependencies or checklist.find_code("(?i)x-forwarded-proto"):
+        return
+    if use := checklist.find_code(r"\bcsrf\(\)|\bc\.req\.url\b"):
+        checklist.add_todo(
+            f"Hono takes HTTPS for HTTP, which affects {use.path}.",
+            format_step(
+                "Add before the app is served",
+                "const handle = app.fetch;",
+                "app.fetch = (request, ...rest) => {",
+                '  const scheme = request.headers.get("x-forwarded-proto") ?? "http";',
+                "  const url = request.url.replace(/^https?/, scheme);",
+                "  return handle(new Request(url, request), ...rest);",
+                "};",
+            ),
+        )
 
 
 def _check_sveltekit(checklist: Checklist) -> None:

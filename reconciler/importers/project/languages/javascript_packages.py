@@ -11,6 +11,7 @@ from reconciler.importers.project.directory import (
     list_npm_dependencies,
     list_project_root,
 )
+from reconciler.importers.project.settings_files import is_uploaded
 
 _NATIVE_NPM_PACKAGE_RE = re.compile(
     r'"(bcrypt|better-sqlite3|canvas|libpq|node-gyp|pg-native|prisma|sqlite3)"'
@@ -112,6 +113,7 @@ def _nodejs_install_steps(
         install = "yarn install --immutable" if lock else install
     elif manager == "yarn" and "." in version:
         setup = f"npm install -g --force yarn@{version}"
+    npmrc = ".npmrc" if is_uploaded(directory, ".npmrc") else ".npmrc*"  # a pattern is optional
     return manager, [
         *([f"RUN {setup}"] if setup else []),
         "COPY . ."
@@ -119,7 +121,8 @@ def _nodejs_install_steps(
         else " ".join(
             (
                 "COPY package.json",
-                *(candidate for candidate in (lock, ".npmrc") if candidate in root_files),
+                *([lock] if lock else []),
+                *([npmrc] if ".npmrc" in root_files else []),
                 "./",
             )
         ),

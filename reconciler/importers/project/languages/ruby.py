@@ -142,14 +142,14 @@ def _check_rails(checklist: Checklist, gems: list[str]) -> None:
     checklist.migrations.append(Migration("bundle exec rails db:prepare", is_certain=True))
     queue = next((gem for gem in _WORKER_BY_GEM if gem in gems), "")
     config = "config/environments/production.rb"
-    adapter = re.search(r"queue_adapter *= *:(\w+)", read_code(directory, config))
-    if adapter and adapter[1] in _WORKER_BY_GEM:
-        queue = adapter[1]
+    settings = read_code(directory, config) + read_code(directory, "config/application.rb")
+    if adapter := re.search(r"queue_adapter *= *:(\w+)", settings):
+        queue = next((gem for gem in _WORKER_BY_GEM if gem.startswith(adapter[1])), "")
     if queue == "solid_queue" and directory.read_text("bin/jobs") is None:
         checklist.add_todo(
             "Solid Queue lacks bin/jobs.", format_step("Run", "bin/rails solid_queue:install")
         )
-    if queue and not checklist.find_code(r"^plugin :solid_queue *$"):
+    elif queue and not checklist.find_code(r"^plugin :solid_queue *$"):
         checklist.workers["jobs"] = _WORKER_BY_GEM[queue]
     if directory.read_text(config) and not checklist.find_code("trusted_proxies"):
         checklist.add_todo(
