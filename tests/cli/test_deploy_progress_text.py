@@ -6,13 +6,16 @@ import unicodedata
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.api.types.rows import DeployPlanResponse
+from reconciler.cli.commands.deploy import open_deploy_progress_display
 from reconciler.cli.output import format_plan
+from reconciler.cli.settings import CliSettings
 from reconciler.cli.terminal_summary import TranscriptSummary
 from reconciler.fsm.state_records import FieldChange
 from reconciler.plan.plan_json import Placement, ServicePlan
@@ -48,6 +51,22 @@ def test_terminal_keeps_the_output_of_only_the_build_that_failed() -> None:
     ]
     assert lines[:3] == ["  api: built (1.0s)", "    no such module", "  web: failed: exit code 1"]
     assert summary.take_unfinished_build_lines() == []
+
+
+def test_terminal_shows_a_running_builds_last_line_and_all_lines_if_it_breaks_off(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "80")
+    transcript = DeployProgressFormatter()
+    with open_deploy_progress_display(CliSettings(), transcript) as draw:
+        for message in ("COPY . .", "RUN make"):
+            event = build_event(phase="build_output", service="web", message=message)
+            draw(event, transcript.format_event(event))
+    output = capsys.readouterr().out
+    assert "web: RUN make" in output
+    assert output.endswith("    COPY . .\n    RUN make\n")
 
 
 def test_first_deploy_transcript_matches_the_documented_format() -> None:

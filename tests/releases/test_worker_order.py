@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -97,3 +100,21 @@ def test_web_service_that_takes_over_the_volume_does_not_delay_the_worker(tmp_pa
         (stack.checkout / "app.mill").write_text(make_manifest(web=VOLUME))
         assert not stack.run("mill deploy").code
         assert measure_worker_delay_s(stack) < 1
+
+
+def test_rejected_worker_gets_the_live_stop_timeout_and_the_rollback_waits(tmp_path: Path) -> None:
+    files = {"app.mill": make_manifest(worker='stop_timeout = "75s"')}
+    with running_stack(tmp_path, files=files) as stack:
+        timeouts_s = []
+
+        async def use_all_time(stop: Any, alloc: str, grace_s: float) -> None:
+            timeouts_s.append(grace_s)
+            await asyncio.sleep(grace_s)
+            await stop(alloc, grace_s)
+
+        for runtime in stack.cluster.runtimes.values():
+            runtime.stop = partial(use_all_time, runtime.stop)
+        stack.faults["worker", "v1"] = NEVER_HEALTHY
+        (stack.checkout / "app.mill").write_text(make_manifest(worker='env { DEBUG = "1" }'))
+        assert "rolled back (" in stack.run("mill deploy").text
+        assert timeouts_s == [75]

@@ -1,0 +1,138 @@
+"""Which old versions start before an automatic rollback, and what prevents that rollback."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import DeployFailure
+from reconciler.plan import revert_preparation as preparation
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
+
+ROUTED = {"routes": make_routes("other.test")}
+NO_STANDBY = {**ROUTED, "standby": False}
+
+
+class Release:
+    """A watched release of `web`, which has no standby, and of `other`, which needs node-2."""
+
+    def __init__(self, other: dict, **web: object) -> None:
+        self.cluster = make_three_node_cluster()
+        specs = (
+            make_service("web", routes=make_routes("a.test"), watch_ms=9000, standby=False, **web),
+            make_service("other", watch_ms=9000, nodes=("node-2",), **other),
+        )
+        self.cluster.deploy(*specs)
+        self.cluster.deploy(*specs, build=2)
+        (self.deploy,) = self.cluster.state.deploys_in_post_deploy_watch()
+
+    def plan(self) -> tuple:
+        state = self.cluster.state
+        kept = [alloc.id for alloc in old_allocs_kept_for_revert(state, self.deploy)]
+        return state, self.deploy, plan_deploy_revert(state, self.deploy, kept)
+
+    def lose(self, *services: str) -> None:
+        for service in services:
+            for alloc in self.cluster.live_alloc_nodes(service):
+                self.cluster.submit(c.SetAllocStatus(alloc=alloc, status="failed", was="healthy"))
+
+    def impair_node(self, **fields: str) -> None:
+        nodes = dict(self.cluster.state.nodes)
+        nodes["node-2"] = replace(nodes["node-2"], **fields)
+        self.cluster.state = replace(self.cluster.state, nodes=nodes)
+
+    def start_old_web(self, slot: int) -> str:
+        self.cluster.submit(c.SetPendingRevert(self.deploy.id, DeployFailure(reason="errors")))
+        alloc = f"web-old{self.cluster.state.index}"
+        place = {"node": "node-1", "slot": slot, "standby_for": self.deploy.id}
+        self.cluster.submit(c.ScheduleAlloc(alloc=alloc, service="web", **place))
+        return alloc
+
+    def fail_starts(self, *slots: int) -> None:
+        for alloc in map(self.start_old_web, slots):
+            self.cluster.submit(c.SetAllocStatus(alloc=alloc, status="failed", was="pending"))
+
+
+@pytest.mark.parametrize(
+    ("other", "lost", "first", "down"),
+    [
+        ({}, [], ["web"], []),
+        ({}, ["other"], ["web"], []),
+        ({}, ["web"], [], ["web"]),
+        (ROUTED, [], ["web"], []),
+        (ROUTED, ["other"], [], ["other"]),
+        (NO_STANDBY, ["other"], ["other", "web"], ["other"]),
+        (NO_STANDBY, ["other", "web"], [], ["other", "web"]),
+        ({**NO_STANDBY, "singleton": True}, [], ["web"], []),
+        ({**NO_STANDBY, "replicas": 0}, [], ["web"], []),
+    ],
+)
+def test_routed_services_start_first_only_while_that_avoids_an_outage(other, lost, first, down):
+    release = Release(other)
+    release.lose(*lost)
+    changes = preparation.select_changes_to_start_first(*release.plan())
+    assert sorted(change.service for change in changes) == first
+    assert sorted(preparation.list_down_services(release.cluster.state, release.deploy)) == down
+
+
+@pytest.mark.parametrize("trouble", [{"fault": "its disk is full"}, {"status": "draining"}])
+@pytest.mark.parametrize(
+    ("other", "lost", "failed", "is_blocked"),
+    [
+        ({}, [], "web", True),
+        ({}, ["other"], "web", False),
+        ({}, ["other"], "other", True),
+        ({"port": None}, [], "web", False),
+        (ROUTED, [], "web", False),
+    ],
+)
+def test_only_a_server_without_a_node_blocks_the_revert(trouble, other, lost, failed, is_blocked):
+    release = Release(other)
+    release.lose(*lost)
+    release.impair_node(**trouble)
+    obstacle = preparation.describe_obstacle_to_revert(*release.plan(), failed)
+    assert obstacle == ("no node can run the old version of other" if is_blocked else "")
+    may_end = preparation.is_blocked_by_node_fault(*release.plan(), failed)
+    assert may_end == (is_blocked and "fault" in trouble)
+
+
+@pytest.mark.parametrize(("slots", "gives_up"), [([0], False), ([0, 1], False), ([1, 1], True)])
+def test_each_old_replica_gets_two_starts(slots, gives_up):
+    release = Release({}, replicas=2)
+    release.fail_starts(*slots)
+    assert bool(preparation.describe_obstacle_to_revert(*release.plan(), "other")) == gives_up
+
+
+@pytest.mark.parametrize(
+    ("other", "lost", "failed", "gives_up"),
+    [
+        ({}, [], "web", True),
+        ({}, [], "other", False),
+        ({}, ["other"], "web", False),
+        ({"port": None}, [], "other", True),
+    ],
+)
+def test_only_a_failing_server_explains_the_failed_starts(other, lost, failed, gives_up):
+    release = Release(other, depends_on=("other",))
+    release.lose(*lost)
+    release.fail_starts(0, 0)
+    assert bool(preparation.describe_obstacle_to_revert(*release.plan(), failed)) == gives_up
+
+
+def test_withdrawn_revert_stops_only_the_standbys_that_it_started():
+    release = Release(ROUTED)
+    started = release.start_old_web(0)
+    state = release.cluster.submit(c.SetPendingRevert(release.deploy.id, None))
+    assert [a.id for a in state.allocations.values() if a.status == "stopping"] == [started]
+
+
+def test_log_rejects_a_second_standby_in_a_slot_and_a_revert_after_the_watch():
+    release = Release({})
+    started = release.start_old_web(0)
+    with pytest.raises(AssertionError, match=started):
+        release.start_old_web(0)
+    release.cluster.submit(c.EndDeployWatch(release.deploy.id))
+    with pytest.raises(AssertionError, match="not in its watch period"):
+        release.start_old_web(0)
