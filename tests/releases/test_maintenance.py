@@ -199,3 +199,12 @@ def test_reboot_waits_up_to_a_minute_for_the_verdict_of_a_moved_worker(
     assert reboot(stack, worker["node"]) < min(job_s, 60) + 10
     ended = stack.reader.get_json("/v1/services/worker")["ended"]
     assert [row.get("ended_by") for row in ended if row["id"] == worker["id"]] == [verdict]
+
+
+def test_drain_cancels_no_building_hotfix_because_nothing_would_repeat_it(stack: Stack) -> None:
+    stack.faults["build", "fix"] = Fault("hang")
+    stack.edit("fix", "app", "db")
+    assert not stack.run("mill deploy --yes --detach").code
+    (node,) = list_nodes(stack, "db")
+    assert not drain(stack, node, "--timeout 6s")
+    assert list_outcomes(stack) == ["running", "deployed"]

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from reconciler.executor.leader.lifecycle import post_deploy_watch
+from reconciler.executor.leader.lifecycle.worker_excuses import list_services_down_with_node
+from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from tests.releases.cluster import PEERS
 from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Fault, Stack, running_stack
 
@@ -86,12 +88,48 @@ def test_neither_a_crashing_database_nor_an_unused_node_excuses_a_worker(stack: 
 def test_only_a_fault_of_its_own_node_excuses_a_worker(stack: Stack, node: str) -> None:
     process = stack.cluster.processes[node]
     healthy = process.agent._build_heartbeat
-    process.agent._build_heartbeat = lambda: msgspec.structs.replace(
-        healthy(), runtime_error="hung"
-    )
+    process.agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
     stack.cluster.wait(WATCH_S + 5)
     assert get_result(stack) == ("running" if node == "node-2" else "failed")
     process.agent._build_heartbeat = healthy
     stack.faults.clear()
     stack.settle()
     assert get_result(stack) == ("passed" if node == "node-2" else "failed")
+
+
+def test_service_is_down_with_its_node_only_if_that_node_explains_it(stack: Stack) -> None:
+    leader = stack.cluster.processes[stack.cluster.log.leader].node
+    state = leader.ledger.state
+    (deploy,) = state.deploys_in_post_deploy_watch()
+    (db,) = state.active_allocs_of_service("db")
+    crashed = {"status": "starting", "reason": "exited with code 1"}
+    unknown = {"status": "lost", "live": False, "volume_folders_while_unknown": ("data",)}
+    for alloc, node, is_down in (
+        ({}, {"fault": "its disk is full"}, False),
+        (crashed, {}, False),
+        (crashed, {"fault": "its disk is full"}, True),
+        ({**crashed, "healthy_ms": 0}, {"fault": "its disk is full"}, False),
+        ({**crashed, "reason": MISSING_CONTAINER_REASON}, {}, True),
+        ({"status": "stopped", "live": False}, {"status": "draining"}, True),
+        ({"status": "lost", "live": False}, {}, True),
+        (unknown, {"status": "down"}, True),
+        (unknown, {"status": "down", "reached_by": ("node-1",)}, False),
+    ):
+        changed = replace(
+            state,
+            allocations={**state.allocations, db.id: replace(db, **alloc)},
+            nodes={**state.nodes, db.node: replace(state.nodes[db.node], **node)},
+        )
+        down = list_services_down_with_node(changed, leader.leadership.agents, deploy, ())
+        assert ("db" in down) == is_down, (alloc, node)
+
+
+def test_worker_that_works_in_spite_of_its_nodes_fault_delays_no_watch(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files=PINNED) as stack:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.is_serving("web", "v2") and stack.cluster.is_idle, "v2")
+        agent = stack.cluster.processes["node-2"].agent
+        healthy = agent._build_heartbeat
+        agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
+        stack.cluster.wait(WATCH_S + 2)
+        assert get_result(stack) == "passed"
