@@ -44,7 +44,7 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
   rm /tmp/password
   echo "listen_addresses = '*'" >> "$PGDATA/postgresql.conf"
   echo "host all all all scram-sha-256" >> "$PGDATA/pg_hba.conf"
-  if [ "${POSTGRES_DB:-postgres}" != postgres ]; then
+  if [ "${POSTGRES_DB:=$PGUSER}" != postgres ]; then
     echo "create database \\"$POSTGRES_DB\\"" | "$PG_BIN"/postgres --single -j postgres > /dev/null
   fi
 fi

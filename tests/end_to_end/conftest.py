@@ -93,12 +93,16 @@ class EndToEndCluster:
 
 @contextlib.asynccontextmanager
 async def run_cluster(
-    directory: Path, registry: str, nodes: int = 3, cpu_milli: int = 0
+    directory: Path, registry: str, nodes: int = 3, cpu_milli: int = 0, **options: object
 ) -> AsyncIterator[EndToEndCluster]:
     output_lines: list[str] = []
     dev = HighPriorityDev(
         DevClusterOptions(
-            nodes=nodes, data=directory, base_port=free_base_port(nodes), cpu_milli=cpu_milli
+            nodes=nodes,
+            data=directory,
+            base_port=free_base_port(nodes),
+            cpu_milli=cpu_milli,
+            **options,
         ),
         output_lines.append,
     )

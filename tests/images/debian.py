@@ -24,7 +24,12 @@ _UNNEEDED_PATH_RE = re.compile(
 
 
 def build_debian_image(
-    packages: Sequence[str], cache: Path, links: Mapping[str, str], env: Mapping[str, str]
+    packages: Sequence[str],
+    cache: Path,
+    links: Mapping[str, str],
+    env: Mapping[str, str],
+    layers: Sequence[tuple[bytes, str]] = (),
+    **config: object,
 ) -> BuiltTestImage:
     """Build an image with a shell, `packages` and their dependencies, and this machine's CAs.
 
@@ -58,8 +63,8 @@ def build_debian_image(
     }
     data = buffer.getvalue()
     return build_image(
-        [(gzip.compress(data, 1), digest_of(data)), settings],
-        {"Env": [f"{name}={value}" for name, value in variables.items()]},
+        [(gzip.compress(data, 1), digest_of(data)), settings, *layers],
+        {"Env": [f"{name}={value}" for name, value in variables.items()], **config},
     )
 
 

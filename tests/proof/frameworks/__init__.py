@@ -1,0 +1,1 @@
+"""Run framework starters through `mill new`, and judge the result from outside."""

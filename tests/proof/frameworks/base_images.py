@@ -1,0 +1,53 @@
+"""Stand-ins for the official images that `mill new` names, from Debian and conda-forge.
+
+They hold only a language or a server, so each build installs the app's dependencies itself. Ruby's
+gems are Debian's. A stand-in has one version, whichever tag it replaces.
+"""
+
+from __future__ import annotations
+
+import gzip
+import subprocess
+from pathlib import Path
+
+from examples.demo.images import postgres_image
+from tests.images.build import BuiltTestImage, LayerFile, build_layer, digest_of
+from tests.images.debian import build_debian_image
+from tests.support.conda_programs import require_conda_program
+
+_NGINX_CONFIG = b"""user root; daemon off; pid /tmp/nginx.pid; error_log stderr;
+events {}
+http { include mime.types; access_log off; include conf.d/*.conf; }
+"""
+_GEMS = "ruby-rails ruby-sinatra ruby-sidekiq ruby-pg puma bundler tzdata"
+
+
+def build_base_image(repository: str, cache: Path) -> BuiltTestImage:
+    """Build the stand-in for an official repository. Downloads are kept in `cache`."""
+    match repository:
+        case "python":
+            packages = ["bash", "grep", "python3-pip", "tzdata"]
+            return build_debian_image(packages, cache, {"/usr/bin/python": "python3"}, {})
+        case "ruby":
+            return build_debian_image(["bash", "grep", *_GEMS.split()], cache, {}, {})
+        case "node":
+            env = {"NEXT_TELEMETRY_DISABLED": "1", "npm_config_update_notifier": "false"}
+            return build_debian_image(["bash", "grep"], cache, {}, env, [_build_nodejs_layer()])
+        case "nginx":
+            layer = build_layer([LayerFile("etc/nginx/nginx.conf", _NGINX_CONFIG)])
+            config = {"Cmd": ["/usr/sbin/nginx"], "StopSignal": "SIGQUIT"}
+            return build_debian_image(["grep", "nginx"], cache, {}, {}, [layer], **config)
+        case "redis":
+            return build_debian_image(["redis-server"], cache, {}, {}, WorkingDir="/data")
+        case "postgres":
+            return postgres_image()
+    raise AssertionError(f"no stand-in for the image {repository}")
+
+
+def _build_nodejs_layer() -> tuple[bytes, str]:
+    """Return conda-forge's Node.js and npm, because current starters refuse Debian 12's."""
+    home = require_conda_program("node").parents[1]
+    patterns = ("bin/node", "bin/np[mx]", "lib/*.so*", "lib/node_modules/npm")
+    paths = [path.relative_to(home) for pattern in patterns for path in home.glob(pattern)]
+    data = subprocess.check_output(["tar", "-c", "--transform=s,^,usr/local/,S", *paths], cwd=home)
+    return gzip.compress(data, 1), digest_of(data)
