@@ -107,6 +107,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _module("tests.proof.real_programs --nodes 1"),
             _module("tests.proof.real_programs --nodes 3"),
         ],
+        "frameworks": [_module("tests.proof.frameworks")],
         "witness": [_module(f"tests.witness --pairs --sample {size['witness']}")],
         "false-alarms": [_module(f"tests.witness --quiet {size['false-alarms']}")],
         "traffic": [_module("tests.proof.traffic")],

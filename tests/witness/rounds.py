@@ -1,6 +1,6 @@
 """One round: start an operation, inject a fault, hold it, remove it, and check the invariants.
 
-The checks know the fault's node, and nothing about mill's internals. docs/internals/proof.md lists
+The checks know the fault's node, and nothing about mill's internals. The package's docstring lists
 the invariants W1 to W8.
 """
 
