@@ -150,8 +150,9 @@ COMPARED_PARTS: dict[str, Callable[[Any], Any]] = {
             status="suspended",
             reason=RESTORED_REASON,
             since_ms=0,
-            hold=replace(s.hold, release=""),
+            hold=replace(s.hold, release="", deploy=""),
             redeploy_index=bool(s.redeploy_index),
+            sync_requests=(),
         )
         for name, s in sources.items()
     },
@@ -198,6 +199,7 @@ async def restore_elsewhere(state: State) -> State:
 def test_every_carried_field_is_equal_after_a_restore_under_another_key(seed: int) -> None:
     before = generate_state(Random(seed))
     after = asyncio.run(restore_elsewhere(before))
+    assert not any(source.sync_requests for source in after.sources.values())
     for field in CARRIED:
         assert getattr(before, field) != getattr(State(), field), field
         compared = COMPARED_PARTS.get(field, lambda value: value)
