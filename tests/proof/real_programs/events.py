@@ -105,7 +105,12 @@ def _begin_stop(app: DeployedApp, alloc: str) -> None:
     body, status = app.machines.api(1, path, method="POST")
     assert status == 202, body
     app.wait_until(lambda: alloc not in app.list_allocs(app.program.worker))
-    app.wait_until(lambda: app.program.signal_line in app.mill("logs", alloc))
+
+    def is_signalled() -> bool:
+        has_ended = alloc not in app.machines.allocations()  # as under a wrapper that dies first
+        return has_ended or app.program.signal_line in app.mill("logs", alloc)
+
+    app.wait_until(is_signalled)
 
 
 def drain_nodes(apps: Apps) -> None:
