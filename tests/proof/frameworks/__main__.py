@@ -25,15 +25,8 @@ from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import BuiltTestImage, push_image
 from tests.images.registry import local_registry
 from tests.proof.frameworks.base_images import build_base_image
-from tests.proof.frameworks.checks import (
-    COMMON_CHECKS,
-    HOST,
-    LOCAL_SECRET,
-    SERVER_CHECKS,
-    Project,
-    Site,
-)
-from tests.proof.frameworks.starters import STARTERS, Starter, run_shell
+from tests.proof.frameworks.checks import COMMON_CHECKS, HOST, SERVER_CHECKS, Project, Site
+from tests.proof.frameworks.starters import LOCAL_SECRET, STARTERS, Starter, run_shell
 from tests.ui.browser import launch_browser
 
 _IMAGE_RE = re.compile(r'(?m)^(FROM | *image *= ")(\w+):([\w.-]+)')

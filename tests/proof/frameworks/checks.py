@@ -14,12 +14,11 @@ from pathlib import Path
 
 import httpx
 
-from tests.proof.frameworks.starters import Starter, run_shell
+from tests.proof.frameworks.starters import LOCAL_SECRET, Starter, run_shell
 from tests.ui.browser import BrowserTab
 
 HOST = "shop.example.test"
 CLIENT_ADDRESS = "127.0.0.77"
-LOCAL_SECRET = "local-secret-value"
 _ASSETS = "performance.getEntriesByType('resource').filter(e => /[.](css|js)([?]|$)/.test(e.name))"
 
 

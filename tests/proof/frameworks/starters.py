@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.support.conda_programs import require_conda_program
 
+LOCAL_SECRET = "local-secret-value"
 STYLE = "body { z-index: 1001 }\n"
 """The next release changes this number, in every file that has it."""
 _FORM = '<p>release 1001</p><form method="post"><button>Save</button></form>'
@@ -253,6 +254,7 @@ _EXPRESS = Starter(
     {
         "public/static/site.css": STYLE,
         "migrate.js": _MIGRATION,
+        ".npmrc": f"//packages.invalid/:_authToken={LOCAL_SECRET}\n",
         "worker.js": _POOL
         + """const connection = { url: process.env.REDIS_URL };
 new (require("bullmq").Worker)("q", () => db.query("update notes set done = true"), { connection });
