@@ -36,6 +36,7 @@ async def test_migration_runs_first_and_its_failure_leaves_services_unchanged(
     assert phases.index("task") < phases.index("starting")
     async with cluster.client() as client:
         [before] = (await client.services()).services
+    assert not before.stopped, "earlier tests have removed services of this name"
     for command, timeout, reason in (
         ("exit 3", "1m", "exited with code 3"),
         ("sleep", "1s", "timed out after 1s"),

@@ -116,10 +116,13 @@ def build_allocation_row(
 
 def add_recent_stops(state: State, row: ServiceRow, now_ms: int) -> ServiceRow:
     """Return a service's row with the last stop of each replica, if recent and with a verdict."""
+    # Stops before the first revision are those of a removed service that had the same name.
+    revisions = state.services[row.name].revisions
+    since_ms = max(now_ms - RECENT_STOP_MS, revisions[0].at_ms if revisions else now_ms)
     recent = (
         alloc
         for alloc in find_allocs_of_service(state.allocations, row.name)
-        if alloc.status == "stopped" and now_ms - alloc.ended_ms < RECENT_STOP_MS
+        if alloc.status == "stopped" and alloc.ended_ms > since_ms
     )
     last = {alloc.slot: alloc for alloc in sorted(recent, key=lambda alloc: alloc.ended_ms)}
     rows = [build_allocation_row(state, alloc) for alloc in last.values() if alloc.stop_verdict]
