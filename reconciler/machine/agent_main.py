@@ -61,11 +61,11 @@ SYSTEMCTL_TIMEOUT_S = 5.0
 MIGRATION_TIMEOUT_S = 60.0
 """How long a machine that shuts down waits for its allocations to move to other nodes."""
 MIGRATION_STEP_TIMEOUT_S = 10.0
-"""How long to wait for the next drain step: enough to start a container whose image is present."""
+"""How long to wait for the next drain step while no move is under way, as without a leader."""
 STUCK_MIGRATION_TIMEOUT_S = 2.0
 """The wait for the next drain step after a warning that an allocation fits on no other node."""
 MAX_MOVED_VOLUME_BYTES = 100_000_000
-"""The most data that moves with one service: one step copies that much at 100 Mbit/s."""
+"""The most data that moves with one service: copying it takes about 10 s at 100 Mbit/s."""
 MAX_MOVED_VOLUMES = 50
 """Volumes move one at a time, so no more would be reached. It also bounds the request's header."""
 MEASURE_TIMEOUT_S = 2.0
@@ -261,11 +261,9 @@ class MachineShutdownHandler:
                 moving: set[str] = set()
                 stuck = False
                 while True:
-                    async with asyncio.timeout(
-                        STUCK_MIGRATION_TIMEOUT_S
-                        if stuck and not moving
-                        else MIGRATION_STEP_TIMEOUT_S
-                    ):
+                    idle_s = STUCK_MIGRATION_TIMEOUT_S if stuck else MIGRATION_STEP_TIMEOUT_S
+                    # Giving up on a replacement that is still starting would cause an outage.
+                    async with asyncio.timeout(None if moving else idle_s):
                         step = await anext(steps)
                     if step.phase == "draining" and step.reason:
                         continue  # it is repeated for as long as a pull or a deploy runs

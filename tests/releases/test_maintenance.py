@@ -208,3 +208,19 @@ def test_drain_cancels_no_building_hotfix_because_nothing_would_repeat_it(stack:
     (node,) = list_nodes(stack, "db")
     assert not drain(stack, node, "--timeout 6s")
     assert list_outcomes(stack) == ["running", "deployed"]
+
+
+def test_reboot_keeps_a_replica_until_its_slow_replacement_has_started(stack: Stack) -> None:
+    node = list_nodes(stack, "blog")[0]
+    was_running = []
+    for runtime in stack.cluster.runtimes.values():
+
+        async def start_slowly(request: Any, start: Any = runtime.start) -> Any:
+            if request.service == "blog":
+                await asyncio.sleep(30)
+                was_running.append(node in list_nodes(stack, "blog"))
+            return await start(request)
+
+        runtime.start = start_slowly
+    assert reboot(stack, node) < 60
+    assert was_running == [True]
