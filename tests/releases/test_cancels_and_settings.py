@@ -64,3 +64,26 @@ def test_plan_of_a_resume_says_that_a_revert_has_cancelled_changes(tmp_path: Pat
         assert stack.run("mill git resume prod").code == 0
         stack.settle()
         assert stack.is_serving("web", "v2")
+
+
+def test_setting_does_not_make_an_unrelated_commit_a_fix(tmp_path: Path) -> None:
+    with running_stack(tmp_path, files=VARIABLE_MIGRATION) as stack:
+        stack.push("v2", "app")
+        cancel_migration(stack, "v2")
+        assert set_mode(stack, "b") == ["cancelled"]
+        stack.cluster.starts.clear()
+        stack.push("post", "blog")
+        stack.settle()
+        assert not stack.cluster.starts
+        assert stack.run("mill git release prod", lambda: "y\n").code == 0
+        assert stack.is_serving("web", "v2")
+
+        stack.push("v3", "app")
+        cancel_migration(stack, "v3")
+        assert set_mode(stack, "c") == ["cancelled"]
+        stack.edit("fix", "app")
+        stack.git("add", "-A")
+        stack.git("commit", "-q", "--amend", "-m", "Replace the cancelled commit")
+        stack.git("push", "-qf", "origin", "main")
+        stack.git("-C", str(stack.cluster.directory / "app.git"), "gc", "-q", "--prune=now")
+        stack.wait_until(lambda: stack.is_serving("web", "fix"), "a real fix is deployed")

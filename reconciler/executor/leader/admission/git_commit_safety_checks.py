@@ -8,6 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
+from reconciler.executor.leader.admission.cancelled_changes import list_parts_hidden_by_variables
 from reconciler.executor.leader.admission.hotfix_protection import (
     NO_DISCARD_WARNING,
     add_warnings,
@@ -61,7 +62,10 @@ async def review_commit(
     origin = request.origin
     source = state.sources.get(origin.source) or Source(name=origin.source, url="")
     planned = add_warnings(planned, [*describe_returning_changes(state, source.name, planned.plan)])
-    found = []
+    hidden: list[RolledBackPart] = []
+    if not request.retry:
+        hidden = await list_parts_hidden_by_variables(planned, source, origin.commit, dependencies)
+    found = [Obstacle("repeat", p.description, "", (p.name,), p.deploy.id) for p in hidden]
     try:
         planned = await compare_with_hotfixes(planned, request, dependencies, looked_up)
     except MillError as error:
@@ -89,6 +93,7 @@ async def review_commit(
     if is_dry_run:
         planned = _warn_of_hotfixes(planned, source, obstacles)
         parts = list_rolled_back_parts(state, source.name, planned.plan, origin.commit, options)
+        parts += [part for part in hidden if part not in parts]
         return _add_release_to_plan(planned, source, obstacles, parts)
     if blocking := [item for item in obstacles if not item.is_undecided]:
         raise EFFECTS[blocking[0].kind].error(blocking)
