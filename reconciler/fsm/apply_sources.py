@@ -30,6 +30,7 @@ from reconciler.fsm.secret_encryption import (
     webhook_secret_name,
 )
 from reconciler.fsm.source_deploy_holds import (
+    hold_source_after_rollback,
     lift_source_deploy_hold,
     source_status_including_deploy_hold,
 )
@@ -202,6 +203,11 @@ def release_source_hold(state: State, command: c.ReleaseSourceHold) -> State:
         "",
         ClusterEventData(kind="source_resumed", subject=source.name),
     )
+
+
+def hold_source(state: State, command: c.HoldSource) -> State:
+    """Hold a source as a rollback does. Does nothing if the source has been removed."""
+    return hold_source_after_rollback(state, command.hold)
 
 
 def resume_held_source(state: State, command: c.ResumeHeldSource) -> State:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
+from tests.releases.cluster import ADMIN_TOKEN
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.user import CommandResult, User
 from tests.releases.world import find_commands
@@ -203,3 +208,30 @@ def test_hold_needs_a_source_and_the_right_to_all_its_services(tmp_path: Path) -
         assert stack.run(f"mill cancel {hotfix} --hold").code == 0
         stack.settle()
         assert stack.list_serving("blog") == {frozenset({"v1"})}
+
+
+def test_hold_works_while_a_hotfix_builds(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.faults["build", "fix"] = Fault("hang")
+        stack.edit("fix", "app")
+        statuses = []
+
+        async def cancel_build() -> None:
+            while not stack.builds:  # simulated time
+                await asyncio.sleep(0.25)
+            url = f"{stack.cluster.leader_url}/v1/deploys"
+            request = partial(httpx.Request, headers={"authorization": f"Bearer {ADMIN_TOKEN}"})
+            listed = await stack.cluster.network.send(request("GET", url))
+            build = re.findall(r'"(b-\w+)"', (await listed.aread()).decode())[0]
+            cancel = request("POST", f"{url}/{build}/cancel?hold=true")
+            statuses.append((await stack.cluster.network.send(cancel)).status_code)
+            stack.faults.clear()
+
+        stack.cluster.loop.start_in(None, cancel_build())
+        assert stack.run("mill deploy").code != 0, statuses
+        stack.push("fix")
+        stack.settle()
+        assert stack.list_serving("web") == {frozenset({"v1"})}
+        assert "held after a cancel" in stack.run("mill alarms").text
+        assert "root cancelled the deploy" in stack.user.open_page("/sources/prod").text
+        assert stack.run("mill git release prod", lambda: "y\n").code == 0

@@ -17,12 +17,12 @@ def list_sources_of_deploy(state: State, deploy: Deploy) -> list[str]:
 def build_hold_of_cancel(state: State, deploy: Deploy, user: str) -> SourceDeployHold:
     """Return a hold for every workload that a deploy changes.
 
-    Raises Unprocessable unless the deploy is in the log and belongs to exactly one source.
+    Raises Unprocessable unless the deploy belongs to exactly one source.
     """
     sources = list_sources_of_deploy(state, deploy)
-    if len(sources) != 1 or deploy.id not in state.deploys:
+    if len(sources) != 1:
         raise Unprocessable(
-            f"cannot cancel {deploy.id} with --hold: it is a build, a preview, or not the deploy "
+            f"cannot cancel {deploy.id} with --hold: it is a preview, or not the deploy "
             "of exactly one source; nothing was changed",
             hint=f"to cancel it without a hold, run: mill cancel {deploy.id}",
         )

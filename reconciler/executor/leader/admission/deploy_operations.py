@@ -295,6 +295,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         """Roll a running deploy back, or stop a build. Raises Conflict if that is too late."""
         if (build := self.builds.get(deploy_id)) is not None:
             build.cancel()
+            if hold:  # no commit waits for such a build, so its end starts none
+                await self.ledger.propose_command(c.HoldSource(hold))
             return
         deploy = self.ledger.state.deploys.get(deploy_id)
         if deploy is None:
