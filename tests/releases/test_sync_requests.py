@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.fsm.state_records import PendingSync
 from reconciler.plan.releases import delayed_retry, sync_requests
 from tests.releases.ordinary_stack import POLL_S, Fault, Stack, running_stack
 from tests.releases.world import find_commands
@@ -147,3 +148,24 @@ def test_one_advised_sync_frees_a_commit_without_services_of_two_obstacles(tmp_p
         assert stack.run(command).code == 0
         stack.settle()
         assert not stack.list_serving("blog")
+
+
+def test_no_option_passes_to_another_commit() -> None:
+    pending = PendingSync(commit="a", retry=True, no_cache=True, discarded_changes=("web d-1",))
+    assert sync_requests.bind_requests(pending, (), "a") == pending
+    assert sync_requests.bind_requests(pending, (), "b") is None
+
+
+def test_automatic_retry_waits_at_a_gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delayed_retry, "RETRY_DELAY_MS", 5_000)
+    monkeypatch.setattr(delayed_retry, "REQUEST_LIFETIME_MS", 10_000)
+    with running_stack(tmp_path) as stack:
+        stack.faults["build", "v2"] = Fault("crash")
+        stack.push("v2", "app")
+        stack.wait_until(lambda: "will retry" in stack.show()["reason"], "the build fails")
+        stack.faults.clear()
+        stack.user.read("mill git gate prod --approval")
+        stack.cluster.wait(16)
+        stack.user.read("mill git approve prod")
+        stack.settle()
+        assert stack.is_serving("web", "v2")

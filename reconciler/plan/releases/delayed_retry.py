@@ -66,7 +66,9 @@ def find_deploy_to_retry(state: State, source: Source, now_ms: int = 0) -> Deplo
         return None
     deploy = _find_blamed_attempt(state, source.name, source.head)
     if deploy and deploy.is_finished and deploy.failure and deploy.failure.has_retry:
-        # Otherwise a dropped retry would return once the deploy that dropped it is pruned.
+        if source.status == "gated":  # a window may stay closed for days
+            return deploy
+        # Without a limit, a dropped retry would return once the deploy that dropped it is pruned.
         age_ms = max(now_ms, state.time_ms) - deploy.ended_ms
         return deploy if age_ms < REQUEST_LIFETIME_MS else None
     return None

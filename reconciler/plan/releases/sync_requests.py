@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
-from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PendingSync, Source
@@ -66,8 +65,6 @@ def bind_requests(
     items = [item for item in requests if item.commit in ("", commit)]
     if pending and pending.commit == commit:
         items.append(pending)
-    elif pending:  # these two options confirm one commit, and the others confirm none
-        items.append(replace(pending, retry=False, allow_empty=False))
     discards = [item.discarded_changes for item in items if item.discarded_changes is not None]
     bound = PendingSync(
         commit=commit,

@@ -135,7 +135,7 @@ async def _discard_hotfixes(
         chosen = None
     if chosen is None:
         await sources.sync(name, options, commit)
-        return "the discard follows the running deploy, if the head can then be deployed"
+        return "the discard follows the running deploy, unless the head fails or is replaced"
     outcome = f"{chosen.deploy} deploys {chosen.commit.sha[:7]}"
     return outcome + (f", and not the head: {chosen.obstacle}" if chosen.obstacle else "")
 
