@@ -26,6 +26,13 @@ def is_cancelled_by_user(deploy: Deploy) -> bool:
     return deploy.failure is not None and deploy.failure.reason == USER_CANCEL_REASON
 
 
+def has_recorded_migration(deploy: Deploy, task: str) -> bool:
+    """Return True if a failed deploy has run a task. Before 0.14.0, only a warning said so."""
+    name = deploy.origin.commit[:7] or deploy.id
+    warning = f"the migration {task} ran for {name} and is not undone"
+    return task in deploy.migrations_run or warning in deploy.warnings
+
+
 def is_pull_failure(reason: str) -> bool:
     return reason.startswith("cannot pull ")
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.history import has_taken_effect, list_deploys_of_source
+from reconciler.plan.stored_reasons import has_recorded_migration
 
 MAX_LISTED_DEPLOYS = 5
 
@@ -32,11 +33,7 @@ def list_migrations_run_by(deploy: Deploy) -> list[str]:
     planned = [change.task for change in deploy.tasks if change.run]
     if has_taken_effect(deploy):
         return planned
-    return [
-        task
-        for task in planned
-        if task in deploy.migrations_run or describe_migration(task, [deploy]) in deploy.warnings
-    ]
+    return [task for task in planned if has_recorded_migration(deploy, task)]
 
 
 def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
