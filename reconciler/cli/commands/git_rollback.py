@@ -221,8 +221,9 @@ def wait_until_commit_deployed(
                     if not is_undecided and not _is_watch_open(source, or_later):
                         await _check_commit_survived_watch(client, source, watched, or_later)
                         return reply
-            except Unavailable:  # a leader election does not decide the outcome
-                if not has_connected or loop.time() >= deadline:
+            except MillError as error:
+                is_temporary = error.status == Unavailable.status  # as during a leader election
+                if not is_temporary or not has_connected or loop.time() >= deadline:
                     raise
             else:
                 progress = _describe_progress(source, commit)
