@@ -9,6 +9,7 @@ from urllib.parse import unquote
 import msgspec
 
 from reconciler.api.types.hotfixes import HotfixRow
+from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeResponse
@@ -354,6 +355,27 @@ def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
                 "New commits are not deployed until you resume the source. Services keep running.",
             ),
         ),
+    ]
+
+
+def build_end_hold_buttons(source: SourceRow, stage: StageRow | None) -> list[ActionButton]:
+    """Return the button that ends only the hold, for a head that cannot be released yet."""
+    head = stage.head if stage else source.head
+    if not source.hold or not head or source.status == "suspended":
+        return []
+    steps = [f"Ends the hold. {head[:7]} or a later commit is deployed once it has no obstacle."]
+    is_unfixed = stage is not None and head in stage.rolled_back
+    if is_unfixed:
+        steps.insert(0, f"Warning: {head[:7]} was rolled back or cancelled. Push a fix first.")
+    return [
+        ActionButton(
+            name="Resume without a fix" if is_unfixed else f"Resume at {head[:7]}",
+            path=f"/sources/{source.name}/resume/{head}",
+            expected=describe_resume_target(source),
+            command=f"mill git resume {source.name} --commit {head[:7]}",
+            submit_label=f"Resume {source.name}",
+            steps=tuple(steps),
+        )
     ]
 
 

@@ -16,8 +16,10 @@ from reconciler.ui.form_actions import FormCall
 
 
 def describe_resume_target(source: SourceRow) -> str:
-    """Identify the suspension that a resume ends, or return "" if there is none."""
-    return f"suspension {source.since}" if source.status == "suspended" else ""
+    """Identify the suspension or the hold that a resume ends, or return "" if there is none."""
+    if source.status == "suspended":
+        return f"suspension {source.since}"
+    return f"hold {source.hold.since}" if source.hold else ""
 
 
 def describe_lost_volume_target(volume: VolumeRow) -> str:

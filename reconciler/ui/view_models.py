@@ -222,6 +222,10 @@ def build_source_view(
         if fix.record or not (source.hold and fix.service in rolled_back)
     )
     resolves = filter(None, (action_buttons.build_resolve_button(fix.first) for fix in hotfixes))
+    releases = release_gates.build_release_buttons(source, plan)
+    # No poll reads the gates for a rolled-back head, so a closed window may refuse its release.
+    if not releases or (source.gates and source.gates.window and not source.gated):
+        releases += action_buttons.build_end_hold_buttons(source, stage)
     return SourceView(
         row=source,
         icon=icon,
@@ -236,7 +240,7 @@ def build_source_view(
         waiting=release_gates.build_waiting_commit(source, plan),
         hotfixes=hotfixes,
         buttons=[
-            *release_gates.build_release_buttons(source, plan),
+            *releases,
             *resolves,
             *action_buttons.build_source_action_buttons(source),
         ],

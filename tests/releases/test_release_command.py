@@ -177,3 +177,32 @@ def test_commits_that_keep_or_contain_a_hotfix_are_released(tmp_path: Path) -> N
             stack.push(change, part)
             assert stack.run(RELEASE, yes).code == 0
             assert stack.is_serving("web", "fix")
+
+
+def test_web_ui_ends_the_shown_hold_behind_a_closed_window(tmp_path: Path) -> None:
+    with held_stack(tmp_path, "--window '0 0 1 6 *'") as stack:
+        outdated = find_form(stack.user.open_page("/sources/prod"), "/resume")
+        assert outdated
+        stack.push("fix", "blog")
+        assert stack.user.submit(outdated).status_code == 409
+        stack.settle()
+        form = find_form(stack.user.open_page("/sources/prod"), "/resume")
+        assert [stack.user.submit(form).status_code for _ in range(2)] == [303, 409]
+        stack.settle()
+        assert [item["kind"] for item in stack.show()["obstacles"]] == ["window"]
+
+
+def test_wait_outlasts_a_node_without_a_leader(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        send = stack.cluster.network.send
+        failures = iter([False, True, False, False, True])
+
+        async def send_or_fail(request: httpx.Request) -> httpx.Response:
+            if request.url.path == "/v1/sources/prod" and next(failures, False):
+                problem = dict.fromkeys(("type", "title", "detail", "hint"), "no leader")
+                return httpx.Response(503, json={**problem, "status": 503})
+            return await send(request)
+
+        stack.cluster.network.send = send_or_fail
+        stack.reader.read(f"mill git wait prod --commit {stack.push('post', 'blog')}")
+        assert not list(failures)
