@@ -23,6 +23,7 @@ from tests.proof.real_programs.events import EVENTS, SYSTEM_STATE_FILE, Apps, ru
 from tests.proof.real_programs.programs import Program
 from tests.proof.real_programs.promises import Cell
 from tests.proof.real_programs.records import RecordStore
+from tests.proof.real_programs.visitors import SLOW_REQUEST_S
 
 REDIS_PORT = 6379
 
@@ -58,8 +59,11 @@ def deploy_programs(
 
 def run_event(name: str, apps: Apps) -> list[Cell]:
     """Run all apps through an event together, and return what was observed of each."""
+    # The only node has nowhere to send traffic first, so a request gets `stop_timeout` only once.
+    signals_at_once = name == "node-stop" and len(apps[0].machines.agents) == 1
     try:
         for app in apps:
+            app.visitors.slow_request_s = SLOW_REQUEST_S // (3 if signals_at_once else 1)
             app.begin_cell()
         run_for_each(DeployedApp.wait_until_busy, apps)
         EVENTS[name](apps)

@@ -51,6 +51,7 @@ class Visitors:
     def __init__(self, lab: Lab, program: Program, store: RecordStore) -> None:
         self.visits: list[Visit] = []
         self.open_nodes = {machine.number for machine in lab.machines}
+        self.slow_request_s = SLOW_REQUEST_S
         self._lab = lab
         self._program = program
         self._store = store
@@ -107,9 +108,9 @@ class Visitors:
             self._post(visit, 0)
 
     def _send_slow_requests(self, turn: int) -> None:
-        self._stopped.wait(turn * SLOW_REQUEST_S / SLOW_VISITORS)
+        self._stopped.wait(turn * self.slow_request_s / SLOW_VISITORS)
         for visit in self._begin_visits("slow"):
-            self._post(visit, SLOW_REQUEST_S)
+            self._post(visit, self.slow_request_s)
 
     def _post(self, visit: Visit, seconds: int) -> None:
         client = http.client.HTTPConnection(self._host)
