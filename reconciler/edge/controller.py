@@ -69,6 +69,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
+SHUTDOWN_PUBLISH_TIMEOUT_S = 3.0
+"""An Envoy that hangs must not delay the shutdown of its machine."""
 RETRY_DELAY_S, MAX_RETRY_DELAY_S = 1.0, 30.0
 """Backoff for retrying a rejected configuration: a port that was in use may be free by then."""
 
@@ -159,6 +161,7 @@ class EdgeController:
         self._published_at = 0.0
         self._has_drains, self._has_busy_drains = asyncio.Event(), asyncio.Event()
         self._republish = asyncio.Event()
+        self._next_table_sent = asyncio.Event()
 
     @property
     def served_log_index(self) -> int:
@@ -215,6 +218,17 @@ class EdgeController:
         """Serve a new certificate from now on. Open connections keep the old one."""
         self._builder.certificate = certificate
         self._republish.set()
+
+    async def disable_keep_alive(self) -> None:
+        """Stop reusing connections to containers, and wait briefly for Envoy to apply that.
+
+        At a machine's shutdown, a service's last replica still gets requests after its stop signal.
+        A server that waits for its connections to close, as Node.js does, would never exit.
+        """
+        self._builder.disable_keep_alive()
+        self._next_table_sent = asyncio.Event()
+        self._republish.set()
+        await completes_within(SHUTDOWN_PUBLISH_TIMEOUT_S, self._next_table_sent.wait())
 
     def reload_nat_rules(self) -> None:
         if self._nat:
@@ -433,7 +447,9 @@ class EdgeController:
     async def _send_table(self, state: State) -> XdsPublishResult:
         resources = self._build_resources(state)
         table = self._table
+        sent = self._next_table_sent
         result = await self._supervisor.publish_xds_resources(state.index, resources)
+        sent.set()
         self._builder.certificate_slots.record_envoy_response(acked=result.acked)
         self._published_at = monotonic()
         if result.acked:

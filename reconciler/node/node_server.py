@@ -190,6 +190,9 @@ LOOPBACK = "127.0.0.1"
 class ShutdownHooks(Protocol):
     """Hooks that let a node react to the shutdown of its machine."""
 
+    started: bool
+    """True if `prepare_for_exit` has found the machine shutting down."""
+
     async def undo_shutdown_drain(self) -> None:
         """Return the node to service after a restart, by cancelling the drain that the machine's
         last shutdown requested.
@@ -467,6 +470,8 @@ class NodeServer:
                     await self._wait_until_stopped(stop)
                     if self.shutdown is not None:
                         await self.shutdown.prepare_for_exit(self.ledger, supervisor)
+                        if self.shutdown.started:
+                            await self.edge.disable_keep_alive()
                     else:  # a node of `mill dev`
                         save_stop_order(self.config, self.ledger.state)
                     # Hand over while the API still serves: requests meanwhile wait for the next

@@ -355,6 +355,27 @@ async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
         await backend.kill_node()
 
 
+async def test_each_request_gets_its_own_connection_during_a_shutdown(node: EdgeNode) -> None:
+    web = await start_web_service(next_loopback_address())
+    node.start(FakeLedger(web.state))
+    await node.wait_until_confirmed()
+    client = node.client()
+
+    async def has_reused_a_connection() -> bool:
+        for _ in range(3):
+            assert await client.request() == (200, "web-aaaaaa")
+        clusters = await node.envoy.admin_request("/clusters")
+        totals = dict(re.findall(r"web/http::.*::(cx|rq)_total::(\d+)", clusters))
+        return int(totals["cx"]) < int(totals["rq"])
+
+    assert await has_reused_a_connection()
+    await node.edge.disable_keep_alive()
+    async with asyncio.timeout(60):
+        while await has_reused_a_connection():
+            pass
+    await web.backend.kill_node()
+
+
 async def test_unreachable_network_gets_no_request_once_its_exclusion_is_published(
     node: EdgeNode,
 ) -> None:

@@ -178,7 +178,7 @@ def _http_protocol_options(**options: Any) -> dict[str, Any]:
     return {name: {"@type": f"type.googleapis.com/{name}", "retry_policy": RETRY_POLICY, **options}}
 
 
-def _http_template(protocol: UpstreamProtocol) -> Any:
+def _http_template(protocol: UpstreamProtocol, **options: int) -> Any:
     return json_format.ParseDict(
         {
             **_CLUSTER_DEFAULTS,
@@ -191,6 +191,7 @@ def _http_template(protocol: UpstreamProtocol) -> Any:
                     "idle_timeout": UPSTREAM_IDLE_TIMEOUT,
                     "max_headers_count": MAX_HEADER_COUNT,
                     "max_response_headers_kb": MAX_HEADERS_KB,
+                    **options,
                 },
             ),
         },
@@ -214,11 +215,16 @@ def build_tcp_cluster(service: str) -> Any:
     return _copy_with_name(_TCP_CLUSTER_TEMPLATE, service)
 
 
-def build_http_cluster(service: str, protocol: UpstreamProtocol, port: int = 0) -> Any:
+def build_http_cluster(
+    service: str, protocol: UpstreamProtocol, port: int = 0, *, keep_alive: bool = True
+) -> Any:
     """Build the Envoy cluster for a service's HTTP routes that use this protocol and container
     port.
     """
-    return _copy_with_name(_HTTP_TEMPLATES[protocol], http_cluster_name(service, protocol, port))
+    template = _HTTP_TEMPLATES[protocol]
+    if not keep_alive:
+        template = _http_template(protocol, max_requests_per_connection=1)
+    return _copy_with_name(template, http_cluster_name(service, protocol, port))
 
 
 def build_node_api_cluster(path: str) -> Any:

@@ -105,7 +105,8 @@ def _route_target(route: Route) -> _RouteTarget:
 class _UpstreamResources:
     """The Envoy clusters and endpoints of all services. Only those that changed are rebuilt."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, keep_alive: bool = True) -> None:
+        self._keep_alive = keep_alive
         self.by_service: dict[str, UpstreamCluster] = {}
         self._upstreams: tuple[UpstreamCluster, ...] = ()
         self._targets: dict[str, set[_RouteTarget]] = {}
@@ -145,7 +146,9 @@ class _UpstreamResources:
         is_withdrawal = not upstream.held and all(item.draining for item in upstream.endpoints)
         clusters = {(tcp := build_tcp_cluster(upstream.service)).name: (tcp, 0)}
         for protocol, port in targets:
-            cluster = build_http_cluster(upstream.service, protocol, port)
+            cluster = build_http_cluster(
+                upstream.service, protocol, port, keep_alive=self._keep_alive
+            )
             clusters[cluster.name] = cluster, port
         for name, (cluster, port) in clusters.items():
             self._clusters[name] = _pack_cluster(cluster)
@@ -195,6 +198,10 @@ class XdsResourceBuilder:
     def raw_ports_listen_address(self) -> str:
         """The IP address on which Envoy listens for published TCP and UDP ports."""
         return self._ingress.raw_ports_address or self._ingress.address
+
+    def disable_keep_alive(self) -> None:
+        """Give each request its own connection to a container, from the next build on."""
+        self._upstreams = _UpstreamResources(keep_alive=False)
 
     def container_ports_used_by_routes(self, service: str) -> set[int]:
         """Return the container ports that a service's HTTP routes explicitly target.

@@ -60,10 +60,10 @@ def deploy_programs(
 def run_event(name: str, apps: Apps) -> list[Cell]:
     """Run all apps through an event together, and return what was observed of each."""
     # The only node has nowhere to send traffic first, so a request gets `stop_timeout` only once.
-    signals_at_once = name == "node-stop" and len(apps[0].machines.agents) == 1
+    is_last_node = name == "node-stop" and len(apps[0].machines.agents) == 1
     try:
         for app in apps:
-            app.visitors.slow_request_s = SLOW_REQUEST_S // (3 if signals_at_once else 1)
+            app.visitors.slow_request_s = SLOW_REQUEST_S // (3 if is_last_node else 1)
             app.begin_cell()
         run_for_each(DeployedApp.wait_until_busy, apps)
         EVENTS[name](apps)
