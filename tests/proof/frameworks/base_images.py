@@ -32,7 +32,9 @@ def build_base_image(repository: str, cache: Path) -> BuiltTestImage:
             return build_debian_image(["bash", "grep", *_GEMS.split()], cache, {}, {})
         case "node":
             env = {"NEXT_TELEMETRY_DISABLED": "1", "npm_config_update_notifier": "false"}
-            return build_debian_image(["bash", "grep"], cache, {}, env, [_build_nodejs_layer()])
+            return build_debian_image(
+                ["bash", "grep", "sed"], cache, {}, env, [_build_nodejs_layer()]
+            )
         case "nginx":
             layer = build_layer([LayerFile("etc/nginx/nginx.conf", _NGINX_CONFIG)])
             config = {"Cmd": ["/usr/sbin/nginx"], "StopSignal": "SIGQUIT"}
