@@ -18,6 +18,8 @@ from tests.releases.ordinary_stack import PARTS, WATCH_S, Fault, running_stack
 IS_FULL = bool(os.environ.get("MILL_ALL_WATCHES"))
 BURSTS, COMMITS_PER_BURST = (20, 10) if IS_FULL else (1, 4)
 EARLY_S, LATE_S = 4, WATCH_S - 2
+WORKER_START_S = 3
+"""The worker starts last, so the other services have run this much longer at the switch."""
 BAD_COMMITS = [
     (service, kind, after_s, followed_by)
     for service, kind, after_s, followed_by in itertools.product(
@@ -71,7 +73,8 @@ def test_bad_commit_never_starts_in_production(
     followed_by: str,
 ) -> None:
     with running_stack(tmp_path, "--after staging") as stack:
-        stack.faults[service, "bad"] = Fault(kind, after_s)
+        head_start_s = 0 if service == "worker" else WORKER_START_S
+        stack.faults[service, "bad"] = Fault(kind, after_s + head_start_s)
         stack.push("bad", "app", "blog")
         stack.wait_until(lambda: stack.is_serving("web-staging", "bad"), "the watch begins")
         if followed_by:
