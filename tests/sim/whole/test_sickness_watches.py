@@ -30,7 +30,8 @@ ONSET_S = WATCH_S - 1.5
 """A bad `web` fails from this time on."""
 BURST_S, BURST_INTERVAL_S = 1.2, 5
 """Its requests come in bursts, of which only all nodes together see enough errors."""
-WORKER_LIFETIME_S = 3
+WORKER_LIFETIME_S = 2.5
+"""Three lifetimes must fit into one watch, with the backoffs and the slowest starts."""
 
 
 class StagedForge(SimForge):

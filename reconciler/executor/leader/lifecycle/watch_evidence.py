@@ -94,6 +94,8 @@ class WatchEvidence:
         if excuses == recorded and down == was_down:
             return None
         ended_ms = max((excuse.ended_ms for excuse in excuses.values()), default=0)
+        if any(name in was_down and name not in down for name in workers):
+            ended_ms = self._ledger.clock.wall_ms()  # a worker that is back gets a whole period
         record = WorkerExcuses(tuple(excuses.items()), down)
         return ExtendDeployWatch(deploy.id, ended_ms + deploy.watch_period_ms, record)
 
