@@ -79,8 +79,8 @@ def evaluate_interrupted_watch_alarms(
 ) -> Iterator[Alarm]:
     """Yield an alarm for each version that runs although its watch was interrupted.
 
-    It lasts for a day, or for as long as another source waits for that watch. If `earlier` has an
-    alarm about a later failure, that alarm replaces this one, unless a rollback has failed.
+    An alarm lasts for a day, or for as long as another source waits for that watch. An alarm in
+    `earlier` about a later failure replaces it, unless a rollback has failed.
     """
     ids = {alarm.id for alarm in earlier}
     failed = [deploy for deploy in state.deploys.values() if f"deploy:{deploy.id}" in ids]

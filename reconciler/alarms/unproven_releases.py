@@ -19,7 +19,7 @@ _SERVICE_FAILURES = (AlarmKind.SERVICE, AlarmKind.RESTARTS, AlarmKind.ERRORS, Al
 
 
 def name_unproven_release(state: State, alarm: Alarm, at_ms: int) -> Alarm:
-    """Return the alarm, with advice if it concerns a restored release, unproven at `at_ms`."""
+    """Add advice to an alarm about a restored release that had not passed its watch by `at_ms`."""
     source = _find_source(state, alarm)
     if source not in state.sources or not runs_unproven_restored_release(state, source, at_ms):
         return alarm

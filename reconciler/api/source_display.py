@@ -61,7 +61,7 @@ def format_release_name(release: ReleaseRow) -> str:
 
 
 def describe_obstacle(obstacle: ObstacleRow) -> str:
-    """Return an obstacle's text, with the command that frees it."""
+    """Return an obstacle's text, with the command that removes the obstacle."""
     if obstacle.command in obstacle.text:
         return obstacle.text
     return f"{obstacle.text} ({obstacle.command})"
@@ -77,7 +77,7 @@ def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
 
 
 def list_obstacle_notes(source: SourceRow) -> list[tuple[str, str]]:
-    """Return each obstacle's text, or its kind if the status has the text, and its command.
+    """Return each obstacle's text and command. A text that the status shows becomes its kind.
 
     While a source is paused, only the command that ends the pause is shown, since others may fail.
     """

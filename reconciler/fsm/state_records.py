@@ -253,7 +253,7 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
 PLANNED_EXIT_REASON = "exited normally with code 0"
 """The reason of a restart that is no failure. It is stored and compared: do not reword it."""
 MISSING_CONTAINER_REASON = "its container disappeared"
-"""The reason of a restart after a reboot. It is stored and compared too."""
+"""The reason of a restart after a reboot. Stored reasons are compared with this text."""
 
 
 class Allocation(
@@ -639,7 +639,7 @@ class SentNotification(
     resolved_ms: int = 0
     affected: tuple[str, ...] | None = added_in_format(1, None)
     is_unreachable: bool = added_in_format(1, False)
-    """It reported an unreachable repository, so it covers no other failure of that source."""
+    """The message reported an unreachable repository, and covers no other failure of the source."""
 
     @property
     def key(self) -> str:
@@ -898,7 +898,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     migrations_run: tuple[str, ...] = added_in_format(1, ())
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
     workers_run: tuple[str, ...] = added_in_format(1, ())
-    """The workers that it started before it failed, which may have taken jobs."""
+    """The workers that the deploy started before it failed, which may have taken jobs."""
     hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
@@ -906,7 +906,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     worker_excuses: WorkerExcuses | None = added_in_format(1, None)
     carried_watch: CarriedWatch | None = added_in_format(1, None)
     pending_revert: PendingRevert | None = added_in_format(16, None)
-    """It stays set if the watch ends because the old version does not start."""
+    """The revert that waits for the old version. It stays set if that version does not start."""
 
     @property
     def carried_until_ms(self) -> int:
@@ -1118,7 +1118,8 @@ ObstacleKind = Literal[GateKind, _DecisionKind, _LossKind, _ErrorKind]
 class Obstacle(ImmutableRecord, frozen=True):
     """A reason why a commit is not deployed. `command` is "" if only a push or time frees it.
 
-    `deploy` has caused it. With `is_undecided`, the commit's plan or build may still remove it.
+    `deploy` is the deploy that has caused the obstacle. With `is_undecided`, the commit's plan or
+    build may still remove the obstacle.
     """
 
     kind: ObstacleKind
@@ -1260,7 +1261,7 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     """The workloads whose hotfixes are the cause of the status `held`."""
     hotfix_comparisons: tuple[HotfixComparison, ...] = added_in_format(1, ())
     obstacles: tuple[Obstacle, ...] = added_in_format(1, ())
-    """What the last attempt to read or deploy `head` has found."""
+    """The obstacles that the last attempt to read or deploy `head` has found."""
     sync_requests: tuple[PendingSync, ...] = added_in_format(1, ())
     """The requests that the next fetch turns into `pending_sync`. A `commit` of "" accepts any."""
 

@@ -46,7 +46,7 @@ def has_start_on_draining_node(state: State, change: ServiceChange) -> bool:
 def services_being_deployed(state: State) -> frozenset[str]:
     """Return the services that a running deploy keeps from moving.
 
-    A deploy that is only building does so until it has reserved room on other nodes.
+    A deploy that is only building blocks a move until it has reserved room on other nodes.
     """
     services = set()
     for deploy in state.running_deploys():

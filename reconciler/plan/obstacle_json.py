@@ -1,4 +1,4 @@
-"""The JSON form of a commit's obstacles. Every source has it, so it imports no stored records."""
+"""The JSON form of a commit's obstacles. Clients load it, so it imports no stored records."""
 
 from __future__ import annotations
 

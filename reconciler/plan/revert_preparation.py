@@ -51,8 +51,8 @@ def _find_service_without_node(
     """Return a watched service that a revert's `changes` would leave down, because no node could
     run its old version; or "".
 
-    A worker keeps no service with a port from its rollback. Nor does a service that has no replica
-    to lose, unless it has failed the watch.
+    A worker never blocks the rollback of a service with a port. Nor does a service that has no
+    replica to lose, unless it has failed the watch.
     """
     watched = list_watched_services(state, deploy)
     restored = [change for change in changes if change.slots and change.service in watched]

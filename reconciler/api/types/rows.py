@@ -248,7 +248,7 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     diverged: bool
     allocations: tuple[AllocationRow, ...]
     stopped: tuple[AllocationRow, ...] | UnsetType = UNSET
-    """The last container of each replica that mill has recently stopped, if its end is known."""
+    """The last container of each recently stopped replica, if mill knows how it ended."""
     commit: str | UnsetType = UNSET
     subject: str | UnsetType = UNSET
     release: str | UnsetType = UNSET

@@ -258,7 +258,7 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     next_release: ReleaseSteps | UnsetType = UNSET
     """Set if `mill git release` would free the head, according to the last poll."""
     obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
-    """All that the last poll has found in the way of `head`, the most urgent first."""
+    """The reasons why the last poll did not deploy `head`, the most urgent first."""
 
 
 class GitSourceResponse(SourceRow, frozen=True, kw_only=True):

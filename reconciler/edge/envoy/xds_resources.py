@@ -200,7 +200,7 @@ class XdsResourceBuilder:
         return self._ingress.raw_ports_address or self._ingress.address
 
     def disable_keep_alive(self) -> None:
-        """Give each request its own connection to a container, from the next build on."""
+        """Give each request its own connection to a container, in all later configurations."""
         self._upstreams = _UpstreamResources(keep_alive=False)
 
     def container_ports_used_by_routes(self, service: str) -> set[int]:

@@ -520,7 +520,7 @@ class AllocRunner(msgspec.Struct):
 
     @property
     def needs_lease(self) -> bool:
-        """Whether this is a singleton. One that is stopping is killed too if the lease expires."""
+        """Whether this is a singleton, which is killed if the lease expires, even during a stop."""
         return self.is_container_leased or (self.request is not None and self.request.leased)
 
     def set_desired_state(self, request: StartRequest | None) -> None:

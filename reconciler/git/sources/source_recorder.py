@@ -74,7 +74,7 @@ class SourceRecorder:
         await self.record_requests(RecordPendingSync(self._name, pending, added=request))
 
     async def bind_requests(self, before_fetch: Source, head: str) -> None:
-        """Bind the requests from before a fetch to the commit that it has found, if any."""
+        """Assign the sync requests that preceded a fetch to the fetched commit, if there is one."""
         served = before_fetch.sync_requests
         requests = list_unexpired_requests(before_fetch, self._now_ms())
         bound = bind_requests(self.source.pending_sync, requests, head)

@@ -139,7 +139,7 @@ class SourceSync:
         self.timer = PollTimer()
 
     async def poll(self) -> None:
-        """Record what has happened since the last poll, then sync unless suspended."""
+        """Record the results of deploys since the last poll, then sync unless suspended."""
         for command in list_source_corrections(self._ledger.state, self.recorder.source):
             await self._ledger.propose_command(command)
         if self.recorder.is_suspended:
@@ -211,7 +211,7 @@ class SourceSync:
         return replace(source, quarantined=others)
 
     async def _fetch(self, source: Source) -> tuple[PollResult | None, bool]:
-        """Read the next commit, and bind the users' requests to it.
+        """Read the next commit, and assign the stored sync requests to it.
 
         Returns None if the commit waits for its backoff. The flag is True if the commit has no
         manifests because the last workloads have moved to other sources.
@@ -265,7 +265,7 @@ class SourceSync:
     # -- deploy ------------------------------------------------------------------------------------
 
     async def _deploy(self, commit: CommitManifests, options: SyncOptions) -> list[Obstacle]:
-        """Deploy a commit, and return what has stopped it. The deploy's timeouts limit the wait."""
+        """Deploy a commit, and return its obstacles. The deploy's timeouts limit the wait."""
         self._repair_note = ""
         try:
             deploy = await self.start_deploy(commit, options)
@@ -397,7 +397,7 @@ class SourceSync:
             await self.recorder.record(make_sync_result_command(source, commit, obstacles, note))
 
     async def _spend_request(self, used: PendingSync | None, obstacles: list[Obstacle]) -> None:
-        """Drop the request that a poll has used, unless its commit is only delayed."""
+        """Delete the stored options of `mill git sync`, unless their commit is only delayed."""
         if used is None or is_only_delayed(obstacles):
             return
         if self.recorder.source.pending_sync in (None, used):  # otherwise a newer request waits

@@ -26,7 +26,7 @@ REPAIR_RETRY_DELAY_S = 60.0
 
 
 class SyncMemory(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a source's last poll. It holds only while `is_current` says so.
+    """The result of a source's last poll. It is valid only while `is_current` returns True.
 
     - `head`: the commit that is dealt with, and need not be read again.
     - `source`, `due_retry`: the source after that poll, and the deploy whose retry was due.
@@ -89,8 +89,8 @@ def choose_commit_to_skip(
 
 
 def needs_repair(state: State, source: Source, options: SyncOptions) -> bool:
-    """Return True if the running commit must be deployed again while a newer one is gated. That
-    discards a hotfix, applies settings or replaces a lost image.
+    """Return True if the running commit must be deployed again while a newer one waits at a gate:
+    to discard a hotfix, to apply changed settings or to replace a lost image.
 
     Without gates, the deploy of the newer commit would do that. A resumed source is different: its
     running commit is the one that was rolled back, so it waits for the newer one.

@@ -22,7 +22,7 @@ def advise_on_copying(
 ) -> str:
     """Return the end of a sentence, with commands that copy the directory `source` to a volume.
 
-    The directory is often on another machine, so any might hold an embedded database.
+    The directory is often on another machine, so mill cannot check it for an embedded database.
     """
     home, path = re.findall(r"(?s)^(~/)?(.*)", source.rstrip("/"))[0]
     directory = home + shlex.quote(path)

@@ -53,7 +53,7 @@ class DatabasePlan(msgspec.Struct):
     has_server: bool = False
     """Whether the app's main database is on a server, and not in SQLite."""
     may_be_external: bool = False
-    """Whether the user is left to name the main database."""
+    """Whether the user must supply the address of the main database."""
 
     def add_servers(self) -> None:
         """Connect the app to each server that it has a driver for, or add a TODO."""

@@ -65,7 +65,7 @@ class DatabaseServer(NamedTuple):
 
     @property
     def short_name(self) -> str:
-        """The name of its image, with which the schemes of its URLs start too."""
+        """The name of the server's image, which is also the start of its URL schemes."""
         return self.image.partition(":")[0]
 
 

@@ -137,7 +137,7 @@ def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
 
 
 def _is_head_only_refused(state: State, source: Source) -> bool:
-    """Return True if the head never ran, and is quarantined for what an earlier commit did."""
+    """Return True if the head never ran, and is quarantined because of an earlier commit."""
     is_polled = state.sources.get(source.name, source).head == source.head
     is_repeat = is_polled and any(item.kind == "repeat" for item in source.obstacles)
     return is_repeat and find_last_git_deploy(state, source.name, source.head) is None

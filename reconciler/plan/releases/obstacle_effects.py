@@ -95,7 +95,7 @@ def _format_advice(obstacle: Obstacle) -> str:
 
 
 def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
-    """Describe the first obstacle with its advice, or else all that have the same effect."""
+    """Describe the first obstacle with its advice, or else all obstacles with the same effect."""
     first = obstacles[0]
     if advice := _format_advice(first):
         return f"{first.text}; {advice}"

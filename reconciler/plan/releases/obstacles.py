@@ -100,7 +100,7 @@ def awaits_only_approval(state: State, source: Source) -> bool:
 def _add_sync_command(
     source: Source, obstacles: Sequence[Obstacle], options: SyncOptions
 ) -> list[Obstacle]:
-    """Name one sync that frees all it can, because a refusal uses up the options of a sync."""
+    """Advise one sync with all the needed options, because a refused sync loses its options."""
     kinds = {item.kind for item in obstacles}
     flags = {
         "--retry": options.forced or not kinds.isdisjoint(RETRY_KINDS),

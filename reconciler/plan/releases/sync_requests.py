@@ -16,7 +16,7 @@ from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hot
 from reconciler.plan.releases.hotfixes import find_running_hotfix
 
 REQUEST_LIFETIME_MS = 3_600_000
-"""How long an unbound request or an automatic retry lasts. Later, nobody expects its deploy."""
+"""How long an unbound request or an automatic retry lasts. A later deploy would be unexpected."""
 
 
 class SyncOptions(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
 
 
 def identify_manual_changes(state: State, source: str) -> dict[str, str]:
-    """Return a source's manually changed workloads, by a key that another such change alters."""
+    """Return a source's manually changed workloads, by a key that differs for each change."""
     changes = {}
     for name in list_workloads_with_hotfix(state, source):
         if hotfix := find_running_hotfix(state, name):
@@ -61,7 +61,7 @@ def list_unexpired_requests(source: Source, now_ms: int) -> list[PendingSync]:
 def bind_requests(
     pending: PendingSync | None, requests: Sequence[PendingSync], commit: str
 ) -> PendingSync | None:
-    """Return what is pending for a commit that was fetched after `requests`."""
+    """Return the pending sync options of a commit that was fetched after `requests`."""
     items = [item for item in requests if item.commit in ("", commit)]
     if pending and pending.commit == commit:
         items.append(pending)

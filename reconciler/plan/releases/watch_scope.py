@@ -95,7 +95,7 @@ def was_already_failing(deploy: Deploy, service: str) -> bool:
 
 
 def is_emergency(origin: DeployTrigger, changes: Iterable[ServiceChange]) -> bool:
-    """Return True for a user's rollback or hotfix, which leaves a version known to be bad."""
+    """Return True for a user's rollback or hotfix, which replaces a version known to be bad."""
     if origin.kind == "manual":
         return any(change.action == "update" and change.diverged for change in changes)
     return origin.kind == "rollback"

@@ -115,7 +115,7 @@ def build_allocation_row(
 
 
 def add_recent_stops(state: State, row: ServiceRow, now_ms: int) -> ServiceRow:
-    """Return a service's row with the last stop of each replica, if recent and with a verdict."""
+    """Add each replica's last stop to a service's row, if it is recent and its cause is known."""
     # Stops before the first revision are those of a removed service that had the same name.
     revisions = state.services[row.name].revisions
     since_ms = max(now_ms - RECENT_STOP_MS, revisions[0].at_ms if revisions else now_ms)

@@ -34,7 +34,7 @@ NO_DISCARD_WARNING = "an approval does not discard a hotfix"
 
 
 def spare_later_changes(request: DeployRequest, state: State) -> DeployRequest:
-    """Keep a queued `--discard-hotfix` from discarding what was deployed after the request."""
+    """Keep a queued `--discard-hotfix` from discarding hotfixes that are newer than the request."""
     if request.discarded_changes is None:
         return request
     changes = identify_manual_changes(state, request.origin.source)
@@ -73,7 +73,7 @@ async def compare_with_hotfixes(
 ) -> PlannedDeploy:
     """Return a commit's deploy with the hotfixes whose changes it lacks.
 
-    Raises MillError if the repository cannot tell.
+    Raises MillError if the comparison needs the repository, and cannot read it.
     """
     state = planned.state
     diffs = _list_diffs_of_hotfixes(planned, request)

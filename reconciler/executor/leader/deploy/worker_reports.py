@@ -1,4 +1,4 @@
-"""Say what a failed deploy has done with its workers."""
+"""Warn about the workers that a failed deploy has started, or has not reached."""
 
 from __future__ import annotations
 

@@ -439,7 +439,9 @@ class PostDeployWatchController(msgspec.Struct):
     async def _prepare_revert(
         self, deploy: Deploy, changes: Sequence[ServiceChange], failure: DeployFailure
     ) -> bool:
-        """Return True if a revert can switch now. Otherwise, take one step towards that."""
+        """Return True if a revert can switch traffic now. Otherwise, take its next preparatory
+        step.
+        """
         state = self.ledger.state
         first = select_changes_to_start_first(state, deploy, changes)
         if first and not deploy.pending_revert:

@@ -109,7 +109,9 @@ class WatchEvidence:
         return has_fault and self._count_failures(alloc, excuse) > 0
 
     def list_excused_replicas(self, deploy: Deploy) -> set[str]:
-        """Return the ids of the replicas that have not had a whole period since their excuse."""
+        """Return the ids of the replicas that have not run for a whole watch period since a cluster
+        fault.
+        """
         since_ms = self._ledger.clock.wall_ms() - deploy.watch_period_ms
         excuses = get_excuses(deploy)
         return {key for key, excuse in excuses.items() if not 0 < excuse.ended_ms <= since_ms}

@@ -149,7 +149,9 @@ class _DrainReporter(msgspec.Struct):
                 yield NodeDrainProgress(phase="warning", reason=text)
 
     def _new_waiting_steps(self, removal_wait: str) -> Iterator[NodeDrainProgress]:
-        """Yield each preparation once, or at every poll for a shutdown, which ends on silence."""
+        """Yield the steps that say why a drain waits. A shutdown gets them at every poll, because
+        it stops waiting if no step arrives.
+        """
         loop = self.volume_loop()
         waits = [loop.pending_pulls.get(name, "") for name in self._volumes] if loop else []
         state = self.ledger.state

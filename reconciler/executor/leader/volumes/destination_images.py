@@ -31,7 +31,7 @@ class DestinationImagePuller(msgspec.Struct):
     ledger: Ledger
     agents: AgentPool
     _pulls: dict[tuple[str, str], _TrackedPull] = msgspec.field(default_factory=dict)
-    """By node and digest."""
+    """The pulls by node and digest."""
     _active_at: float = 0.0
 
     async def poll(self, volumes: tuple[str, ...], node: str) -> str:

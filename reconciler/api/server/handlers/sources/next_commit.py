@@ -1,4 +1,4 @@
-"""Find the obstacles of a source's next commit, and say what they mean for a new setting."""
+"""Find the obstacles of a source's next commit, and say whether they delay a changed setting."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def list_planned_obstacles(
 async def describe_effect_of_settings(
     ctx: RequestContext, name: str, settings: Collection[str]
 ) -> str:
-    """Say whether the settings that were just changed apply now, and otherwise how they do."""
+    """Say whether the changed settings apply now, and otherwise how to apply them."""
     if CONNECTION_SETTINGS.issuperset(settings):
         return "the change applies now"
     if require_source(ctx.local_cluster_state, name).is_suspended:
