@@ -206,3 +206,23 @@ def test_wait_outlasts_a_node_without_a_leader(tmp_path: Path) -> None:
         stack.cluster.network.send = send_or_fail
         stack.reader.read(f"mill git wait prod --commit {stack.push('post', 'blog')}")
         assert not list(failures)
+
+
+@pytest.mark.parametrize("gates", ["--approval", "--no-approval"])
+def test_push_that_overtakes_a_release_is_named_at_once_and_is_not_approved(
+    tmp_path: Path, gates: str
+) -> None:
+    with held_stack(tmp_path, gates) as stack:
+        cluster = stack.cluster
+        ledger = cluster.processes[cluster.log.leader].node.ledger
+
+        async def push_as_the_hold_ends() -> None:
+            await ledger.wait_until(lambda state: not state.sources["prod"].hold)
+            stack.push("late", "blog")
+
+        cluster.loop.start_in(None, push_as_the_hold_ends())
+        result = stack.run(RELEASE, yes)
+        assert result.code == 6
+        assert f"{stack.git('rev-parse', 'HEAD')[:7]} has replaced it" in result.stderr
+        stack.settle()
+        assert stack.is_serving("blog", "late") == (gates != "--approval")

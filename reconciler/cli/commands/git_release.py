@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -144,6 +145,7 @@ async def _wait_for_deploy(
     loop = asyncio.get_running_loop()
     started_s = busy_s = loop.time()
     reported = status = "the cluster has no leader"
+    checked_heads = {call.commit}
     while loop.time() < min(busy_s + START_TIMEOUT_S, started_s + BUSY_TIMEOUT_S):
         try:
             source = await client.call(ShowSource(call.name))
@@ -159,6 +161,11 @@ async def _wait_for_deploy(
             status = f"{call.name} is {source.status} at {source.head[:7]}"
             if source.reason:
                 status += f": {source.reason}"
+            if source.head not in checked_heads:  # it may also be older than the released commit
+                checked_heads.add(source.head)
+                if await _is_next_commit(client, call.name, source.head):
+                    status = f"{source.head[:7]} has replaced it; {status}"
+                    break
             if source.status in ("waiting", "deploying"):
                 busy_s = loop.time()
                 if source.reason and status != reported and not settings.json:
@@ -169,3 +176,12 @@ async def _wait_for_deploy(
         f"{call.commit[:7]} is released, but its deploy has not started: {status}",
         hint=f"check the source with: mill git show {call.name}",
     )
+
+
+async def _is_next_commit(client: Client, name: str, commit: str) -> bool:
+    from reconciler.api.calls.plans import PlanSourceCommit
+
+    with suppress(MillError):
+        if steps := (await client.call(PlanSourceCommit(name, next=True))).next_release:
+            return steps.commit == commit
+    return False
