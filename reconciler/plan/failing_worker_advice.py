@@ -37,7 +37,10 @@ def add_advice_on_failing_worker(
         command = f"mill restart {' '.join(change.service for change in others)}"
         advice = f"to restart without {names}, run: {command}"
     elif deploy.origin.kind in ("git", "manual") and others:
-        advice = f"to deploy without {names}, set `replicas = 0` there; {advice}"
+        edit = "set `replicas = 0` there"
+        if any(state.specs[c.spec_hash].per_node for c in updated if c.service in failing):
+            edit += ", in place of `per_node = true`"
+        advice = f"to deploy without {names}, {edit}; {advice}"
     reason = f"{failure.reason}; the live version of {failure.service} is failing too; {advice}"
     return replace(failure, reason=reason)
 

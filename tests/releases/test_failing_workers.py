@@ -150,3 +150,16 @@ def test_restored_release_is_named_as_unproven_until_it_passes_or_goes(
     else:
         stack.settle()
     assert "unproven" not in stack.run("mill alarms").text
+
+
+def test_advice_on_a_failing_worker_on_every_node_gives_a_valid_manifest(tmp_path: Path) -> None:
+    manifest = MANIFEST.replace('["work"]', '["work"]; per_node = true')
+    with running_stack(tmp_path, files={"app.mill": manifest}) as stack:
+        break_worker_in_every_version(stack)
+        stack.edit("fix", "app")
+        ((new, old),) = re.findall(
+            "set `(.*)` there, in place of `(.*)`", stack.run("mill deploy").text
+        )
+        (stack.checkout / "app.mill").write_text(manifest.replace(old, new))
+        assert not stack.run("mill deploy").code
+        assert stack.is_serving("web", "fix")
