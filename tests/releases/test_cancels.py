@@ -210,6 +210,17 @@ def test_hold_needs_a_source_and_the_right_to_all_its_services(tmp_path: Path) -
         assert stack.list_serving("blog") == {frozenset({"v1"})}
 
 
+def test_hold_of_a_cancelled_hotfix_has_an_event_with_its_own_id(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.edit("fix", "blog")
+        hotfix = stack.user.read_json("mill deploy checkout/blog.mill --detach")["id"]
+        assert stack.run(f"mill cancel {hotfix} --hold").code == 0
+        stack.settle()
+        events = stack.reader.get_json("/v1/events")["events"]
+        assert "source_held" in str(events)
+        assert len({event["index"] for event in events}) == len(events)
+
+
 def test_hold_works_while_a_hotfix_builds(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
         stack.faults["build", "fix"] = Fault("hang")

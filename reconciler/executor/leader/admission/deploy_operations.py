@@ -312,6 +312,12 @@ class DeployOperations(msgspec.Struct, frozen=True):
             )
         failure = make_user_cancellation(self.ledger.state, deploy)
         await self.ledger.propose_command(c.RollBackDeploy(deploy_id, failure, hold))
+        source = self.ledger.state.sources.get(hold.source) if hold else None
+        if source and source.status == "held":
+            # A log entry has only one event, so `source_held` needs a second entry.
+            report = c.RecordSourcePoll(name=source.name, status="held", obstacles=source.obstacles)
+            with contextlib.suppress(MillError):  # the cancel and its hold have succeeded
+                await self.ledger.propose_command(report)
 
     async def stream_image_pull_progress(
         self, deploy_id: str
