@@ -21,6 +21,7 @@ from reconciler.fsm.state_records import HostedRepository
 from reconciler.fsm.stop_verdict import StopVerdict
 from tests.releases.maintenance import drain, leave, list_nodes, reboot
 from tests.releases.ordinary_stack import HEALTH, Fault, Stack, running_stack
+from tests.releases.world import find_commands
 
 SMALL_SERVICES = f"""\
 service "scaled" {{
@@ -85,6 +86,9 @@ def test_volume_stays_in_service_if_no_node_can_pull_its_image(stack: Stack) -> 
     assert not drain(stack, node, "--timeout 8s")
     assert (list_nodes(stack, "db"), len(failed)) == ([node], 2)
     assert [start.service for start in stack.cluster.starts].count("db") == 1
+    (command,) = find_commands(next(line for line in reversed(stack.transcript) if "pull" in line))
+    assert not stack.run(command).code
+    assert drain(stack, node)
 
 
 def test_reboot_waits_for_a_pull_and_tries_another_node(stack: Stack) -> None:

@@ -53,12 +53,12 @@ class DestinationImagePuller(msgspec.Struct):
                 digest=revision.digest,
                 auth=encrypted_registry_credentials(state, spec.registry_auth),
             )
-            if not await self._poll_image(node, request):
+            if not await self._poll_image(node, service, request):
                 self._active_at = self.ledger.clock.monotonic()
                 return f"pulling the image of {service} on {node}"
         return ""
 
-    async def _poll_image(self, node: str, request: PullRequest) -> bool:
+    async def _poll_image(self, node: str, service: str, request: PullRequest) -> bool:
         now = self.ledger.clock.monotonic()
         failure = f"cannot pull {request.image}"
         agent = self.agents.get_if_connected(node)
@@ -75,7 +75,8 @@ class DestinationImagePuller(msgspec.Struct):
             )
         if result := pull.request.result:
             if result.state != "done":
-                raise Unavailable(f"{failure}: {result.error}")
+                advice = f"to stop {service} and move only its data, run: mill scale {service}=0"
+                raise Unavailable(f"{failure}: {result.error}; {advice}")
             return True
         report = agent.pulls.get((request.image, request.digest))
         if report is not None and report.received_bytes > pull.received_bytes:
