@@ -12,7 +12,15 @@ from reconciler.executor.leader.lifecycle import post_deploy_watch
 from reconciler.executor.leader.lifecycle.worker_excuses import list_services_down_with_node
 from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from tests.releases.cluster import PEERS
-from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import (
+    FILES,
+    HEALTH,
+    STEP_S,
+    WATCH_S,
+    Fault,
+    Stack,
+    running_stack,
+)
 
 NODES = {"app.mill": "node-2", "blog.mill": "node-2", "db.mill": "node-3"}
 PINNED = {k: FILES[k].replace(HEALTH, f'{HEALTH}; nodes = ["{v}"]') for k, v in NODES.items()}
@@ -132,4 +140,51 @@ def test_worker_that_works_in_spite_of_its_nodes_fault_delays_no_watch(tmp_path:
         healthy = agent._build_heartbeat
         agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
         stack.cluster.wait(WATCH_S + 2)
+        assert get_result(stack) == "passed"
+
+
+@pytest.mark.parametrize(
+    ("setting", "has_crashed", "result"),
+    [
+        ("", False, "passed"),
+        ("", True, "running"),
+        ('depends_on = ["blog"]', False, "running"),
+        ('env { BLOG = "${service.blog.address}" }', False, "running"),
+    ],
+)
+def test_outage_delays_a_watch_only_if_the_worker_may_need_that_service(
+    tmp_path: Path, setting: str, has_crashed: bool, result: str
+) -> None:
+    files = {
+        "app.mill": PINNED["app.mill"].replace('["work"]', f'["work"]\n{setting}'),
+        "blog.mill": PINNED["blog.mill"].replace("node-2", "node-3"),
+    }
+    with running_stack(tmp_path, files=files) as stack:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.is_serving("web", "v2") and stack.cluster.is_idle, "v2")
+        stack.cluster.power_off("node-3")
+        if has_crashed:
+            stack.crash("worker")
+        stack.cluster.wait(WATCH_S + 2)
+        assert get_result(stack) == result
+
+
+def test_worker_gets_a_whole_period_once_it_is_back_with_its_node(tmp_path: Path) -> None:
+    web, worker = PINNED["app.mill"].split('["work"]')
+    files = {
+        "app.mill": web + '["work"]' + worker.replace("node-2", "node-3"),
+        "blog.mill": PINNED["blog.mill"],
+        "db.mill": PINNED["db.mill"].replace("node-3", "node-2"),
+    }
+    with running_stack(tmp_path, files=files) as stack:
+        cluster = stack.cluster
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.is_serving("web", "v2") and cluster.is_idle, "v2")
+        cluster.power_off("node-3")
+        cluster.wait(2)
+        cluster._start_process(PEERS[2])
+        stack.wait_until(lambda: stack.has_container("worker", "v2"), "the worker starts")
+        cluster.wait(STEP_S + WATCH_S - 0.5)
+        assert get_result(stack) == "running"
+        stack.settle()
         assert get_result(stack) == "passed"

@@ -19,6 +19,7 @@ from reconciler.executor.rpc.messages import ProbeRequest
 from reconciler.fsm.commands import ExtendDeployWatch
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, ReplicaExcuse, WorkerExcuses
+from reconciler.language.spec import referenced_service_names
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.watch_scope import (
     explain_failure_without_revert,
@@ -124,7 +125,7 @@ class WatchEvidence:
             spec = state.live_spec(name)
             cleared = sum(
                 self._was_observed(alloc, deploy.watch_period_ms)
-                and alloc.id not in excused
+                and (alloc.id not in excused or self._is_unaffected_by_outage(state, deploy, alloc))
                 and (alloc.id not in excuses or get_healthy_since_ms(alloc) is not None)
                 and self._count_failures(alloc, excuses.get(alloc.id)) < MAX_WORKER_FAILURES
                 for alloc in list_replicas(state, name)
@@ -132,6 +133,17 @@ class WatchEvidence:
             if spec and is_most_of_service(state, name, state.desired_replicas(spec) - cleared):
                 return False
         return True
+
+    def _is_unaffected_by_outage(self, state: State, deploy: Deploy, alloc: Allocation) -> bool:
+        """Return True if services are down, but a replica names none of them and has never failed.
+
+        Otherwise, one unrelated service on a lost node would keep every release from passing.
+        """
+        down = set(deploy.worker_excuses.down if deploy.worker_excuses else ())
+        spec = state.live_spec(alloc.service)
+        if not down or spec is None or alloc.restarts or self._count_failures(alloc, None):
+            return False
+        return down.isdisjoint((spec.name, *spec.depends_on, *referenced_service_names(spec)))
 
     def _was_observed(self, alloc: Allocation, period_ms: int) -> bool:
         """Return True if a worker's replica has had a whole period in which to fail repeatedly."""
