@@ -118,3 +118,15 @@ def test_rejected_worker_gets_the_live_stop_timeout_and_the_rollback_waits(tmp_p
         (stack.checkout / "app.mill").write_text(make_manifest(worker='env { DEBUG = "1" }'))
         assert "rolled back (" in stack.run("mill deploy").text
         assert timeouts_s == [75]
+
+
+@pytest.mark.parametrize("setting", ['depends_on = ["worker"]', VOLUME])
+def test_migration_that_needs_the_worker_or_its_volume_forms_no_cycle(
+    tmp_path: Path, setting: str
+) -> None:
+    with running_stack(tmp_path, files={"app.mill": make_manifest(worker=VOLUME)}) as stack:
+        manifest = FILES["app.mill"].replace('["migrate"]', f'["migrate"]\n{setting}')
+        (stack.checkout / "app.mill").write_text(manifest)
+        stack.edit("v2", "app")
+        assert not stack.run("mill deploy --yes").code
+        assert measure_worker_delay_s(stack) < 1
