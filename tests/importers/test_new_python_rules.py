@@ -1,0 +1,163 @@
+"""The rules of `mill new` for Python, each with the projects that it must leave alone."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.importers.scaffold_rules import FLASK, check_rule, django, pip, rule, web
+
+PACKAGE = "[build-system]\n"
+SCRIPT = "[project.scripts]\nserve = 'a:b'"
+FACTORY = "def create_app({}):\n    return FastAPI()"
+FASTAPI = pip("fastapi", "app = FastAPI()")
+STATIC = "INSTALLED_APPS = ['django.contrib.staticfiles']"
+ALEMBIC_ENV = "config = context.config\nengine_from_config()\n"
+STATIC_FILES = "from fastapi.staticfiles import StaticFiles\n"
+
+BUILD = [
+    rule("-r requirements/prod.txt", {"app.py": "", "requirements/prod.txt": ""}),
+    rule("-slim", pip("psycopg[binary]"), pip("psycopg"), pip("psycopg2")),
+    rule("uv pip install gunicorn", FLASK | {"uv.lock": ""}, {"uv.lock": None}),
+    rule("PYTHONPATH=/app/src", {"app.py": "", "src/a.py": ""}, {"src/a.py": None}),
+    rule("COPY pyproject.toml uv.lock", {"uv.lock": ""}, {"pyproject.toml": "[tool.uv.workspace]"}),
+    rule(
+        "--no-cache-dir uvicorn",
+        FASTAPI,
+        {"requirements.txt": "fastapi[standard]"},
+        {"requirements.txt": "uvicorn"},
+    ),
+    rule("--no-cache-dir gunicorn", pip("fastapi[standard]") | web("gunicorn a")),
+    rule(
+        "CMD exec serve",
+        {"pyproject.toml": PACKAGE + SCRIPT},
+        {"main.py": ""},
+        {"pyproject.toml": SCRIPT},
+        {"pyproject.toml": PACKAGE + "[project.scripts]"},
+        {"pyproject.toml": PACKAGE + "[project]\nscripts = ['serve']"},
+    ),
+    rule(
+        "--factory app:create_app",
+        pip("", FACTORY.format("")),
+        pip("", FACTORY.format("config")),
+        pip("", "def create_app(): pass"),
+        pip("", "serve(FastAPI())"),
+    ),
+    rule(
+        "CMD exec python app.py",
+        pip("") | dict.fromkeys(("notes.md", "tests/app.py", ".old/app.py"), "app = Flask()"),
+        {"site.py": "app = Flask()"},
+        {"shop/app.py": "app = Flask()"},
+    ),
+    rule(
+        "$PORT app:app",
+        pip("") | {"app.py": None, "src/app.py": "app = Flask()"},
+        {"src/app.py": "import src.db\napp = Flask()"},
+    ),
+    rule(
+        "collectstatic --noinput",
+        django("STATIC_ROOT = 'a'"),
+        django(),
+        web("./manage.py collectstatic && gunicorn a"),
+    ),
+]
+SERVERS = [
+    rule("--threads=8", FLASK, web("WEB_CONCURRENCY=2 gunicorn a"), web("uvicorn a")),
+    rule("--threads=8", FLASK | {"jobs.py": "workers = 2"}),
+    rule("FORWARDED_ALLOW_IPS=10.", pip("fastapi"), pip("aiohttp"), web("hypercorn a")),
+    rule("FORWARDED_ALLOW_IPS=*", FLASK, web("python app.py")),
+    rule("is a development server", FLASK | web("flask run"), web("gunicorn a")),
+    rule("remove debug=True", pip("", "app.run(debug=True)"), web("gunicorn a")),
+]
+DJANGO = [
+    rule("manage.py rqworker", django("RQ_QUEUES = {}"), django()),
+    rule("manage.py db_worker", django("B = 'django_tasks.db.DatabaseBackend'"), django()),
+    rule('path = "/"', django("ROOT_URLCONF = 'urls'") | {"urls.py": "path('', home)"}),
+    rule(
+        "to ALLOWED_HOSTS",
+        django(),
+        *(
+            django(f"ALLOWED_HOSTS = [{host}]")
+            for host in ("'*'", "'shop.test'", "'.test'", "os.environ['HOST']")
+        ),
+    ),
+    rule("to ALLOWED_HOSTS", django("ALLOWED_HOSTS = ['op.test', '.other']")),
+    rule(
+        "to ALLOWED_HOSTS",
+        django("ALLOWED_HOSTS = []", "if DEBUG:", "  ALLOWED_HOSTS = ['*']"),
+        django("ALLOWED_HOSTS = []", "ALLOWED_HOSTS = ['*']"),
+    ),
+    rule('ORIGIN = "https://shop.test"', django("CSRF_TRUSTED_ORIGINS = [os.environ['ORIGIN']]")),
+    rule("# import os", django(), django("import os", "A = 1"), django("ALLOWED_HOSTS = ['*']")),
+    rule("DEBUG is on", django("DEBUG = True"), django("DEBUG = False")),
+    rule("SECRET_KEY is in the code", django("SECRET_KEY = 'a'"), django("SECRET_KEY = load()")),
+    rule("exceptions do not reach", django(), django("LOGGING = {}")),
+    rule(
+        'DJANGO_SETTINGS_MODULE = "a.settings.base"',
+        {
+            "manage.py": '"DJANGO_SETTINGS_MODULE", "a.settings.dev"',
+            "a/settings/base.py": "A = 1",
+            "a/settings/dev.py": "A = 1",
+        },
+    ),
+    rule(
+        "Django's static files",
+        django(STATIC),
+        django(),
+        django(STATIC, "STATIC_URL = '//cdn.test/'"),
+        django(STATIC, "WhiteNoise", "STATIC_ROOT = 'a'"),
+    ),
+    rule("*MIDDLEWARE[:1]", django(STATIC, "MIDDLEWARE = ['a']"), django(STATIC)),
+    rule("serves the uploads", django("MEDIA_ROOT = 'a'"), {"urls.py": "import views.static"}),
+    rule("SECURE_PROXY_SSL_HEADER", django() | web("daphne a"), web("gunicorn a")),
+    rule("SESSION_COOKIE_SECURE", django() | {"--tls": ""}, {"--tls": None}),
+]
+FRAMEWORKS = [
+    rule(
+        'secret "shop.secret-key"',
+        pip("flask", "os.environ['SECRET_KEY']"),
+        pip("flask"),
+        {"requirements.txt": ""},
+    ),
+    rule(
+        "the secret key is in app.py",
+        pip("flask", "app.secret_key = 'a'"),
+        {"requirements.txt": ""},
+    ),
+    rule(
+        "FLASK_APP=app:app flask db upgrade",
+        FLASK | {"requirements.txt": "flask-migrate\npsycopg"},
+        web("python app.py"),
+    ),
+    rule(
+        "flask db init", pip("flask-migrate psycopg"), {"migrations/1.py": "down_revision = None"}
+    ),
+    rule(
+        "REMOTE_ADDR is",
+        {"wsgi.py": "app = create()"},
+        web("uvicorn asgi:app"),
+        {"wsgi.py": None, "app.py": "app = create()"},
+    ),
+    rule("StaticFiles sends no", pip("", STATIC_FILES), {"headers.py": "'Cache-Control'"}),
+    rule(
+        "Litestar 2 logs", pip("", "app = Litestar()"), pip("", "app = Litestar(logging_config=a)")
+    ),
+    rule("Quart lets", pip("", "app = Quart()"), {"config.py": "SEND_FILE_MAX_AGE_DEFAULT = 0"}),
+    rule(
+        "ERROR_DETAILS=false",
+        pip("streamlit==1.40", "import streamlit"),
+        web("python a.py"),
+        {".streamlit/config.toml": "showErrorDetails = true"},
+    ),
+    rule(
+        "Alembic migrates",
+        pip("psycopg") | {"alembic.ini": "", "env.py": ALEMBIC_ENV},
+        {"alembic.ini": None},
+        {"env.py": "config = context.config"},
+        {"env.py": ALEMBIC_ENV + "config.set_main_option()"},
+    ),
+]
+
+
+@pytest.mark.parametrize(("text", "project", "exceptions"), BUILD + SERVERS + DJANGO + FRAMEWORKS)
+def test_rule_applies_only_to_the_projects_that_need_it(text, project, exceptions):
+    check_rule(text, project, exceptions)
