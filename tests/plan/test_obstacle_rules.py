@@ -1,0 +1,325 @@
+"""Which obstacles a commit has, and which steps `mill git release` takes against them."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
+from reconciler.fsm.state_records import (
+    CommitApproval,
+    DeployFailure,
+    GateApprovalsAndVerdict,
+    GateState,
+    GateVerdict,
+    MissingHotfix,
+    Obstacle,
+    PendingSync,
+    ReleaseGates,
+    SecretChange,
+    SourceDeployHold,
+    WorkloadMoveBetweenSources,
+)
+from reconciler.plan.deploy_plan import make_deploy_plan
+from reconciler.plan.diff import DesiredService, OwnershipConflictError
+from reconciler.plan.obstacle_json import ReleaseSteps
+from reconciler.plan.releases.cancel_holds import build_hold_of_cancel
+from reconciler.plan.releases.next_step import describe_earlier_rollback
+from reconciler.plan.releases.obstacle_effects import (
+    CommitBlockedError,
+    build_obstacle_rows,
+    describe_obstacles,
+    is_only_delayed,
+    list_obstacles_of_deploy,
+    list_obstacles_of_error,
+    make_failure_of_blocked_deploy,
+)
+from reconciler.plan.releases.obstacles import (
+    CandidateCommit,
+    awaits_only_approval,
+    list_obstacles,
+    list_source_obstacles,
+)
+from reconciler.plan.releases.release_steps import decide_release_steps, find_recorded_release_steps
+from reconciler.plan.releases.sync_requests import SyncOptions, bind_requests, find_sync_options
+from tests.plan.cluster import fake_digest
+from tests.plan.watched_release import DB, DEPLOY, NEW, NEXT, OLD, WEB, edit_release
+
+HOLD = SourceDeployHold(source="prod", services=("web",), replaced=NEW, at_ms=1)
+HELD = {"source.hold": HOLD}
+FAILED = {
+    "deploy.failure": DeployFailure(reason="crash"),
+    "deploy.outcome": "rolled_back",
+    "source.applied": OLD,
+}
+CANCELLED = FAILED | {"deploy.failure": DeployFailure(reason="cancelled", cancelled=True)}
+QUARANTINED = {"source.quarantined": (NEW, NEXT)}
+REPEAT = Obstacle("repeat", "as before", deploy=DEPLOY)
+REFUSED = {"source.head": NEXT, "source.obstacles": (REPEAT,)}
+NEW_SETTING = {"source.redeploy_index": 999}
+GATED = {"source.gates": ReleaseGates(approval=True)}
+APPROVAL = CommitApproval(commit=NEXT, by="ada", at_ms=999)
+VERDICT = GateVerdict(
+    commit=NEXT, states=(GateState("checks", True, ""), GateState("approval", False, ""))
+)
+
+
+def find_obstacles(state, commit=NEXT, options=None, **known):
+    candidate = CandidateCommit(commit, **known)
+    return list_obstacles(state, state.sources["prod"], candidate, SyncOptions(**options or {}))
+
+
+def plan_commit(state, *specs):
+    """Return the plan of a commit whose images with `build` are not built yet."""
+    desired = [DesiredService(spec, "" if spec.build else fake_digest(spec)) for spec in specs]
+    return make_deploy_plan(desired, state, owner="prod", prune=True)
+
+
+@pytest.mark.parametrize(
+    ("edits", "known", "kinds"),
+    [
+        ({"source.status": "suspended"}, {}, ["suspended"]),
+        ({"source.status": "suspended"}, {"is_started": True}, []),
+        (HELD, {"commit": ""}, ["hold"]),
+        (HELD, {"is_started": True}, ["hold"]),
+        (HELD, {"commit": "", "is_started": True}, []),
+        ({}, {"has_manifests": False}, ["empty"]),
+        ({"state.services": {}}, {"has_manifests": False}, []),
+        (
+            {f"{name}.service.live": 0 for name in ("web", "worker", "db")},
+            {"has_manifests": False},
+            [],
+        ),
+        (
+            {f"{name}.service.owner": "other" for name in ("web", "worker", "db")},
+            {"has_manifests": False},
+            [],
+        ),
+        ({}, {"verdict": VERDICT}, ["approval"]),
+        ({}, {"verdict": VERDICT, "commit": OLD}, []),
+        (QUARANTINED, {}, ["failed"]),
+        (QUARANTINED, {"is_started": True}, []),
+        (QUARANTINED | REFUSED, {"found": [REPEAT]}, ["repeat"]),
+        (QUARANTINED | REFUSED, {"commit": NEW}, ["failed"]),
+        (QUARANTINED | REFUSED | {"source.obstacles": (Obstacle("busy", ""),)}, {}, ["failed"]),
+        (FAILED, {"commit": NEW}, []),
+        (CANCELLED, {"commit": NEW}, ["cancelled"]),
+        (CANCELLED | {"source.applied": NEW}, {"commit": NEW}, []),
+        (CANCELLED | REFUSED, {}, []),
+        (CANCELLED | REFUSED | NEW_SETTING, {}, ["repeat"]),
+    ],
+)
+def test_obstacles_before_the_plan(edits, known, kinds):
+    assert [item.kind for item in find_obstacles(edit_release(edits), **known)] == kinds
+
+
+@pytest.mark.parametrize(
+    ("edits", "text"),
+    [
+        ({}, "the stored reason"),
+        ({"source.status": "waiting"}, "rolled back before"),
+        ({"source.obstacles": (Obstacle("invalid", ""),)}, "rolled back before"),
+        (FAILED, "crash"),
+    ],
+)
+def test_quarantine_quotes_the_stored_reason_only_if_that_describes_it(edits, text):
+    failing = {"source.status": "failing", "source.reason": "the stored reason"}
+    (obstacle,) = find_obstacles(edit_release(QUARANTINED | failing | edits), NEW)
+    assert obstacle.text.endswith(text)
+
+
+@pytest.mark.parametrize(
+    ("specs", "known", "kinds"),
+    [
+        ([WEB, DB], {}, []),
+        ([WEB], {}, ["removal"]),
+        ([WEB], {"options": {"discard_hotfix": True}}, []),
+        ([WEB], {"options": {"discards": ("db",)}}, []),
+        ([WEB], {"hotfixes": [MissingHotfix(workload="db", hotfix=DEPLOY)]}, ["removal"]),
+        ([], {}, ["empty", "removal"]),
+        ([], {"commit": ""}, ["removal"]),
+    ],
+)
+def test_removal_of_a_changed_service_needs_consent(specs, known, kinds):
+    state = edit_release({"db.service.diverged": True})
+    obstacles = find_obstacles(state, plan=plan_commit(state, *specs), **known)
+    assert [item.kind for item in obstacles] == kinds
+
+
+@pytest.mark.parametrize(
+    ("edits", "web", "secrets", "is_held"),
+    [
+        ({}, WEB, (), False),
+        ({}, replace(WEB, replicas=2), (), True),
+        ({}, WEB, (SecretChange(name="key", version=2, previous_version=1),), True),
+        ({"source.moves": (WorkloadMoveBetweenSources("web", "other"),)}, WEB, (), True),
+    ],
+)
+def test_hold_lets_only_a_commit_pass_that_changes_nothing_held(edits, web, secrets, is_held):
+    plan = plan_commit(edit_release({}), web, replace(DB, image="db:2"))
+    obstacles = find_obstacles(edit_release(HELD | edits), plan=replace(plan, secrets=secrets))
+    assert bool(obstacles) == is_held
+
+
+@pytest.mark.parametrize(
+    ("edits", "is_held"),
+    [
+        ({}, False),
+        ({"web.change.digest": "other"}, True),
+        ({"web.service.live": 0}, True),
+        ({"web.change.digest": "other", "deploy.started_ms": 0}, False),
+    ],
+)
+def test_hold_stops_a_later_build_of_another_image(edits, is_held):
+    state = edit_release(HELD | edits)
+    assert bool(find_obstacles(state, plan=state.deploys[DEPLOY])) == is_held
+
+
+@pytest.mark.parametrize(("status", "kinds"), [("failing", ["failed"]), ("deploying", [])])
+def test_running_retry_shows_no_quarantine(status, kinds):
+    state = edit_release(QUARANTINED | {"source.status": status})
+    assert [item.kind for item in list_source_obstacles(state, state.sources["prod"])] == kinds
+
+
+@pytest.mark.parametrize(
+    ("edits", "approvals", "awaits"),
+    [({}, (), True), ({}, (APPROVAL,), False), (QUARANTINED, (), False)],
+)
+def test_approval_is_requested_only_if_it_would_release(edits, approvals, awaits):
+    progress = GateApprovalsAndVerdict(approvals=approvals, verdict=VERDICT)
+    waiting = {"source.head": NEXT, "source.status": "gated", "source.gate_progress": progress}
+    state = edit_release(GATED | waiting | edits)
+    assert awaits_only_approval(state, state.sources["prod"]) == awaits
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (CommitBlockedError([REPEAT]), "repeat"),
+        (OwnershipConflictError("taken"), "invalid"),
+        (Conflict("full"), "busy"),
+        (NotFound("no image"), "invalid"),
+        (Unavailable("no registry"), "outage"),
+    ],
+)
+def test_admission_error_is_classified_by_whether_waiting_helps(error, kind):
+    assert [item.kind for item in list_obstacles_of_error(error)] == [kind]
+
+
+OUTAGE = FAILED | {"deploy.failure": DeployFailure(reason="", has_external_cause=True)}
+
+
+@pytest.mark.parametrize(
+    ("edits", "kinds"),
+    [
+        ({}, []),
+        ({"state.deploys": {}}, ["outage"]),
+        ({"deploy.reverted_by": "d-99"}, ["failed"]),
+        (FAILED, ["failed"]),
+        (OUTAGE, ["outage"]),
+        (OUTAGE | {"deploy.reverted_by": "d-99"}, ["failed"]),
+        (FAILED | {"deploy.failure": DeployFailure(reason="", is_held_by_hotfix=True)}, ["hotfix"]),
+    ],
+)
+def test_finished_deploy_leaves_the_obstacle_of_its_cause(edits, kinds):
+    assert [item.kind for item in list_obstacles_of_deploy(edit_release(edits), DEPLOY)] == kinds
+
+
+def test_held_build_is_not_blamed_for_its_other_obstacles():
+    failure = make_failure_of_blocked_deploy([REPEAT, Obstacle("hold", "held")])
+    assert (failure.reason, failure.has_external_cause) == ("held", True)
+    assert not make_failure_of_blocked_deploy([REPEAT]).has_external_cause
+
+
+def test_status_names_only_the_obstacles_with_the_first_effect():
+    gates = [Obstacle("checks", "CI", "skip"), Obstacle("window", "closed")]
+    hotfixes = [Obstacle("hotfix", "web", "resolve"), Obstacle("hotfix", "db")]
+    assert describe_obstacles(gates + hotfixes) == "CI; closed"
+    assert describe_obstacles(hotfixes + gates) == "web: resolve; db"
+
+
+def test_commit_is_only_delayed_until_its_deploy_starts_or_is_refused():
+    assert is_only_delayed([Obstacle("outage", "")])
+    assert not is_only_delayed([Obstacle("outage", "", deploy=DEPLOY)])
+    assert not is_only_delayed([Obstacle("invalid", "")])
+
+
+def make_rows(kinds):
+    return build_obstacle_rows([Obstacle(kind, "") for kind in kinds.split()])
+
+
+APPROVED = GATED | {"source.gate_progress": GateApprovalsAndVerdict(approvals=(APPROVAL,))}
+
+
+@pytest.mark.parametrize(
+    ("edits", "commit", "kinds", "expected", "note"),
+    [
+        ({}, NEW, "", {"is_live": True}, ""),
+        (NEW_SETTING, NEW, "", {}, ""),
+        ({"deploy.outcome": "running"}, NEW, "", {"deploy": DEPLOY}, ""),
+        ({"source.status": "deploying"}, NEW, "", {"deploy": DEPLOY}, ""),
+        (GATED, NEXT, "approval checks", {"blockers": make_rows("checks")}, ""),
+        (FAILED, NEW, "failed", {"retry": DEPLOY, "is_rolled_back": True}, "is the very commit"),
+        (GATED, NEXT, "repeat", {"retry": NEXT[:7], "approve": True}, "has a change"),
+        (APPROVED, NEXT, "repeat", {"retry": NEXT[:7]}, "has a change"),
+        (
+            HELD,
+            NEW,
+            "hold",
+            {"hold": "1", "is_rolled_back": True},
+            "very commit that was rolled back",
+        ),
+        (HELD, NEXT, "hold", {"hold": "1"}, "is not the commit"),
+        (HELD | GATED, NEXT, "approval", {"approve": True}, "ends that by itself"),
+    ],
+)
+def test_release_takes_only_the_steps_that_its_commit_needs(edits, commit, kinds, expected, note):
+    state = edit_release(edits)
+    steps = decide_release_steps(state, state.sources["prod"], commit, make_rows(kinds))
+    assert replace(steps, notes=()) == ReleaseSteps(commit=commit, **expected)
+    assert note in " ".join(steps.notes)
+
+
+BEHIND_HEAD = {
+    "source.gate_progress": GateApprovalsAndVerdict(
+        verdict=GateVerdict(commit=NEW, branch_head=NEXT)
+    )
+}
+
+
+@pytest.mark.parametrize(
+    ("edits", "kinds", "is_offered"),
+    [
+        (HELD, "hold", True),
+        (HELD, "hold checks", False),
+        (HELD | {"source.head": ""}, "hold", False),
+        (HELD | BEHIND_HEAD, "hold", False),
+        (BEHIND_HEAD, "failed", True),
+    ],
+)
+def test_release_is_offered_only_if_it_would_help(edits, kinds, is_offered):
+    state = edit_release(edits)
+    steps = find_recorded_release_steps(state, state.sources["prod"], make_rows(kinds))
+    assert (steps is not None) == is_offered
+
+
+def test_sync_options_apply_only_to_their_own_commit():
+    retry = PendingSync(commit=NEW, retry=True)
+    assert bind_requests(retry, [], NEW) == bind_requests(None, [retry], NEW) == retry
+    assert bind_requests(retry, [retry], NEXT) is None
+    source = edit_release({"source.pending_sync": retry}).sources["prod"]
+    assert find_sync_options(source, NEW).forced
+    assert not find_sync_options(source, NEXT).forced
+
+
+def test_hold_of_a_cancel_covers_the_changed_workloads_of_one_source():
+    state = edit_release({})
+    hold = build_hold_of_cancel(state, state.deploys[DEPLOY], "ada")
+    assert (hold.services, hold.replaced) == (("web", "worker"), NEW)
+    source = replace(state.sources["prod"], hold=hold)
+    assert (
+        describe_earlier_rollback(state, source, 0)
+        == f"prod is already held after a cancel of deploy {DEPLOY} by ada"
+    )
+    with pytest.raises(Unprocessable, match="exactly one source"):
+        build_hold_of_cancel(replace(state, sources={}), state.deploys[DEPLOY], "ada")
