@@ -16,7 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections import Counter, defaultdict
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, zip_longest
 from pathlib import Path
@@ -29,7 +29,6 @@ from tests.mutation.probe import SELECTION_ENV, TRACE_ENV
 from tests.runner.parallel import CORES, ROOT
 from tests.support.conda_programs import require_program
 
-TRACE_FILE = ROOT / "build/mutation-trace.json"
 TEST_DIRECTORIES = (
     "alarms",
     "api",
@@ -39,6 +38,7 @@ TEST_DIRECTORIES = (
     "git",
     "importers",
     "language",
+    "machines",
     "net",
     "node",
     "oci",
@@ -46,6 +46,7 @@ TEST_DIRECTORIES = (
     "raft",
     "releases",
     "side_effects",
+    "sim",
     "ui",
     "util",
 )
@@ -53,10 +54,8 @@ FILE_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID"
 """Tests of volumes set owners. None of these allows a write to a read-only mount."""
 SANDBOX_ATTEMPTS = 3
 """bwrap fails if another program unmounts something while it starts."""
-FIRST_FILES = 3
+FIRST_FILES = 5
 """Most mutants die in the closest test files, which are quick to collect."""
-BUDGET_S = 60.0
-"""The recorded duration of the tests for one mutant. Further tests are left out."""
 
 
 class Sandbox:
@@ -155,20 +154,25 @@ def file_of(test: str) -> str:
 
 
 def select_tests(mutant: Mutant, rows: list[dict]) -> tuple[list[str], list[str]]:
-    """Return the tests in which a mutant changes a value: the closest ones, and the others."""
-    by_file, outcomes = defaultdict(list), mutant.changed_outcomes
-    for row in sorted(rows, key=lambda row: row["duration_s"]):
-        if not outcomes.isdisjoint(row["outcomes"]):
-            by_file[file_of(row["test"])].append(row)
-    words = set(Path(mutant.file).stem.split("_"))
-    files = sorted(by_file, key=lambda file: -sum(word.rstrip("s") in file for word in words))
-    first, rest, total_s = [], [], 0.0
-    for tests, names in ((first, files[:FIRST_FILES]), (rest, files[FIRST_FILES:])):
-        for row in sorted(chain(*map(by_file.get, names)), key=lambda row: row["duration_s"]):
-            if total_s < BUDGET_S:
-                tests.append(row["test"])
-                total_s += row["duration_s"]
-    return first, rest
+    """Return the tests in which a mutant changes a value: those of the best files, and the others.
+
+    Quick tests and those of a file with a similar name come first. Each further test of a file
+    counts as slower, so that one large table does not use up the time.
+    """
+    outcomes = mutant.changed_outcomes
+    affected = [row for row in rows if not outcomes.isdisjoint(row["outcomes"])]
+    words = [word.rstrip("s") for word in Path(mutant.file).stem.split("_")]
+    counts = Counter()
+    costs = {}
+    for row in sorted(affected, key=lambda row: row["duration_s"]):
+        file = file_of(row["test"])
+        counts[file] += 1
+        similarity = 4 ** sum(word in file for word in words)
+        costs[row["test"]] = row["duration_s"] * counts[file] ** 0.5 / similarity
+    tests = sorted(costs, key=costs.get)
+    best = list(dict.fromkeys(map(file_of, tests)))[:FIRST_FILES]
+    first = [test for test in tests if file_of(test) in best]
+    return first, [test for test in tests if file_of(test) not in best]
 
 
 def shuffle_mutants(mutants: list[Mutant], seed: int) -> None:
@@ -195,22 +199,25 @@ def draw_mutants(seed: int) -> list[Mutant]:
     return [mutant for mutant in chain(*zip_longest(*by_area.values())) if mutant]
 
 
-def trace_tests(run_all, probed_files: set[str], reuse: bool) -> list[dict]:
-    """Return the probe's rows. With `reuse`, run only the files that changed since the last run."""
+def trace_tests(run_all, probed_files: set[str], cache: Path) -> list[dict]:
+    """Return the probe's rows. Only the test files that changed since the `cache` are run.
+
+    The rows only select tests, so outdated ones can let a mutant survive, but cannot kill one.
+    """
     hashes = {
         str(path.relative_to(ROOT)): hashlib.sha256(path.read_bytes()).hexdigest()
         for directory in TEST_DIRECTORIES
         for path in sorted(ROOT.glob(f"tests/{directory}/**/test_*.py"))
     }
-    old_hashes, rows = json.loads(TRACE_FILE.read_text()) if reuse else ({}, [])
+    old_hashes, rows = json.loads(cache.read_text()) if cache.exists() else ({}, [])
     current = {file for file in hashes if hashes[file] == old_hashes.get(file)}
     stale = [file for file in hashes if file not in current]
     rows = [row for row in rows if file_of(row["test"]) in current]
     print(f"tracing {len(stale)} test files", flush=True)
     batches = [stale[i : i + 30] for i in range(0, len(stale), 30)]
     rows += chain(*run_all(lambda sandbox, batch: sandbox.trace(batch, probed_files), batches))
-    TRACE_FILE.parent.mkdir(exist_ok=True)
-    TRACE_FILE.write_text(json.dumps([hashes, rows]))
+    cache.parent.mkdir(parents=True, exist_ok=True)
+    cache.write_text(json.dumps([hashes, rows]))
     return rows
 
 
@@ -221,7 +228,7 @@ def main() -> int:
     parser.add_argument("--since", metavar="COMMIT", help="draw from the lines changed since then")
     parser.add_argument("--count", type=int, default=50)
     parser.add_argument("--jobs", type=int, default=CORES + 1)
-    parser.add_argument("--reuse", action="store_true", help="trace only changed test files")
+    parser.add_argument("--retrace", action="store_true", help="also trace unchanged test files")
     options = parser.parse_args()
     if options.since:
         drawn = draw_changed_mutants(options.seed, options.since)
@@ -235,6 +242,9 @@ def main() -> int:
     equivalent = {line.partition(" ")[0] for line in lines}
     with contextlib.suppress(pytest.skip.Exception):  # the sandbox cannot install it
         os.environ["PATH"] += f":{require_program('sops').parent}"
+    cache = ROOT / f"build/mutation-trace-{options.since or 'areas'}.json"
+    if options.retrace:
+        cache.unlink(missing_ok=True)
     totals = Counter(killed=0, equivalent=0, survived=0)
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(options.jobs) as pool:
         idle = queue.SimpleQueue()
@@ -251,11 +261,11 @@ def main() -> int:
 
             return pool.map(run, items)
 
-        rows = trace_tests(run_all, {mutant.file for mutant in drawn}, options.reuse)
+        rows = trace_tests(run_all, {mutant.file for mutant in drawn}, cache)
         killers = run_all(lambda sandbox, mutant: sandbox.find_killer(mutant, rows), mutants)
         for mutant, killer in zip(mutants, killers, strict=True):
             result = "equivalent" if mutant.id in equivalent else "survived"
-            detail = f"{sum(map(len, select_tests(mutant, rows)))} tests passed"
+            detail = f"{sum(map(len, select_tests(mutant, rows)))} tests selected"
             if killer:
                 result, detail = "killed", killer
             totals[result] += 1

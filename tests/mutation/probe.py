@@ -5,6 +5,8 @@ import os
 from pathlib import Path
 
 TRACE_ENV, SELECTION_ENV = "MILL_MUTATION_TRACE", "MILL_MUTATION_SELECTION"
+BUDGET_S = 30.0
+"""The processor time for each of a mutant's two selections. Further tests are left out."""
 _outcomes = set()
 _reports = []
 
@@ -16,8 +18,13 @@ def record(site, value):
 
 def pytest_collection_modifyitems(items):
     if path := os.environ.get(SELECTION_ENV):
-        selected = set(json.loads(Path(path).read_text()))
-        items[:] = [item for item in items if item.nodeid in selected]
+        by_id = {item.nodeid: item for item in items}
+        items[:] = [by_id[test] for test in json.loads(Path(path).read_text()) if test in by_id]
+
+
+def pytest_runtest_logfinish():
+    if SELECTION_ENV in os.environ and sum(os.times()[:4]) > BUDGET_S:
+        os._exit(0)
 
 
 def pytest_runtest_logreport(report):
