@@ -49,6 +49,10 @@ DEBIAN_SUITES = ("trixie", "testing", "bookworm")
 """A smaller size leaves out Debian 12 first, because CI runs on it."""
 
 
+class ConcurrentCommands(list[Command]):
+    """Commands that run side by side. Each runs to its end, even if another fails."""
+
+
 def _module(arguments: str) -> Command:
     return [sys.executable, "-m", *arguments.split()]
 
@@ -61,6 +65,16 @@ def _pytest(variables: str, *paths: str) -> Command:
 def _find_tests(pattern: str, containing: str = "") -> list[str]:
     paths = sorted((ROOT / "tests").rglob(pattern))
     return [str(p.relative_to(ROOT)) for p in paths if re.search(containing, p.read_text())]
+
+
+def _split_long_tests() -> ConcurrentCommands:
+    """Return four lanes of the tests that are marked `soak`, which mostly wait for clusters."""
+    files = _find_tests("test_*.py", r"mark\.soak")
+    machines = [path for path in files if path.startswith("tests/machines/")]
+    end_to_end = [path for path in files if path.startswith("tests/end_to_end/")]
+    others = [path for path in files if path not in machines + end_to_end]
+    lanes = (end_to_end, machines[::2], machines[1::2], others)
+    return ConcurrentCommands(_pytest("", *lane, "-m", "soak") for lane in lanes)
 
 
 def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
@@ -131,7 +145,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
                 "tests/end_to_end/test_zero_failed_requests.py",
             )
         ],
-        "long-tests": [[*_pytest("", *_find_tests("test_*.py", r"mark\.soak")), "-m", "soak"]],
+        "long-tests": _split_long_tests(),
         "rehearsals": [
             _pytest(f"MILL_REHEARSALS={size['rehearsals']}", "tests/end_to_end/test_rehearsals.py")
         ],
@@ -161,7 +175,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
 def run_part(commands: Sequence[Command]) -> str:
     """Run a part's commands and return its result: passed, failed or interrupted.
 
-    A skipped test proves nothing, so the result says how many there were.
+    A skipped test proves nothing, so the result says how many there were. It names failed tests.
     """
     tests = Lane("soak", ())
     with tempfile.NamedTemporaryFile("r") as record:
@@ -169,28 +183,43 @@ def run_part(commands: Sequence[Command]) -> str:
         tests.read_record(record.read())
     if result == "passed" and tests.skipped:
         return f"passed, with {len(tests.skipped)} of its tests skipped"
+    if result.startswith("failed") and tests.failed:
+        names = dict.fromkeys(test.partition("[")[0] for test in tests.failed)
+        return f"failed in {len(tests.failed)} of its tests: `{'`, `'.join(names)}`"
     return result
 
 
 def _run_commands(commands: Sequence[Command], env: Mapping[str, str]) -> str:
-    for command in commands:
-        print(shlex.join(command), flush=True)
-        # In its own session, the part gets exactly one SIGINT, however often Ctrl-C is pressed.
-        child = subprocess.Popen(
-            command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, start_new_session=True
-        )
+    batches = [commands] if isinstance(commands, ConcurrentCommands) else [[c] for c in commands]
+    for batch in batches:
+        children = [_start_command(command, env) for command in batch]
         try:
-            if child.wait():
-                return f"failed with exit code {child.returncode}"
+            if codes := [code for child in children if (code := child.wait())]:
+                return f"failed with exit code {codes[0]}"
         except KeyboardInterrupt:
-            os.killpg(child.pid, signal.SIGINT)
-            try:
-                child.wait(CLEANUP_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                os.killpg(child.pid, signal.SIGKILL)
-                child.wait()
+            _interrupt_commands([child for child in children if child.poll() is None])
             return "interrupted"
     return "passed"
+
+
+def _start_command(command: Command, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    print(shlex.join(command), flush=True)
+    # In its own session, the command gets exactly one SIGINT, however often Ctrl-C is pressed.
+    return subprocess.Popen(
+        command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, start_new_session=True
+    )
+
+
+def _interrupt_commands(children: Sequence[subprocess.Popen[bytes]]) -> None:
+    for child in children:
+        os.killpg(child.pid, signal.SIGINT)
+    deadline = time.monotonic() + CLEANUP_TIMEOUT_S
+    for child in children:
+        try:
+            child.wait(max(0.0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
 
 
 def _git(*arguments: str) -> str:

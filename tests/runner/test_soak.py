@@ -8,7 +8,15 @@ import sys
 import pytest
 
 from tests.runner.parallel import ROOT
-from tests.runner.soak import FULL_SIZES, build_parts, describe_size, main, run_part, run_parts
+from tests.runner.soak import (
+    FULL_SIZES,
+    ConcurrentCommands,
+    build_parts,
+    describe_size,
+    main,
+    run_part,
+    run_parts,
+)
 from tests.runner.soak_results import (
     HEADING,
     PAGE,
@@ -66,6 +74,23 @@ def test_skipped_test_is_part_of_the_result(tmp_path):
     test.write_text("import pytest\ndef test_skip(): pytest.skip()\n")
     (command,) = build_parts()["recovery"]
     assert run_part([[*command[:-1], str(test)]]) == "passed, with 1 of its tests skipped"
+
+
+def test_failed_part_names_its_failed_tests(tmp_path):
+    test = tmp_path / "test_two.py"
+    test.write_text("def test_good(): pass\ndef test_bad(): assert False\n")
+    (command,) = build_parts()["recovery"]
+    result = run_part([[*command[:-1], str(test)]])
+    assert result.startswith("failed in 1 of its tests: ")
+    assert result.endswith("::test_bad`")
+
+
+def test_concurrent_commands_all_run_although_one_fails(tmp_path, capfd):
+    pipe = str(tmp_path / "pipe")
+    subprocess.run(["mkfifo", pipe], check=True)
+    commands = [["false"], ["cat", pipe], ["sh", "-c", 'echo $((6 * 7)) >"$0"', pipe]]
+    assert run_part(ConcurrentCommands(commands)) == "failed with exit code 1"
+    assert "42\n" in capfd.readouterr().out
 
 
 def test_sigterm_lets_the_running_part_clean_up_and_skips_the_rest() -> None:
