@@ -179,7 +179,6 @@ async def test_killed_envoy_restarts_with_full_configuration(node: EdgeNode) -> 
     await web.backend.kill_node()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("program", ["Envoy", "the DNS process"])
 async def test_frozen_process_is_reported_although_nothing_changes(
     node: EdgeNode, shared_dns: tuple[Path, object], program: str

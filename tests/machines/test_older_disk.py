@@ -13,7 +13,6 @@ from tests.machines.cluster import LabCluster
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
 
 
-@pytest.mark.soak
 def test_older_disk_is_detected_after_a_power_cut_of_all_machines(machines: LabCluster) -> None:
     numbers, restored = {1, 2, 3}, machines.leader() % 3 + 1
     data, copy = machines.data_dir(restored), machines.directory / "older-disk"

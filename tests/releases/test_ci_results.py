@@ -50,7 +50,6 @@ def test_wait_follows_the_watches_of_later_commits(stack: Stack) -> None:
     assert states | {read_status(stack, commit) for commit in commits} == {"success"}
 
 
-@pytest.mark.soak
 def test_commit_that_fails_in_a_later_watch_gets_no_success_from_its_fix(stack: Stack) -> None:
     stack.faults["blog", "v2"] = Fault("crash", 17)
     commit = release(stack, "v2", "app", "blog")
@@ -64,7 +63,6 @@ def test_commit_that_fails_in_a_later_watch_gets_no_success_from_its_fix(stack: 
     assert read_status(stack, commit) == "error"
 
 
-@pytest.mark.soak
 def test_wait_agrees_with_the_source_after_the_later_commit_is_rolled_back(stack: Stack) -> None:
     stack.faults["web", "v3"] = Fault("crash", 10)
     commit = release(stack, "v2", "app", "blog")

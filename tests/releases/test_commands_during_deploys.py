@@ -95,7 +95,6 @@ def test_advised_rollback_follows_only_the_deploy_that_it_announced(
     assert stack.is_serving("db", "bug") == stack.is_serving("web", "v2") == is_refused
 
 
-@pytest.mark.soak
 def test_rollback_without_an_earlier_release_offers_only_the_cancel(stack: Stack) -> None:
     start_slow_migration(stack)
     (command,) = find_commands(stack.run("mill git rollback prod").stderr)
@@ -103,17 +102,13 @@ def test_rollback_without_an_earlier_release_offers_only_the_cancel(stack: Stack
     assert find_form(stack.user.open_page("/sources/prod"), "/cancel$")
 
 
-@pytest.mark.soak
 def test_rollback_of_another_service_ignores_the_deploy(stack: Stack) -> None:
     release(stack, "post", "blog")
     start_slow_migration(stack)
     assert stack.run("mill rollback blog").code == 0
 
 
-@pytest.mark.parametrize(
-    "case",
-    ["plain", *(pytest.param(c, marks=pytest.mark.soak) for c in ("older client", "late request"))],
-)
+@pytest.mark.parametrize("case", ["plain", "older client", "late request"])
 def test_hotfix_that_would_undo_a_newer_release_is_refused(stack: Stack, case: str) -> None:
     start_slow_migration(stack)
     send = stack.cluster.network.send
@@ -142,7 +137,6 @@ def test_hotfix_that_would_undo_a_newer_release_is_refused(stack: Stack, case: s
     assert stack.list_serving("web") == {frozenset({"v1", "v2", "fix"})}
 
 
-@pytest.mark.soak
 def test_refused_hotfix_is_deployed_if_it_is_requested_again(stack: Stack) -> None:
     start_slow_migration(stack)
     stack.edit("fix", "blog")
@@ -151,7 +145,6 @@ def test_refused_hotfix_is_deployed_if_it_is_requested_again(stack: Stack) -> No
     assert stack.is_serving("blog", "fix")
 
 
-@pytest.mark.soak
 def test_hotfix_that_has_the_newer_release_is_deployed_after_it(stack: Stack) -> None:
     start_slow_migration(stack)
     stack.git("checkout", "-q", "main")
@@ -159,7 +152,6 @@ def test_hotfix_that_has_the_newer_release_is_deployed_after_it(stack: Stack) ->
     assert stack.run("mill deploy").code == 0
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("change", "path", "code"), [("edit", "app.mill", 0), ("remove", ".", 6)])
 def test_release_during_the_build_refuses_only_a_hotfix_that_undoes_it(
     stack: Stack, change: str, path: str, code: int
@@ -177,7 +169,6 @@ def test_release_during_the_build_refuses_only_a_hotfix_that_undoes_it(
     assert frozenset({"v1"}) not in stack.list_serving("blog")
 
 
-@pytest.mark.soak
 def test_wait_for_a_commit_names_only_another_deploy_for_cancelling(stack: Stack) -> None:
     start_slow_migration(stack)
     stack.git("checkout", "-q", "main")
@@ -237,7 +228,6 @@ def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> 
     assert stack.run("mill plan").text.count("lacks its version of: app/tax\n") == 1
 
 
-@pytest.mark.soak
 def test_held_source_names_the_services_that_do_not_run_its_live_commit(stack: Stack) -> None:
     release(stack, "v2", "app")
     assert stack.run("mill rollback web --hold").code == 0

@@ -105,7 +105,7 @@ def release_and_roll_back(world: StoryWorld) -> None:
     "change",
     [
         pytest.param(lambda world: steps.push(world, "web"), id="push"),
-        pytest.param(release_and_roll_back, marks=pytest.mark.soak),
+        release_and_roll_back,
     ],
 )
 def test_resume_is_refused_if_its_plan_changes_during_its_question(

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.releases.ordinary_stack import FILES, Fault, Stack, running_stack
 
 PATIENT_FILES = {name: text.replace('"15s"', '"5m"') for name, text in FILES.items()}
@@ -38,7 +36,6 @@ def test_recreate_that_hangs_raises_an_alarm_whose_command_ends_the_outage(tmp_p
         assert list_outages(stack) == []
 
 
-@pytest.mark.soak
 def test_slow_deploy_raises_no_alarm_while_its_services_serve(tmp_path: Path) -> None:
     with running_stack(tmp_path, files=PATIENT_FILES) as stack:
         stack.faults["blog", "v2"] = Fault("sick")

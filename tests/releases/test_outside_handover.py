@@ -53,7 +53,6 @@ def test_leader_without_outside_hands_over_to_the_voter_that_has_it(world: Retry
     assert world.list_tags() == {"v2"}
 
 
-@soak
 def test_leader_without_the_receiver_hands_over_and_the_message_arrives(world: RetryWorld) -> None:
     block(world, lambda *request: request == ("node-1", "chat"))
     world.push(web="v2-sick")
@@ -61,7 +60,6 @@ def test_leader_without_the_receiver_hands_over_and_the_message_arrives(world: R
     assert len(world.cluster.forge.notifications) == 1
 
 
-@soak
 def test_leader_without_the_registry_hands_over(world: RetryWorld) -> None:
     block(world, lambda *request: request == ("node-1", "registry"))
     world.push(worker="v2")

@@ -65,7 +65,6 @@ def test_lasting_failure_is_retried_once_with_one_message(world: RetryWorld, fai
     assert NOTICE in message
 
 
-@soak
 @pytest.mark.parametrize("version", ["v2", "v2-sick"])
 def test_build_over_a_limit_or_failed_start_is_not_retried(world: RetryWorld, version: str) -> None:
     if version == "v2":
@@ -89,7 +88,6 @@ def test_retry_is_dropped_after_a_users_deploy(world: RetryWorld, command: str) 
     assert NOTICE not in world.describe_source()
 
 
-@soak
 def test_retry_is_dropped_for_a_newer_commit_that_waits_at_a_gate(world: RetryWorld) -> None:
     world.user.read("mill git gate prod --checks test")
     world.fail_builds()
@@ -99,7 +97,6 @@ def test_retry_is_dropped_for_a_newer_commit_that_waits_at_a_gate(world: RetryWo
     assert len(world.list_builders("v2")) == 1
 
 
-@soak
 def test_newer_commit_with_the_same_version_replaces_the_retry(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -108,7 +105,6 @@ def test_newer_commit_with_the_same_version_replaces_the_retry(world: RetryWorld
     assert world.list_tags() == {"v2"}
 
 
-@soak
 def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -121,7 +117,6 @@ def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     assert world.list_tags() == {"v2"}
 
 
-@soak
 def test_retry_that_meets_an_outage_waits_for_its_end(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -148,7 +143,6 @@ def test_build_waits_until_a_builder_has_no_diagnosed_fault(world: RetryWorld) -
     assert world.list_tags() == {"v2"}
 
 
-@soak
 def test_start_that_fails_during_a_fault_is_retried_on_a_healthy_node(world: RetryWorld) -> None:
     def list_nodes() -> list[str]:
         runtimes = world.cluster.runtimes.items()
@@ -178,7 +172,6 @@ def test_labeled_builder_is_preferred_while_it_is_healthy(world: RetryWorld) -> 
     assert world.list_builders("v3") == ["node-1"]
 
 
-@soak
 def test_broken_commit_stays_on_the_labeled_builder(world: RetryWorld) -> None:
     world.user.read("mill label node-3 builder")
     world.fail_builds()
@@ -187,7 +180,6 @@ def test_broken_commit_stays_on_the_labeled_builder(world: RetryWorld) -> None:
     assert world.list_builders("v2") == ["node-3", "node-3"]
 
 
-@soak
 def test_used_up_quota_moves_a_build_only_at_its_next_attempt(world: RetryWorld) -> None:
     world.build_failures["node-1"] = msgspec.structs.replace(NO_REGISTRY, is_over_limit=True)
     world.push(web="v2")

@@ -38,9 +38,7 @@ def read_reason(world: StoryWorld) -> str:
     return world.reader.get_json("/v1/sources/prod")["reason"]
 
 
-@pytest.mark.parametrize(
-    "watch", ["later", "repeated", "extended", pytest.param("running", marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize("watch", ["later", "repeated", "extended", "running"])
 def test_watch_beside_a_hotfix_opens_no_gate_until_it_is_repeated(
     world: StoryWorld, watch: str
 ) -> None:
@@ -80,7 +78,6 @@ def test_scaling_during_a_watch_and_a_hotfix_after_it_void_nothing(world: StoryW
     assert approve_head(world) == "v2"
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("worker", "promoted"), [("h1", "v2"), ("v3", "v1")])
 def test_next_commit_shares_a_watch_only_if_it_contains_the_hotfix(
     world: StoryWorld, worker: str, promoted: str
@@ -91,7 +88,6 @@ def test_next_commit_shares_a_watch_only_if_it_contains_the_hotfix(
     assert approve_head(world) == promoted
 
 
-@pytest.mark.soak
 def test_hotfix_that_was_undone_by_hand_voids_no_later_watch(world: StoryWorld) -> None:
     deploy_worker(world, "h1")
     deploy_worker(world, "v1")

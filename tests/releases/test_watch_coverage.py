@@ -51,7 +51,6 @@ def test_worker_that_fails_twice_or_recycles_itself_does_not_delay_the_watch(
     assert (watch["result"], watch["services"]) == ("passed", ["web", "worker"])
 
 
-@soak
 def test_failures_of_a_worker_add_up_across_a_change_of_leader(stack: Stack) -> None:
     stack.faults["worker", "v2"] = CRASH_LOOP
     release(stack, "v2", "app")
@@ -81,7 +80,6 @@ def test_failure_between_two_slow_probes_is_rolled_back(tmp_path: Path, service:
         assert not stack.has_container("web", "v2")
 
 
-@soak
 def test_short_outage_at_the_end_only_prolongs_the_watch(tmp_path: Path) -> None:
     with running_stack(tmp_path, files=SLOW_CHECKS) as stack:
         release(stack, "v2", "app")
@@ -119,7 +117,6 @@ def test_remaining_service_fails_the_later_watch_until_the_advised_restart(stack
     assert wait_for_result(stack) == "passed"
 
 
-@soak
 def test_bad_worker_is_not_excused_by_a_second_merge_and_its_fix_passes(tmp_path: Path) -> None:
     files = {"app.mill": FILES["app.mill"].replace(f'"{WATCH_S}s"', '"40s"')}
     with running_stack(tmp_path, files=files) as stack:
@@ -133,7 +130,6 @@ def test_bad_worker_is_not_excused_by_a_second_merge_and_its_fix_passes(tmp_path
         assert wait_for_result(stack) == "passed"
 
 
-@soak
 @pytest.mark.parametrize("after_s", [1, 18])
 def test_watch_is_completed_if_the_later_commit_is_rolled_back(stack: Stack, after_s: int) -> None:
     stack.faults["web", "v3"] = Fault("crash", after_s)
@@ -143,7 +139,6 @@ def test_watch_is_completed_if_the_later_commit_is_rolled_back(stack: Stack, aft
     assert stack.show()["applied"] == commit
 
 
-@soak
 def test_commit_to_the_worker_leaves_the_watch_its_rollback(stack: Stack) -> None:
     stack.faults["web", "v2"] = Fault("crash", WATCH_S)
     release(stack, "v2", "app")
@@ -153,7 +148,6 @@ def test_commit_to_the_worker_leaves_the_watch_its_rollback(stack: Stack) -> Non
     assert not stack.has_container("web", "v2")
 
 
-@soak
 def test_committed_hotfix_strands_no_other_service(stack: Stack) -> None:
     release(stack, "v2", "app", "blog")
     stack.edit("fix", "app")
@@ -211,9 +205,8 @@ def test_failure_reverts_only_if_a_node_could_run_the_old_version(
         assert ("no node can run the old version of blog" in alarms) != is_back
 
 
-@soak
 @pytest.mark.parametrize("fault", [CRASH_LOOP, Fault("sick", 4)], ids=str)
-@pytest.mark.parametrize("gap_s", [0, 8, 16, 40])
+@pytest.mark.parametrize("gap_s", [8, *(pytest.param(gap, marks=soak) for gap in (0, 16, 40))])
 def test_bad_worker_is_not_excused_by_further_merges(
     tmp_path: Path, fault: Fault, gap_s: int
 ) -> None:
@@ -232,7 +225,6 @@ def test_bad_worker_is_not_excused_by_further_merges(
         assert [start.version.tag for start in starts] == ["v1", "fix.v1.v2.v3.v4.v5"]
 
 
-@soak
 @pytest.mark.parametrize("web_crashes", [False, True])
 def test_worker_that_still_fails_neither_causes_nor_prevents_a_rollback(
     stack: Stack, web_crashes: bool

@@ -586,9 +586,7 @@ def test_fix_in_another_service_ends_a_resolved_hotfix(shop: Shop, is_live: bool
     assert "safe" in str(shop.observe()["web:container.env"])
 
 
-@pytest.mark.parametrize(
-    "kind", ["same", *(pytest.param(k, marks=pytest.mark.soak) for k in ("resolved", "unknown"))]
-)
+@pytest.mark.parametrize("kind", ["same", "resolved", "unknown"])
 def test_reverted_fix_does_not_end_a_hold(shop: Shop, kind: str) -> None:
     shop.cluster.forge.fault = "down" if kind == "unknown" else ""
     shop.hotfix("--hold", tax="fixed")
@@ -617,7 +615,6 @@ def test_new_image_from_the_same_files_holds_only_an_older_commit(shop: Shop) ->
     assert not shop.list_announcements()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("is_tag_moved_again", [False, True])
 def test_moved_tag_is_a_change_that_an_older_commit_has_only_with_its_digest(
     shop: Shop, is_tag_moved_again: bool
@@ -683,7 +680,6 @@ def test_discard_fails_with_its_deploy(shop: Shop, option: str) -> None:
     assert not shop.list_hotfixed()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
@@ -716,7 +712,6 @@ def test_resolve_is_not_advised_for_the_commit_that_was_rolled_back(shop: Shop) 
     assert "was rolled back" in shop.run("mill hotfix resolve web --dry-run")
 
 
-@pytest.mark.soak
 def test_discard_works_in_a_preview(shop: Shop) -> None:
     shop.git("push", "-q", "origin", "HEAD:refs/heads/idea")
     shop.run("mill git previews prod --host '*.preview.example.com'", "mill scale web-idea=2")
@@ -725,7 +720,6 @@ def test_discard_works_in_a_preview(shop: Shop) -> None:
     assert not shop.list_hotfixed()
 
 
-@pytest.mark.soak
 def test_resolve_survives_a_restore_and_may_remove_a_service(shop: Shop) -> None:
     shop.hotfix("--hold")
     shop.edit("shop/app.mill", '"worker"', '"jobs"')
@@ -741,7 +735,6 @@ def test_resolve_survives_a_restore_and_may_remove_a_service(shop: Shop) -> None
     shop.assert_synced()
 
 
-@pytest.mark.soak
 def test_discard_during_a_hung_build_names_the_cancel_that_lets_it_through(shop: Shop) -> None:
     shop.hotfix("--hold")
     shop.commit(tax="second")

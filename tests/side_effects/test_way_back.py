@@ -17,6 +17,7 @@ from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
 from tests.side_effects.world import REPOSITORY, World
 from tests.upgrade.versions import (
+    LAST_RELEASE_COMMIT,
     ROOT,
     WAY_BACK_COMMITS,
     WAY_BACK_FORMAT,
@@ -158,11 +159,16 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
     assert merge_quickly(world).format <= WAY_BACK_FORMAT
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "work", [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit]
 )
-@pytest.mark.parametrize("version", WAY_BACK_COMMITS)
+@pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param(version, marks=() if commit == LAST_RELEASE_COMMIT else pytest.mark.soak)
+        for version, commit in WAY_BACK_COMMITS.items()
+    ],
+)
 def test_earlier_release_computes_the_same_state(
     world: World, tmp_path: Path, version: str, work: Callable[[World], State]
 ) -> None:

@@ -156,7 +156,6 @@ async def test_pause_that_reaches_its_limit_names_its_cause(
     assert "pause = false" in error
 
 
-@pytest.mark.soak
 async def test_backup_without_pause_succeeds_while_files_come_and_go(
     node: BackupTestNode, volume: Path
 ) -> None:

@@ -1304,7 +1304,6 @@ async def test_production_compiles_a_change_that_staging_copied_earlier_and_its_
     assert await project.build("prod", "a3") == "a3"
 
 
-@pytest.mark.soak
 @module_event_loop
 async def test_upload_gets_no_code_of_a_discarded_upload_or_of_another_service(
     project: MakeProject,
@@ -1319,7 +1318,6 @@ async def test_upload_gets_no_code_of_a_discarded_upload_or_of_another_service(
     assert "cat core > out/core.o" not in project.lines
 
 
-@pytest.mark.soak
 @module_event_loop
 async def test_namespace_argument_divides_a_stacks_mounts_and_selects_no_others(
     project: MakeProject,

@@ -66,7 +66,6 @@ async def test_migration_waits_for_manual_dump_beyond_its_deadline_and_under_a_n
     assert cluster.ledger.state.backups["db"].snapshots
 
 
-@pytest.mark.soak
 async def test_wait_does_not_run_down_the_leaders_timer(backup_harness: BackupHarness) -> None:
     await start_endless_dump(backup_harness)
     deploy = await deploy_migration(backup_harness, budget_ms=4_000)

@@ -53,8 +53,9 @@ def test_new_leader_finishes_the_rollback_although_it_sees_no_errors(fault: str)
     run_sick_story(tell, "leader")
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("sickness", ["read-only-containers", "hung-containerd"])
+@pytest.mark.parametrize(
+    "sickness", ["read-only-containers", pytest.param("hung-containerd", marks=pytest.mark.soak)]
+)
 def test_old_version_starts_elsewhere_if_its_node_is_sick(sickness: str) -> None:
     def tell(story: SickStory) -> None:
         release_without_traffic(story, replicas=2)

@@ -179,7 +179,6 @@ def test_only_a_good_release_passes_its_watch(
     stories.run_story(tell)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("crashes", [False, True])
 def test_watch_goes_on_if_healing_needs_the_room_of_an_old_container(crashes: bool) -> None:
     def tell(story: SickStory) -> None:
@@ -199,8 +198,10 @@ def test_watch_goes_on_if_healing_needs_the_room_of_an_old_container(crashes: bo
     run_sick_story(tell)
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize(("outage_s", "result"), [(60, "passed"), (1_000, "interrupted")])
+@pytest.mark.parametrize(
+    ("outage_s", "result"),
+    [(60, "passed"), pytest.param(1_000, "interrupted", marks=pytest.mark.soak)],
+)
 def test_watch_passes_only_if_a_worker_could_be_observed(outage_s: int, result: str) -> None:
     def tell(story: SickStory) -> None:
         for version in ("v1", "v2"):
