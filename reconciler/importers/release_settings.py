@@ -7,7 +7,8 @@ import re
 from reconciler.importers.manifest_writer import ManifestOutputBlock
 
 _SCHEDULER_COMMAND_RE = re.compile(
-    r"\bcelery\b[^;&|]*\s(beat|--beat|-B)(?![\w.-])|\brq cron\b|\bschedule:work\b"
+    r"\bcelery\b[^;&|]*(?<!\s-[AQn])(?<!--app)(?<!--queues)\s(beat|--beat|-B)(?![\w.-])"
+    r"|\brq cron\b|\bschedule:work\b"
     r"|\b(celery-?beat|rqscheduler|runapscheduler|resque[:-]scheduler|clockwork|supercronic)(\s|$)"
     r"|\bcrond?\s[^;&|]*(?<=\s)-f"
 )

@@ -129,7 +129,7 @@ def test_settings_files_stay_out_of_the_image_and_tracked_ones_are_named(tmp_pat
         "config/credentials/production.key",
     )
     files = javascript("vite", build="vite build") | dict.fromkeys(paths, "KEY=hunter2\n")
-    output = generate(tmp_path, files | {"api/a.js": "", ".npmrc": "_authToken=hunter2"})
+    output = generate(tmp_path, files | {".npmrc": "_authToken=hunter2"})
     assert re.findall(r"the build omits (\S+),", output) == list(paths[:2])
     assert ".npmrc" not in output  # only the stage that builds the site has it
     assert all(map(DockerignoreMatcher((tmp_path / ".dockerignore").read_text()), paths))
@@ -191,12 +191,15 @@ def test_site_serves_each_page_and_only_hashed_files_stay_cached(
         "/blog/a": "blog/a.html",
         "/docs/": "docs/index.html",
     }
-    pages["/assets/my-settings.js"] = "assets/my-settings.js"
+    pages["/vue.js/"] = "vue.js/index.html"
+    for name in ("assets/my-settings.js", "123e4567-e89b-12d3-a456-42661417400a.png"):
+        pages[f"/{name}"] = name
     with serve_site(tmp_path, [*pages.values(), hashed, fallback or "other"]) as client:
         for path, page in pages.items():
             response = client.get(path)
             assert (response.text, response.headers["cache-control"]) == (page, "no-cache")
         assert client.get("/docs?a=1").headers["location"] == "/docs/?a=1"
+        assert client.get("/vue.js").headers["location"] == "/vue.js/"
         assert "immutable" in client.get(hashed).headers["cache-control"]
         missing = client.get(str(Path(hashed).with_suffix(".css")))
         assert (missing.status_code, missing.headers["cache-control"]) == (404, "no-cache")

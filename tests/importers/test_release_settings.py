@@ -69,6 +69,12 @@ def test_only_modern_yarn_starts_the_app(lock: str, runner: str, tmp_path: Path)
     assert "ENV npm_config_script_shell=/bin/bash" in lines
 
 
+def test_yarn_1_still_starts_an_app_with_plug_n_play(tmp_path: Path) -> None:
+    package = json.dumps({"scripts": SCRIPTS, "installConfig": {"pnp": True}})
+    assert "no stop signal" in generate(tmp_path, {"package.json": package, "yarn.lock": ""})
+    assert (tmp_path / "Dockerfile").read_text().endswith("CMD exec yarn run start\n")
+
+
 def test_worker_in_an_own_image_replaces_its_shell_without_bash(tmp_path: Path) -> None:
     files = {
         "Dockerfile": 'FROM node:24-alpine\nCMD ["npm", "start"]\n',
@@ -85,6 +91,7 @@ def test_worker_in_an_own_image_replaces_its_shell_without_bash(tmp_path: Path) 
 
 def test_procfile_processes_get_their_release_settings(tmp_path: Path) -> None:
     procfile = "web: a\nworker: celery worker -Q heartbeat\nticks: celery -A a beat\nclock: a | b\n"
+    procfile += "periodic: celery worker -Q beat\n"
     output = generate(tmp_path / "a", {"requirements.txt": "", "Procfile": procfile})
     web, *others = read_generated_manifest(tmp_path / "a").services
     assert (web.watch_ms, web.standby, web.singleton) == (60_000, False, False)

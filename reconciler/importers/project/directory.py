@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import deque
+from collections.abc import Iterator
 from typing import Protocol
 
 _MAX_SOURCE_FILES, _MAX_DIRECTORIES, _MAX_SOURCE_CHARS = 1_000, 2_000, 200_000
@@ -47,22 +48,28 @@ def read_code(directory: ProjectDirectory, path: str) -> str:
     return _COMMENT_LINE_RE.sub("", text)
 
 
-def read_sources(directory: ProjectDirectory) -> dict[str, str]:
-    """Return the code of the application by path, without tests and third-party code."""
-    sources: dict[str, str] = {}
+def walk_app_directories(directory: ProjectDirectory) -> Iterator[tuple[str, list[str]]]:
+    """Yield each directory of the application and its paths, without tests and third-party code."""
     pending = deque([""])
     for _ in range(_MAX_DIRECTORIES):
         if not pending:
             break
         parent = pending.popleft()
         names = directory.list_directory(parent) or ()
-        for name in () if "pyvenv.cfg" in names else names:
-            path = f"{parent}/{name}".lstrip("/")
-            if _NON_APP_NAME_RE.fullmatch(name):
-                continue
-            if "." not in name:
-                pending.append(path)
-            elif name.endswith(SOURCE_SUFFIXES) and len(sources) < _MAX_SOURCE_FILES:
+        if "pyvenv.cfg" not in names:
+            paths = [
+                f"{parent}/{n}".lstrip("/") for n in names if not _NON_APP_NAME_RE.fullmatch(n)
+            ]
+            pending.extend(path for path in paths if "." not in path)
+            yield parent, paths
+
+
+def read_sources(directory: ProjectDirectory) -> dict[str, str]:
+    """Return the code of the application by path, without tests and third-party code."""
+    sources: dict[str, str] = {}
+    for _, paths in walk_app_directories(directory):
+        for path in paths:
+            if path.endswith(SOURCE_SUFFIXES) and len(sources) < _MAX_SOURCE_FILES:
                 sources[path] = read_code(directory, path)[:_MAX_SOURCE_CHARS]
     return sources
 

@@ -8,11 +8,15 @@ import re
 from reconciler.importers.project.checklist import format_step
 from reconciler.importers.project.copied_sources import is_ignored_by_git
 from reconciler.importers.project.detected_app import DetectedApp
-from reconciler.importers.project.directory import ProjectDirectory, list_project_root, read_code
+from reconciler.importers.project.directory import (
+    ProjectDirectory,
+    list_project_root,
+    read_code,
+    walk_app_directories,
+)
 from reconciler.importers.project.settings import ENV_EXAMPLE_RE
 from reconciler.importers.project.storage import StorageProject
 from reconciler.language.env_lines import split_env_lines
-from reconciler.oci.build_context import list_parent_directories
 from reconciler.oci.dockerignore import DockerignoreMatcher
 
 _SECRET_FILE_RULES = (
@@ -114,10 +118,10 @@ def _list_token_files(directory: ProjectDirectory) -> list[str]:
 def _list_tracked_files(project: StorageProject, matcher: DockerignoreMatcher) -> list[str]:
     """Return the matching files that git may track, without empty ones and examples."""
     directory = project.directory
-    parents = {"", ".streamlit", "config", "config/credentials"}
+    parents = {"", ".streamlit", *dict(walk_app_directories(directory))}
     paths = [
         posixpath.join(parent, name)
-        for parent in sorted(parents | list_parent_directories(project.sources))
+        for parent in sorted(parents)
         for name in directory.list_directory(parent) or ()
         if not ENV_EXAMPLE_RE.fullmatch(name)
     ]

@@ -59,6 +59,8 @@ def pass_signal_on(directory: ProjectDirectory, command: str, *, has_bash: bool)
     only as a last resort, because the copy misses later changes to package.json.
     """
     scripts = _PackageScripts(directory, has_bash=has_bash)
+    if scripts.needs_classic_yarn and re.search(r"\byarn\b", command):
+        return StartCommand(add_exec(command), False)
     line = scripts.replace_classic_yarn(command)
     prefix = ""
     for _ in range(_MAX_NESTED_SCRIPTS):
@@ -78,6 +80,9 @@ class _PackageScripts:
         self._programs = {"node", *list_npm_dependencies(package)}
         self._is_yarn_modern = uses_modern_yarn(directory, package)
         self._has_bash = has_bash
+        # With Plug'n'Play, a program finds its dependencies only if Yarn starts it.
+        has_pnp = bool(get_section(package, "installConfig").get("pnp"))
+        self.needs_classic_yarn = has_pnp and not self._is_yarn_modern
 
     def replace_classic_yarn(self, line: str) -> str:
         """Let npm run the script that a line ends with, if Yarn 1 would."""

@@ -46,7 +46,10 @@ _START_COMMAND_BY_FRAMEWORK = {
     "nuxt": "node .output/server/index.mjs",
 }
 """The command that starts each framework's build output, if package.json has no start script."""
-_WEBPACK_HASH = r"/.*[./-](?!\d+[./])[0-9a-f]{8,}([./].*)?\.(js|css|png|jpe?g|svg|webp|woff2?)$"
+_WEBPACK_HASH = (
+    r"/.*(?<!-[0-9a-f]{4}-[0-9a-f]{4})"  # the end of a UUID is no hash
+    r"[./-](?!\d+[./])[0-9a-f]{8,}([./].*)?\.(js|css|png|jpe?g|svg|webp|woff2?)$"
+)
 _LAYOUT_BY_SITE_TOOL = {
     "@angular/cli": SiteLayout("dist/*/browser", "index.html", r"/[\w.-]+-[A-Z0-9]{8}\.(js|css)$"),
     "@docusaurus/core": SiteLayout("build", hashed=_WEBPACK_HASH),

@@ -57,7 +57,7 @@ def _render_nginx_stage(site: SiteLayout, source: str) -> str:
         missing = [
             "  # The app handles any other path, but a missing asset must not get its page.",
             f"  location @missing {{ try_files /{site.fallback} =404; }}",
-            rf"  location ~* \.({_ASSET_SUFFIXES})$ {{ try_files $uri $uri.html =404; }}",
+            rf"  location ~* \.({_ASSET_SUFFIXES})$ {{ try_files $uri $uri.html $uri/ =404; }}",
         ]
     else:
         missing = [
