@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source, WatchedWorker
+from reconciler.language.spec import ImageBuildSpec
 from reconciler.plan.worker_failures import list_replicas
 from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
 
@@ -86,3 +87,8 @@ def _edit_record(state: State, record: list[str], fields: dict[str, object]) -> 
             return edit("allocations", ALLOCS[name], **fields)
         case _:
             return edit("nodes", *record, **fields)
+
+
+RUNNING = {"state.active_deploy": DEPLOY, "deploy.outcome": "running", "deploy.committed": False}
+BUILDING = RUNNING | {"web.spec.build": ImageBuildSpec(content="c"), "web.change.digest": ""}
+"""Edits that take NEW's deploy back to before its switch, or to its build."""
