@@ -93,6 +93,14 @@ CONNECTIONS = [
     rule("Django does not read", DJANGO | DATABASES, pip("redis"), django(f"URL = {READS_URL}")),
 ]
 OFFERS = [
+    rule("requirepass", REDIS, pip("psycopg")),
+    rule("backup = false", REDIS | pip("rq"), pip("redis")),
+    rule(
+        "QUEUE_DATABASE_URL",
+        gems("rails pg") | QUEUE_DATABASE,
+        gems("rails redis"),
+        {"config/database.yml": "production:\n  queue:\n    replica: true\n"},
+    ),
     rule("--databases skipped", POSTGRES | {"app.py": SQLITE}, {"--databases": None}),
     rule(
         "names an external",
@@ -114,6 +122,10 @@ OFFERS = [
     rule("Backups require", pip("", SQLITE), pip("")),
 ]
 PROCESSES = [
+    rule('\ntask "shop-release"', DJANGO),
+    rule('task "shop-migrate"', DJANGO | dockerfile()),
+    rule("singleton", FLASK | {"Procfile": "a: celery beat"}, {"Procfile": "release: celery beat"}),
+    rule("may get no stop", dockerfile("CMD a | b"), dockerfile()),
     rule(
         "manage.py migrate --noinput",
         DJANGO,

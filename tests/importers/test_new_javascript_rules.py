@@ -19,6 +19,11 @@ def managed_by(manager: str, **scripts: str) -> dict:
 
 
 PACKAGES = [
+    rule(
+        "yarn.lock ./\nRUN yarn install --frozen-lockfile\nCOPY . .\nRUN yarn run build",
+        npm(build="tsc") | {"yarn.lock": ""},
+    ),
+    rule("app.js is the entry point", npm() | {"app.js": ""}, npm(start="node app.js")),
     rule("not a valid JSON", {"package.json": "{"}, {"package.json": "{ }"}),
     rule("-slim", npm(), npm("bcrypt"), {"yarn.lock": '"node-gyp@1"'}),
     rule("apt-get install", npm("bcrypt") | {"bun.lock": ""}, npm()),

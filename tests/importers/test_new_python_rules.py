@@ -15,6 +15,8 @@ ALEMBIC_ENV = "config = context.config\nengine_from_config()\n"
 STATIC_FILES = "from fastapi.staticfiles import StaticFiles\n"
 
 BUILD = [
+    rule("COPY requirements.txt", FLASK, pip("-rbase.txt")),
+    rule("a.wsgi is the application", django()),
     rule("-r requirements/prod.txt", {"app.py": "", "requirements/prod.txt": ""}),
     rule("-slim", pip("psycopg[binary]"), pip("psycopg"), pip("psycopg2")),
     rule("uv pip install gunicorn", FLASK | {"uv.lock": ""}, {"uv.lock": None}),

@@ -41,6 +41,7 @@ RUBY = [
     rule("Sinatra sends no", SINATRA | {"public/a.css": ""}, {"public/a.css": None}),
 ]
 GO = [
+    rule("-o /programs/ ./...", GO_SERVER | web("server"), {"Procfile": None}),
     rule(
         "cmd/server is the entry",
         GO_SERVER | {"README.md": "package main", "lib.go": "package lib", "cmd/notes.md": ""},

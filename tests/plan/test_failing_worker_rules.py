@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state_records import DeployFailure, Preview, WatchedWorker
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
+from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
 from reconciler.plan.releases.watch_scope import explain_failure_without_revert
 from reconciler.plan.worker_failures import is_failing
 from reconciler.plan.worker_order import select_waiting_workers
-from tests.plan.watched_release import DEPLOY, WEB, edit_release
+from tests.plan.watched_release import DEPLOY, NEXT, WEB, edit_release
 
 CRASHED = {"worker.reason": "exited with code 1", "worker.status": "starting"}
 VACATED = {"worker.live": False, "worker.vacated_ms": 999, "worker.failures": 1}
@@ -130,3 +131,12 @@ def test_only_an_unstarted_worker_of_a_new_version_waits_for_web(edits, waits):
 )
 def test_worker_reverts_no_emergency_and_no_deploy_that_found_it_failing(edits, service, reason):
     assert explain_failure_without_revert(edit_release(edits).deploys[DEPLOY], service) == reason
+
+
+def test_alarm_names_only_the_deploys_that_ran_a_worker():
+    ran = edit_release({"deploy.workers_run": ("worker",)}).deploys[DEPLOY]
+    waited = edit_release({"origin.commit": NEXT}).deploys[DEPLOY]
+    assert describe_impact_of_failed_deploys([ran, waited]) == describe_impact_of_failed_deploys(
+        [ran]
+    )
+    assert describe_impact_of_failed_deploys([waited]).startswith("none: ")

@@ -1,0 +1,99 @@
+"""Which deploys give way to an automatic rollback, and which containers that rollback uses."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.alarms.deploy_rules import evaluate_interrupted_watch_alarms
+from reconciler.errors import Conflict
+from reconciler.fsm.commands import ReleaseSourceHold
+from reconciler.fsm.state_records import (
+    MISSING_CONTAINER_REASON,
+    DeployFailure,
+    PendingRevert,
+    PinnedSecretVersion,
+    SourceDeployHold,
+)
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.releases.rollback_targets import check_live_release
+from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy, plan_deploy_revert
+from reconciler.plan.watches import awaits_revert, review_built_deploy
+from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, edit_release
+
+PENDING = {"deploy.pending_revert": PendingRevert(failure=DeployFailure(reason=""), since_ms=1)}
+STARTED = {"web.change.watch_without_standby": True, "standby.standby_for": DEPLOY}
+
+
+@pytest.mark.parametrize(
+    ("later", "waits"),
+    [
+        ({}, True),
+        ({"origin.kind": "manual"}, False),
+        ({"deploy.outcome": "rolling_back"}, False),
+        ({"deploy.pulls_begun": True}, False),
+        ({"deploy.committed": True}, False),
+        ({"deploy.changes": ()}, False),
+        ({"deploy.id": DEPLOY}, False),
+    ],
+)
+def test_only_an_unstarted_commit_in_the_way_waits_for_a_pending_revert(later, waits):
+    deploy = edit_release(RUNNING | {"deploy.id": "d-999"} | later).deploys[DEPLOY]
+    assert awaits_revert(edit_release(PENDING), deploy) == waits
+    assert not awaits_revert(edit_release({}), deploy)
+
+
+@pytest.mark.parametrize(
+    ("edits", "healthy", "kept"),
+    [
+        ({}, [ALLOCS["standby"]], ["web"]),
+        ({}, [], []),
+        (STARTED, [], ["web"]),
+        (STARTED | {"standby.standby_for": "d-1"}, [], []),
+        (STARTED | {"standby.standby_secrets": (PinnedSecretVersion("key", 1),)}, [], []),
+    ],
+)
+def test_revert_keeps_only_its_own_usable_standby(edits, healthy, kept):
+    state = edit_release(edits)
+    changes = plan_deploy_revert(state, state.deploys[DEPLOY], healthy)
+    assert [change.service for change in changes if change.slots[0].keep] == kept
+
+
+@pytest.mark.parametrize(
+    ("reason", "fails"),
+    [("", True), ("exited with code 1", True), (MISSING_CONTAINER_REASON, False)],
+)
+def test_reboot_does_not_fail_a_watch(reason, fails):
+    state = edit_release({"web.status": "starting", "web.reason": reason})
+    assert bool(find_alloc_failed_after_deploy(state, state.deploys[DEPLOY])) == fails
+
+
+@pytest.mark.parametrize(("held_ms", "commands"), [(1, [ReleaseSourceHold("prod")]), (999, [])])
+def test_deploy_ends_only_a_hold_from_before_its_start(held_ms, commands):
+    state = edit_release({"source.hold": SourceDeployHold(source="prod", at_ms=held_ms)})
+    assert review_built_deploy(state, state.deploys[DEPLOY]) == commands
+
+
+def test_rollback_outlasts_only_the_deploy_that_its_preview_announced():
+    state = edit_release({})
+    (shown,) = state.deploys.keys() - {DEPLOY}
+    check_live_release(state, "prod", shown, "rollback", awaited_deploy=DEPLOY)
+    for expected, awaited in ((shown, "d-999"), ("d-1", DEPLOY)):
+        with pytest.raises(Conflict, match="no longer runs"):
+            check_live_release(state, "prod", expected, "rollback", awaited_deploy=awaited)
+
+
+@pytest.mark.parametrize(("edits", "severities"), [({}, ["soon"]), (PENDING, ["failed"])])
+def test_watch_that_could_not_roll_back_raises_a_failure(edits, severities):
+    interrupted = {
+        "deploy.watch_until_ms": 0,
+        "deploy.watch_ended_early": True,
+        "deploy.watch_interruption": "no node",
+    }
+    state = edit_release(interrupted | edits)
+    alarms = list(evaluate_interrupted_watch_alarms(state, 0, []))
+    assert [alarm.severity for alarm in alarms] == severities
+    assert alarms[0].hint.startswith("deploy a fix") == bool(edits)
+    later_failure = replace(alarms[0], kind=AlarmKind.SOURCE, subject="prod")
+    assert any(evaluate_interrupted_watch_alarms(state, 0, [later_failure])) == bool(edits)
+    assert not any(evaluate_interrupted_watch_alarms(state, 2 * 86_400_000, []))

@@ -1,0 +1,93 @@
+"""What plans, releases and settings say about a waiting commit, and what they refuse."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.releases.ordinary_stack import Fault, running_stack
+from tests.releases.test_obstacles import SMALL_STACK, commit_all, deploy_hotfix
+
+RELEASE = "mill git release prod"
+
+
+@pytest.fixture
+def stack(tmp_path):
+    with running_stack(tmp_path, files=SMALL_STACK) as stack:
+        yield stack
+
+
+def read_warnings(stack):
+    return "\n".join(stack.reader.read_json("mill plan --source prod")["warnings"])
+
+
+def test_approval_needs_the_right_commit_and_a_confirmation(stack):
+    user = stack.reader
+    user.read("mill git gate prod --approval")
+    commit = stack.push("v2", "blog")
+    assert "  obstacle: " in user.read(f"{RELEASE} --dry-run")
+    assert "hotfix" not in read_warnings(stack)
+    assert "older version" not in user.run("mill git release other --dry-run").text
+    assert "the next commit of prod is" in user.run(f"{RELEASE} --commit 0000000").text
+    assert user.run(f"mill git resume prod --dry-run --commit {commit}").code == 2
+    for query, text in (
+        (f"release?commit={commit}", "an approval that was not confirmed"),
+        (f"release?commit={commit}&approve=true&release=d-0", "no longer runs release d-0"),
+        (f"sync?commit={commit[:3]}", "its next commit is"),
+    ):
+        assert text in user.post(f"/v1/sources/prod/{query}").text
+    stack.settle()
+    assert not stack.is_serving("blog", "v2")
+    result = user.run(f"{RELEASE} --commit {commit} --json")
+    assert all("event" in json.loads(line) for line in result.text.splitlines())
+    assert stack.is_serving("blog", "v2")
+
+
+def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
+    user = stack.reader
+    stack.faults["blog", "bug"] = Fault("crash")
+    stack.push("bug", "blog")
+    stack.settle()
+    assert "unless a user retries it" in read_warnings(stack)
+    assert "to deploy this commit anyway, run: mill git sync prod --retry" in user.read(
+        "mill alarms --json"
+    )
+    assert "the change applies now" in user.read("mill git set prod --poll 3s")
+    stack.faults.clear()
+    user.read("mill git sync prod --retry")
+    stack.settle()
+    user.read("mill git rollback prod")
+    warnings = read_warnings(stack)
+    assert "this commit deploys it again" in warnings
+    assert "a commit that changes what was rolled back is deployed only after" in warnings
+    outcome = user.read("mill git set prod --var level=debug")
+    assert f"with it, run: {RELEASE}; to set a variable in the running code" in outcome
+    user.read("mill git gate prod --approval")
+    assert "is held after a rollback" in user.run("mill git sync prod --now").text
+    user.read("mill git suspend prod")
+    assert "prod is suspended; run:" in user.read("mill git set prod --var level=info")
+    assert (
+        "source prod is suspended (mill git resume prod)" in user.run(f"{RELEASE} --dry-run").stdout
+    )
+    stack.git("revert", "--no-commit", "HEAD")
+    stack.push("Revert the bug")
+    assert "its deploy ends the hold" in read_warnings(stack)
+
+
+def test_plan_names_each_manual_change_that_holds_a_commit(stack):
+    user = stack.reader
+    deploy_hotfix(stack)
+    user.read("mill scale blog=2")
+    stack.edit("v2", "app")
+    stack.git("rm", "-q", "blog.mill")
+    commit_all(stack)
+    for gate, count in (("", 2), ("--window '* * * * *'", 2), ("--approval", 3)):
+        if gate:
+            user.read(f"mill git gate prod {gate}")
+        warnings = user.read_json("mill plan --source prod")["hotfix_warnings"]
+        assert len(warnings) == count, warnings
+        assert warnings[0].startswith("this commit is held: blog would be removed")
+        assert warnings[1].startswith("this commit is held if it builds another image: ")
+    assert user.run(f"{RELEASE} --dry-run").code == 6
+    assert ", and not the head: " in user.read("mill git sync prod --discard-hotfix")
