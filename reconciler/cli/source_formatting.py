@@ -61,7 +61,8 @@ def format_other_conditions(source: SourceRow) -> list[str]:
         text = reason if reason.startswith(item.status) else f"{item.status}: {reason}"
         lines.append(f"  also       {text.removesuffix(': ')}")
     for text, command in list_obstacle_notes(source):
-        lines.append(f"  obstacle   {text}" + (f"; freed by: {command}" if command else ""))
+        advice = "freed by a fix, or by" if "--retry" in command else "freed by"
+        lines.append(f"  obstacle   {text}" + (f"; {advice}: {command}" if command else ""))
     return [sanitize_line(line) for line in lines]
 
 
