@@ -14,6 +14,7 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
+from reconciler.executor.leader.lifecycle.planned_outages import PlannedOutageTracker
 from reconciler.fsm.commands import RecordWatchErrors
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, ServiceChange
@@ -75,8 +76,8 @@ class DeployErrorRateMonitor:
     faulty new version. It polls until `failure` has a result, or `stop` is called.
 
     `excess_errors` describes errors that were above the limit but caused no rollback, because the
-    old version was about as bad. `undecided` lists the services whose error rate is above the limit
-    while a node that is not down has yet to report.
+    old version was about as bad. `undecided` has the services whose error rate is above the limit
+    but cannot be judged yet, each with the reason.
     """
 
     def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
@@ -87,7 +88,8 @@ class DeployErrorRateMonitor:
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
         self.excess_errors = deploy.excess_errors
-        self.undecided: set[str] = set()
+        self.undecided: dict[str, str] = {}
+        self._outages = PlannedOutageTracker()
         self.failure = asyncio.create_task(self._wait_for_failure())
 
     def resume(self) -> None:
@@ -133,15 +135,20 @@ class DeployErrorRateMonitor:
         reports = await self._collect(change, nodes)
         new, old = self._merge(change.service, reports)
         if reports.keys() != nodes and 100 * new.errors > limit_percent * new.requests:
-            self.undecided.add(change.service)
+            self.undecided[change.service] = "a node did not report its failed requests"
         else:
-            self.undecided.discard(change.service)
+            self.undecided.pop(change.service, None)
         if reports.keys() != nodes and is_above_error_limit(new, limit_percent):
             # A node failed and is not marked as down yet. The other edges count the requests
             # that died with it, so count again without its allocations.
             reports = await self._collect(change, set(reports))
             new, old = self._merge(change.service, reports)
+        now_s = self._ledger.clock.monotonic()
+        has_outage = self._outages.affects_errors_of(self._ledger.state, change.service, now_s)
         if not is_above_error_limit(new, limit_percent):
+            return None
+        if has_outage:
+            self.undecided[change.service] = "a dependency was stopped for maintenance"
             return None
         reason = describe_error_rate_rollback(change.service, new, old, limit_percent)
         if exceeds_error_limit(new, old, limit_percent):

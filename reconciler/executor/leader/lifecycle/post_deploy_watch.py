@@ -224,11 +224,11 @@ class PostDeployWatchController(msgspec.Struct):
         ]
         if errors and (failure := await errors.poll()):
             await self._fail(deploy, failure, errors)
-        elif errors and errors.undecided.intersection(limited):
+        elif errors and (undecided := errors.undecided.keys() & limited):
             if can_wait:
                 await asyncio.sleep(EVIDENCE_POLL_INTERVAL_S)
             else:
-                await self._interrupt(deploy, "a node did not report its failed requests", errors)
+                await self._interrupt(deploy, errors.undecided[min(undecided)], errors)
         elif deploy.carried_watch and errors and errors.excess_errors and limited:
             await self._record_failures(deploy, limited, errors.excess_errors)
         elif deploy.carried_watch:
