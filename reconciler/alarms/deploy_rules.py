@@ -60,6 +60,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 )
             elif not changed_names & superseded and _is_recent_rollback(deploy, now_ms):
                 reason = deploy.failure.reason if deploy.failure else "it did not become healthy"
+                step = "repeat the rollback" if deploy.origin.kind == "rollback" else "deploy again"
                 yield make_alarm(
                     AlarmKind.DEPLOY,
                     deploy.id,
@@ -67,7 +68,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
                     who=_describe_impact(deploy) if deploy.outcome == "rolled_back" else "",
-                    hint="fix the cause and deploy again",
+                    hint=f"fix the cause and {step}",
                     line=f"mill deploy-show {deploy.id}",
                 )
             if deploy.is_finished and deploy.outcome != "cancelled":

@@ -130,3 +130,17 @@ def test_migration_that_needs_the_worker_or_its_volume_forms_no_cycle(
         stack.edit("v2", "app")
         assert not stack.run("mill deploy --yes").code
         assert measure_worker_delay_s(stack) < 1
+
+
+def test_failed_rollback_gets_advice_that_can_work(tmp_path: Path) -> None:
+    files = {"app.mill": make_manifest(worker='depends_on = ["web"]')}
+    with running_stack(tmp_path, files=files) as stack:
+        stack.push("v2", "app")
+        stack.settle()
+        stack.faults["web", "v1"] = Fault("crash")
+        output = stack.run("mill git rollback prod --yes").text
+        assert "worker was still waiting" in output
+        assert "add it to `depends_on`" not in output, "that would be a cycle"
+        alarms = stack.run("mill alarms").text
+        assert "impact: the version that should be rolled back is still running" in alarms
+        assert "repeat the rollback" in alarms

@@ -67,6 +67,8 @@ def describe_impact_of_failed_deploys(failed: Sequence[Deploy]) -> str:
     warnings = list_migration_warnings(failed)
     for worker in sorted({name for deploy in failed for name in deploy.workers_run}):
         warnings.append(describe_worker_run(worker, [d for d in failed if worker in d.workers_run]))
+    if {deploy.origin.kind for deploy in failed} == {"rollback"}:
+        return "; ".join(("the version that should be rolled back is still running", *warnings))
     if warnings:
         return "; ".join(("the previous version is still running", *warnings))
     return "none: the previous version is still running"

@@ -26,7 +26,9 @@ def make_worker_warnings(
             yield WarnDeploy(deploy.id, text, keep, worker_run=worker)
         elif worker != failed:
             text = f"{worker} was still waiting to start, so its new version took no jobs"
-            if failed in routed:
+            change = deploy.find_service_change(worker)
+            is_cycle = change and failed in state.specs[change.spec_hash].depends_on
+            if failed in routed and not is_cycle:
                 text += f"; if {failed} needs it to become healthy, add it to `depends_on` there"
             yield WarnDeploy(deploy.id, text, keep)
 
