@@ -21,7 +21,7 @@ from reconciler.git.sources.sync_decisions import get_fetched_head
 from reconciler.plan.releases.obstacle_effects import CommitBlockedError
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
 from tests.executor.leader.reported_release import ReportedRelease
-from tests.plan.watched_release import NEW, NEXT
+from tests.plan.watched_release import NEW, NEXT, RUNNING
 
 COMMIT = CommitManifests(NEXT, {"app.mill": b""})
 UNREACHABLE = RepositoryUnreachable("timeout")
@@ -148,3 +148,15 @@ async def test_discard_learns_why_it_cannot_deploy_the_head(head, edits, error, 
         await PolledSource(head, edits=edits).sync.read_deployable_commit(
             SyncOptions(), is_dry_run=True
         )
+
+
+@pytest.mark.parametrize(("edits", "reason"), [({}, "is still reading"), (RUNNING, "is deploying")])
+def test_command_gives_up_on_a_busy_source(edits, reason):
+    sync = PolledSource(edits=edits).sync
+
+    async def pause_twice():
+        async with sync.pause_polls(), sync.pause_polls():
+            pass
+
+    with pytest.raises(Conflict, match=reason):
+        ReportedRelease({}).run(pause_twice())

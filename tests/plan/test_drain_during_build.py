@@ -63,7 +63,13 @@ def test_deploy_is_placed_again_or_gives_way_only_if_that_helps(edits, nodes):
 
 
 @pytest.mark.parametrize(
-    ("edits", "services"), [(RUNNING, {"web", "worker"}), (BUILDING, set()), (DRAINING, {"web"})]
+    ("edits", "services"),
+    [
+        (RUNNING, {"web", "worker"}),
+        (BUILDING, set()),
+        (RUNNING | {"web.change.action": "unchanged"}, {"worker"}),
+        (DRAINING, {"web"}),
+    ],
 )
 def test_build_blocks_a_move_only_until_it_has_another_node(edits, services):
     assert services_being_deployed(edit_release(edits)) == services

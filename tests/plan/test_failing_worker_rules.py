@@ -37,6 +37,11 @@ def advise(edits):
     [
         ({}, ""),
         (CRASHED, SCALE_DOWN),
+        (CRASHED | {"web.spec.per_node": True}, SCALE_DOWN),
+        (
+            CRASHED | {"worker.spec.per_node": True},
+            SCALE_DOWN.replace(";", ", in place of `per_node = true`;"),
+        ),
         (CRASHED | TO_OLD_WEB, SCALE_DOWN),
         (CRASHED | {"deploy.pulls_done": False}, ""),
         (CRASHED | {"worker.spec.routes": WEB.routes}, ""),

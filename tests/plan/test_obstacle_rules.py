@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.server.commit_plans import is_commit_on_source_branch
+from reconciler.api.source_display import build_release_refusal
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
 from reconciler.fsm.state_records import (
     CommitApproval,
@@ -15,6 +17,7 @@ from reconciler.fsm.state_records import (
     MissingHotfix,
     Obstacle,
     PendingSync,
+    Preview,
     ReleaseGates,
     SecretChange,
     SourceDeployHold,
@@ -22,7 +25,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, OwnershipConflictError
-from reconciler.plan.obstacle_json import ReleaseSteps
+from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 from reconciler.plan.releases.cancel_holds import build_hold_of_cancel
 from reconciler.plan.releases.next_step import describe_earlier_rollback
 from reconciler.plan.releases.obstacle_effects import (
@@ -313,9 +316,9 @@ def test_sync_options_apply_only_to_their_own_commit():
 
 
 def test_hold_of_a_cancel_covers_the_changed_workloads_of_one_source():
-    state = edit_release({})
+    state = edit_release({"worker.change.action": "unchanged"})
     hold = build_hold_of_cancel(state, state.deploys[DEPLOY], "ada")
-    assert (hold.services, hold.replaced) == (("web", "worker"), NEW)
+    assert (hold.services, hold.replaced) == (("web",), NEW)
     source = replace(state.sources["prod"], hold=hold)
     assert (
         describe_earlier_rollback(state, source, 0)
@@ -323,3 +326,33 @@ def test_hold_of_a_cancel_covers_the_changed_workloads_of_one_source():
     )
     with pytest.raises(Unprocessable, match="exactly one source"):
         build_hold_of_cancel(replace(state, sources={}), state.deploys[DEPLOY], "ada")
+
+
+def test_each_obstacle_names_its_own_way_out():
+    found = [*list_obstacles_of_error(Conflict("full", hint="add a node")), REPEAT]
+    approval, busy, repeat = find_obstacles(edit_release({}), verdict=VERDICT, found=found)
+    assert approval.command == "mill git approve prod --commit ccccccc"
+    assert (busy.text, busy.command) == ("full; add a node", "")
+    assert repeat.command == "mill git sync prod --retry"
+    for command in ("", "mill hotfix resolve web"):
+        steps = ReleaseSteps(commit=NEXT, blockers=(ObstacleRow("hotfix", "undone", command),))
+        assert ("mill hotfix --help" in build_release_refusal("prod", steps).hint) == (not command)
+
+
+SIGNED = {"source.require_signed": "a key"}
+
+
+@pytest.mark.parametrize(
+    ("edits", "is_trusted"),
+    [
+        ({}, True),
+        ({"source.head": OLD}, False),
+        ({"state.preview_sources": {"prod": Preview(parent_source="a", ref="b", slug="b")}}, False),
+        (SIGNED, False),
+        (SIGNED | BEHIND_HEAD, True),
+        (SIGNED | {"source.gate_progress": GateApprovalsAndVerdict(verdict=VERDICT)}, False),
+    ],
+)
+def test_only_the_verified_head_is_planned_with_the_sources_key(edits, is_trusted):
+    state = edit_release(edits)
+    assert is_commit_on_source_branch(state, state.sources["prod"], NEW) == is_trusted

@@ -7,18 +7,31 @@ from msgspec.structs import replace
 
 from reconciler.alarms.deploy_rules import evaluate_interrupted_watch_alarms
 from reconciler.errors import Conflict
-from reconciler.fsm.commands import ReleaseSourceHold
+from reconciler.fsm.commands import ExtendDeployWatch, ReleaseSourceHold, WarnDeploy
 from reconciler.fsm.state_records import (
     MISSING_CONTAINER_REASON,
     DeployFailure,
     PendingRevert,
     PinnedSecretVersion,
     SourceDeployHold,
+    WorkerExcuses,
 )
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.spec import Volume
 from reconciler.plan.releases.rollback_targets import check_live_release
+from reconciler.plan.revert_preparation import (
+    list_failed_starts,
+    list_started_standbys,
+    select_changes_to_start_first,
+)
 from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy, plan_deploy_revert
-from reconciler.plan.watches import awaits_revert, review_built_deploy
+from reconciler.plan.watches import (
+    awaits_revert,
+    make_revert_commands,
+    make_watch_carry,
+    review_built_deploy,
+)
+from tests.plan.cluster import PlanningCluster
 from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, edit_release
 
 PENDING = {"deploy.pending_revert": PendingRevert(failure=DeployFailure(reason=""), since_ms=1)}
@@ -97,3 +110,63 @@ def test_watch_that_could_not_roll_back_raises_a_failure(edits, severities):
     later_failure = replace(alarms[0], kind=AlarmKind.SOURCE, subject="prod")
     assert any(evaluate_interrupted_watch_alarms(state, 0, [later_failure])) == bool(edits)
     assert not any(evaluate_interrupted_watch_alarms(state, 2 * 86_400_000, []))
+
+
+@pytest.mark.parametrize(
+    ("edits", "started", "failed"),
+    [
+        ({}, 1, 0),
+        ({"standby.status": "failed"}, 0, 1),
+        ({"standby.standby_for": "d-1"}, 0, 0),
+        ({"standby.standby_for": "d-1", "standby.status": "failed"}, 0, 0),
+    ],
+)
+def test_starts_of_another_rollback_do_not_count(edits, started, failed):
+    state = edit_release(STARTED | edits)
+    deploy = state.deploys[DEPLOY]
+    web = deploy.find_service_change("web")
+    assert len(list_started_standbys(state, deploy, web)) == started
+    assert len(list_failed_starts(state, deploy, web)) == failed
+
+
+@pytest.mark.parametrize(
+    ("edits", "first"),
+    [({}, ["web"]), ({"web.spec.volumes": (Volume(name="data", path="/data", shared=True),)}, [])],
+)
+def test_sole_writer_of_a_volume_does_not_start_beside_the_new_version(edits, first):
+    state = edit_release(STARTED | edits)
+    deploy = state.deploys[DEPLOY]
+    changes = select_changes_to_start_first(state, deploy, deploy.changes)
+    assert [change.service for change in changes] == first
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "is_live"),
+    [
+        ({}, True),
+        ({"standby.status": "running"}, False),
+        (STARTED | {"standby.status": "stopping"}, False),
+    ],
+)
+def test_log_does_not_switch_to_a_standby_that_was_lost_after_the_plan(meanwhile, is_live):
+    state = edit_release({})
+    (revert,) = make_revert_commands(
+        state, state.deploys[DEPLOY], [ALLOCS["standby"]], DeployFailure(reason="errors")
+    )
+    reverted = PlanningCluster(edit_release(meanwhile)).submit(revert)
+    assert reverted.allocations[ALLOCS["standby"]].live == is_live
+
+
+def test_carried_watch_records_excuses_but_regains_no_rollback():
+    cluster = PlanningCluster(edit_release({}))
+    cluster.submit(make_watch_carry(cluster.state, cluster.state.deploys[DEPLOY], "a later deploy"))
+    excuses = WorkerExcuses((), ("db",))
+    deploy = cluster.submit(ExtendDeployWatch(DEPLOY, 99_000, excuses)).deploys[DEPLOY]
+    assert (deploy.worker_excuses, deploy.watch_until_ms) == (excuses, 0)
+
+
+def test_worker_that_ran_is_recorded_once():
+    cluster = PlanningCluster(edit_release(RUNNING))
+    for worker in ("worker", "", "worker"):
+        cluster.submit(WarnDeploy(DEPLOY, "a warning", worker_run=worker))
+    assert cluster.state.deploys[DEPLOY].workers_run == ("worker",)

@@ -91,3 +91,31 @@ def test_plan_names_each_manual_change_that_holds_a_commit(stack):
         assert warnings[1].startswith("this commit is held if it builds another image: ")
     assert user.run(f"{RELEASE} --dry-run").code == 6
     assert ", and not the head: " in user.read("mill git sync prod --discard-hotfix")
+
+
+def test_resume_of_a_suspension_checks_its_commit(stack):
+    stack.reader.read("mill git suspend prod")
+    assert stack.run("mill git resume prod --commit 0000000").code == 6
+    assert stack.run(f"mill git resume prod --commit {stack.push('v2', 'blog')}").code == 0
+
+
+@pytest.mark.parametrize(
+    ("is_commit", "options", "hint"),
+    [
+        (True, "", "push a revert or a fix"),
+        (True, "--hold --json", ""),
+        (False, "", ""),
+    ],
+)
+def test_cancel_advises_only_a_person_and_only_on_a_commit(stack, is_commit, options, hint):
+    if is_commit:
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.builds, "v2 builds")
+        deploy = stack.show()["reason"]
+    else:
+        stack.edit("fix", "db")
+        deploy = json.loads(stack.run("mill deploy db.mill --detach --json").stdout)["id"]
+    result = stack.run(f"mill cancel {deploy} {options}", lambda: "")
+    assert result.code == 0
+    assert hint in result.text
+    assert ("push a revert" in result.text) == bool(hint)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.container_start_request import _service_address
 from reconciler.executor.leader.lifecycle.standby_starter import StandbyStarter
 from reconciler.fsm.state_records import DeployFailure, PendingRevert, PinnedSecretVersion
 from reconciler.plan.rollout_strategy import plan_deploy_revert
 from tests.executor.leader.reported_release import ReportedRelease
-from tests.plan.watched_release import ALLOCS, DEPLOY, WEB
+from tests.plan.watched_release import ALLOCS, DEPLOY, WEB, edit_release
 
 PENDING = {
     "deploy.pending_revert": PendingRevert(failure=DeployFailure(reason="errors"), since_ms=99_000),
@@ -75,3 +76,10 @@ FULL = {
 )
 def test_rollback_switches_once_the_standby_is_healthy_or_gets_no_room(edits, switches):
     assert advance(edits)[1] == switches
+
+
+@pytest.mark.parametrize(("deploy", "port"), [(DEPLOY, "8080"), ("", "9000")])
+def test_standby_gets_the_address_that_the_rollback_restores(deploy, port):
+    state = edit_release({"standby.standby_for": deploy, "web.spec.port": 9000})
+    standby = state.allocations[ALLOCS["standby"]]
+    assert _service_address(state, standby, "web") == f"web.mill:{port}"
