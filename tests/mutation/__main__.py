@@ -89,6 +89,7 @@ class Sandbox:
                 *("--bind", self.tree, self.tree, "--chdir", self.tree, "--cap-drop", "ALL"),
                 *chain(*(("--cap-add", name) for name in FILE_CAPABILITIES)),
                 *("--unshare-net", "--unshare-pid", "--unshare-ipc", "--die-with-parent"),
+                "--new-session",
                 *(sys.executable, "-m", *arguments),
             ]
             env |= {"PATH": os.environ["PATH"], "HOME": "/tmp", "PYTHONPATH": str(self.tree)}
