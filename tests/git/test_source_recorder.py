@@ -6,9 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm.commands import RecordSourcePoll
-from reconciler.fsm.state_records import PendingSync
+from reconciler.fsm.state_records import Obstacle, PendingSync
 from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.sources.source_recorder import SourceRecorder
+from reconciler.git.sources.sync_decisions import make_sync_result_command
 from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import NEW, NEXT, OLD, RUNNING
@@ -73,3 +74,11 @@ async def test_crashed_poll_is_recorded_unless_a_deploy_runs(edits, status):
     recorder, _ = create_recorder(edits)
     await recorder.record_crash(KeyError())
     assert recorder.source.status == status
+
+
+def test_poll_stores_only_the_obstacles_that_the_state_does_not_show():
+    hotfix = Obstacle("hotfix", "undoes a hotfix", workloads=("web",))
+    removal = Obstacle("removal", "removes db", workloads=("db",))
+    obstacles = [hotfix, removal, Obstacle("approval", "not approved")]
+    command = make_sync_result_command(create_recorder({})[0].source, NEXT, obstacles)
+    assert (command.obstacles, command.held_by) == ((hotfix, removal), ("web",))

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.deploy_rules import evaluate_interrupted_watch_alarms
+from reconciler.alarms.alarm import make_alarm
+from reconciler.alarms.deploy_rules import (
+    evaluate_interrupted_watch_alarms,
+    evaluate_rollback_alarms,
+)
+from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.errors import Conflict
 from reconciler.fsm.commands import ExtendDeployWatch, ReleaseSourceHold, WarnDeploy
 from reconciler.fsm.state_records import (
@@ -13,6 +18,7 @@ from reconciler.fsm.state_records import (
     DeployFailure,
     PendingRevert,
     PinnedSecretVersion,
+    ServiceChange,
     SourceDeployHold,
     WorkerExcuses,
 )
@@ -170,3 +176,20 @@ def test_worker_that_ran_is_recorded_once():
     for worker in ("worker", "", "worker"):
         cluster.submit(WarnDeploy(DEPLOY, "a warning", worker_run=worker))
     assert cluster.state.deploys[DEPLOY].workers_run == ("worker",)
+
+
+@pytest.mark.parametrize(("action", "impact"), [("create", "the new services"), ("update", "none")])
+def test_failed_first_deploy_does_not_claim_that_a_previous_version_runs(action, impact):
+    changes = (ServiceChange(service="web", action=action),)
+    state = edit_release(
+        {"origin.kind": "manual", "deploy.outcome": "rolled_back", "deploy.changes": changes}
+    )
+    (alarm,) = evaluate_rollback_alarms(state, state.time_ms)
+    assert alarm.who.startswith(impact)
+
+
+def test_alarm_is_unchanged_unless_an_unproven_release_was_restored():
+    for kind in (AlarmKind.SERVICE, AlarmKind.DEPLOY, AlarmKind.SOURCE):
+        for subject in ("web", DEPLOY, "prod", "removed"):
+            alarm = make_alarm(kind, subject, "failed", "it fails")
+            assert name_unproven_release(edit_release({}), alarm, 0) == alarm

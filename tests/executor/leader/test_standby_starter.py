@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.container_start_request import _service_address
+from reconciler.executor.leader.container_start_request import _secret_pins, _service_address
 from reconciler.executor.leader.lifecycle.standby_starter import StandbyStarter
 from reconciler.fsm.state_records import DeployFailure, PendingRevert, PinnedSecretVersion
 from reconciler.plan.rollout_strategy import plan_deploy_revert
@@ -83,3 +83,9 @@ def test_standby_gets_the_address_that_the_rollback_restores(deploy, port):
     state = edit_release({"standby.standby_for": deploy, "web.spec.port": 9000})
     standby = state.allocations[ALLOCS["standby"]]
     assert _service_address(state, standby, "web") == f"web.mill:{port}"
+
+
+def test_standby_gets_the_secrets_that_the_rollback_keeps():
+    pins = (PinnedSecretVersion("key", 2),)
+    state = edit_release(PENDING | {"standby.standby_secrets": pins})
+    assert _secret_pins(state, state.allocations[ALLOCS["standby"]]) == pins
