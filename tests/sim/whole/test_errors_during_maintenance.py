@@ -1,12 +1,14 @@
-"""`watch_errors` does not blame a release for the database that mill stops in a drain."""
+"""`watch_errors` does not blame a release for the outage of a drain or a reboot."""
 
 from __future__ import annotations
 
 import pytest
 
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.fsm.commands import DrainNode
 from reconciler.language.spec import Volume
 from tests.sim.whole.helpers import send
+from tests.sim.whole.process import SimClock
 from tests.sim.whole.sick_story import SickStory, run_sick_story
 from tests.sim.whole.traffic import FAILING_USER
 from tests.sim.whole.users import service
@@ -51,3 +53,30 @@ def test_release_is_judged_without_the_errors_of_its_databases_move(
         assert story.state.deploys[deploy.id].watch_result == result
 
     run_sick_story(tell)
+
+
+@pytest.mark.parametrize(
+    ("role", "user", "result"), [("leader", "2", "passed"), ("follower", FAILING_USER, "failed")]
+)
+def test_release_is_judged_without_the_errors_of_its_machines_reboot(
+    role: str, user: str, result: str
+) -> None:
+    def tell(story: SickStory) -> None:
+        world, until = story.world, story.recorder.until
+        world.traffic.clients = 0
+        for version in ("1", user):
+            pinned = {"depends_on": (), "nodes": (story.victim.name,)}
+            spec = service("web", user=version, watch_ms=15_000, watch_errors=5, **pinned)
+            deploy = story.deploy(spec)
+        (alloc,) = story.state.allocs_of_deploy(deploy.id)
+        world.crash(story.victim)
+        edge = story.others[0]
+        for client in range(500):
+            refused = AccessLogEntry(alloc=alloc.id, status=503, visitor=str(client))
+            edge.responses.record(SimClock(edge).wall_ms() // 1000, refused)
+        world.restart(story.victim)
+        world.traffic.clients = 20
+        until(lambda: not story.state.oldest_watched_deploy_id)
+        assert story.state.deploys[deploy.id].watch_result == result
+
+    run_sick_story(tell, role)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
 import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.lifecycle.planned_outages import PlannedOutageTracker
 from reconciler.fsm.commands import RecordWatchErrors
 from reconciler.fsm.state import State
@@ -80,8 +81,11 @@ class DeployErrorRateMonitor:
     but cannot be judged yet, each with the reason.
     """
 
-    def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
+    def __init__(
+        self, ledger: Ledger, agents: AgentPool, query_node: QueryNode, deploy: Deploy
+    ) -> None:
         self._ledger, self._query_node = ledger, query_node
+        self._agents = agents
         self._deploy = deploy
         self._switch_ms = _find_switch_time_ms(ledger.state, deploy)
         # By service and node, and kept while a node is unresponsive or has restarted.
@@ -90,6 +94,7 @@ class DeployErrorRateMonitor:
         self.excess_errors = deploy.excess_errors
         self.undecided: dict[str, str] = {}
         self._outages = PlannedOutageTracker()
+        self._observer = asyncio.create_task(self._observe_outages())
         self.failure = asyncio.create_task(self._wait_for_failure())
 
     def resume(self) -> None:
@@ -99,7 +104,19 @@ class DeployErrorRateMonitor:
 
     async def stop(self) -> None:
         self.failure.cancel()
-        await asyncio.gather(self.failure, return_exceptions=True)
+        self._observer.cancel()
+        await asyncio.gather(self.failure, self._observer, return_exceptions=True)
+
+    async def _observe_outages(self) -> None:
+        """Show each state to the tracker, because an outage may fit between two polls."""
+        state = self._ledger.state
+        services = [item.service for item, _ in error_rate_limits_for_deploy(state, self._deploy)]
+        while True:
+            now_s = self._ledger.clock.monotonic()
+            for service in services:
+                self._outages.affects_errors_of(state, service, now_s)
+                self._outages.list_rebooted_nodes(state, self._agents, service, now_s)
+            state = await self._ledger.wait_for_change(state)
 
     @property
     def requests_seen(self) -> int:
@@ -134,17 +151,22 @@ class DeployErrorRateMonitor:
         nodes = {name for name, node in state.nodes.items() if node.status != "down"}
         reports = await self._collect(change, nodes)
         new, old = self._merge(change.service, reports)
-        if reports.keys() != nodes and 100 * new.errors > limit_percent * new.requests:
-            self.undecided[change.service] = "a node did not report its failed requests"
-        else:
-            self.undecided.pop(change.service, None)
-        if reports.keys() != nodes and is_above_error_limit(new, limit_percent):
-            # A node failed and is not marked as down yet. The other edges count the requests
-            # that died with it, so count again without its allocations.
-            reports = await self._collect(change, set(reports))
-            new, old = self._merge(change.service, reports)
+        state = self._ledger.state
         now_s = self._ledger.clock.monotonic()
-        has_outage = self._outages.affects_errors_of(self._ledger.state, change.service, now_s)
+        has_outage = self._outages.affects_errors_of(state, change.service, now_s)
+        rebooted = self._outages.list_rebooted_nodes(state, self._agents, change.service, now_s)
+        reliable = reports.keys() - rebooted
+        if reliable == nodes or 100 * new.errors <= limit_percent * new.requests:
+            self.undecided.pop(change.service, None)
+        elif reports.keys() == nodes:
+            self.undecided[change.service] = "a node's restart kept its errors from being judged"
+        else:
+            self.undecided[change.service] = "a node did not report its failed requests"
+        if reliable != nodes and is_above_error_limit(new, limit_percent):
+            # A node has rebooted, or has failed and is not marked as down yet. The edges count the
+            # requests that died with it, so count again without its allocations.
+            reports = await self._collect(change, set(reports), rebooted)
+            new, old = self._merge(change.service, reports)
         if not is_above_error_limit(new, limit_percent):
             return None
         if has_outage:
@@ -175,10 +197,10 @@ class DeployErrorRateMonitor:
         )
 
     async def _collect(
-        self, change: ServiceChange, nodes: set[str]
+        self, change: ServiceChange, nodes: set[str], rebooted: Collection[str] = ()
     ) -> dict[str, ResponseCountsReport]:
         """Query the nodes for a service's HTTP request and error counts, and return the reports of
-        those that respond.
+        those that respond. New allocations on `rebooted` nodes are left out.
         """
         state = self._ledger.state
         allocs = [
@@ -195,6 +217,7 @@ class DeployErrorRateMonitor:
                 if alloc.revision >= change.to_revision
                 and not _is_from_failed_deploy(state, alloc)
                 and alloc.node in nodes
+                and alloc.node not in rebooted
                 # A deleted service of the same name had these revision numbers too.
                 and not 0 < alloc.ended_ms < self._switch_ms
             ),

@@ -1,9 +1,11 @@
-"""Track the dependencies that mill stops for a drain, a shutdown or a volume's move."""
+"""Track the drains, moves and reboots whose failed requests say nothing about a release."""
 
 from __future__ import annotations
 
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from reconciler.language.spec import referenced_service_names
 from reconciler.plan.dependency_order import is_meant_to_run
 from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S
@@ -13,7 +15,7 @@ SETTLE_S = 5.0
 
 
 class PlannedOutageTracker:
-    """Says whether a service's error counts may include a dependency's planned outage.
+    """Says whether a service's error counts may include a reboot or a dependency's maintenance.
 
     It sees an outage only if it is polled during that outage.
     """
@@ -21,6 +23,31 @@ class PlannedOutageTracker:
     def __init__(self) -> None:
         self._stopped: set[str] = set()
         self._last_down_s: dict[str, float] = {}
+        self._rebooted_s: dict[tuple[str, str, int], float] = {}
+        """When each missing container was noticed, by service, node and number of restarts."""
+
+    def list_rebooted_nodes(
+        self, state: State, agents: AgentPool, service: str, now_s: float
+    ) -> set[str]:
+        """Return the nodes that have recently lost a service's container, or have yet to say so.
+
+        During a shutdown, the ingress still sends requests to the stopped container.
+        """
+        nodes = set()
+        for alloc in state.active_allocs_of_service(service):
+            agent = agents.get_if_connected(alloc.node)
+            if agent is None:
+                nodes.add(alloc.node)
+                continue
+            report = agent.allocs.get(alloc.id)
+            reasons = (alloc.reason, report.local_restart_reason if report else "")
+            is_missing = alloc.status == "healthy" and report is None
+            if alloc.live and (is_missing or MISSING_CONTAINER_REASON in reasons):
+                self._rebooted_s.setdefault((service, alloc.node, alloc.restarts), now_s)
+        for (name, node, _), at_s in self._rebooted_s.items():
+            if name == service and now_s <= at_s + ERROR_WINDOW_S + SETTLE_S:
+                nodes.add(node)
+        return nodes
 
     def affects_errors_of(self, state: State, service: str, now_s: float) -> bool:
         spec = state.live_spec(service)

@@ -124,7 +124,9 @@ class PostDeployWatchController(msgspec.Struct):
         try:
             while deploy := self._find_watched_deploy(state := self.ledger.state, deploy_id):
                 if not errors and self.query_node and error_rate_limits_for_deploy(state, deploy):
-                    errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
+                    errors = DeployErrorRateMonitor(
+                        self.ledger, self.agents, self.query_node, deploy
+                    )
                 try:
                     await self._watch_once(deploy, errors, evidence, started_s, overtime_from_s)
                     if awaits_later_deploy(state, deploy):
