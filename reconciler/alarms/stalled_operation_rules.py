@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
+from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
 
 STALL_THRESHOLD_MS = 30 * 60_000
 """Long enough for a slow image pull or a volume move."""
@@ -55,7 +55,7 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             for run in state.runs.values()
         ):
             problem = f" is still {deploy.outcome.replace('_', ' ')} long after its deadline"
-            if wait := describe_wait_for_dump(state, deploy.id):
+            if wait := describe_wait_of_deploy(state, deploy.id):
                 problem = f": {wait}"
             yield make_alarm(
                 AlarmKind.DEPLOY,

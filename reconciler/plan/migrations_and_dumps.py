@@ -2,6 +2,7 @@
 
 A dump holds table locks while it streams to the store. A migration would queue behind them, and the
 application's queries behind the migration. So the one that was requested later waits.
+A deploy also waits for a restore, which would undo its migration.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from reconciler.fsm.apply_volumes import deploy_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, persistent_volumes
 from reconciler.language.spec import Volume
@@ -66,6 +68,29 @@ def describe_wait_for_dump(state: State, deploy_or_run: str) -> str:
                 f"migration during a dump would block queries; see: mill volume show {volume}"
             )
     return ""
+
+
+def describe_wait_of_deploy(state: State, deploy_id: str) -> str:
+    """Say which dump or restore a deploy must wait for before it starts anything, or return ""."""
+    for volume, backups in state.backups.items():
+        job = backups.job
+        if job is None or job.kind != "restore" or not _has_dump(state, volume):
+            continue
+        if deploy_using_volumes(state, [volume]) == deploy_id:
+            continue  # the restore waits for this deploy
+        for migration in _iter_migrations(state):
+            is_affected = volume in migration.volumes and not migration.has_started
+            if migration.id == deploy_id and is_affected:
+                return (
+                    f"{migration.task} waits for the restore of volume {volume}, which would undo "
+                    f"the migration; see: mill volume show {volume}"
+                )
+    return describe_wait_for_dump(state, deploy_id)
+
+
+def _has_dump(state: State, volume: str) -> bool:
+    policy = find_backup_policy(state, volume) if volume in state.volumes else None
+    return policy is not None and _is_dumped(policy.volume)
 
 
 def describe_run_wait_for_dump(state: State, run: TaskRun) -> str:

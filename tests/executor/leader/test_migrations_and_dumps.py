@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.fsm import commands as c
@@ -120,3 +121,29 @@ async def test_manual_run_of_migration_that_names_no_database_waits_too(
     assert "migrate-1" not in cluster.nodes["node-1"].runtime.started
     backup_harness.node.containers.may_finish.set()
     await cluster.until(lambda state: state.runs["migrate-1"].has_succeeded)
+
+
+@pytest.mark.parametrize("changes_database", [False, True])
+async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_deploy(
+    backup_harness: BackupHarness, changes_database: bool
+) -> None:
+    cluster = backup_harness.cluster
+    backup_harness.start_leader()
+    await backup_harness.run_job("backup")
+    await backup_harness.stop_leader()
+    await backup_harness.operations.start_job("restore", "db")
+    database = replace(cluster.ledger.state.live_spec("db"), strategy="recreate")
+    changed = [database] if changes_database else []
+    migration = task("migrate", "done", run="before", depends_on=("db",))
+    deploy = await cluster.deploy(*changed, tasks=(migration,))
+    state = await cluster.until(lambda s: s.runs or s.deploys[deploy].waiting_since_ms)
+    assert bool(state.runs) == changes_database
+    if not changes_database:
+        assert "waits for the restore of volume db" in await wait_for_notice(backup_harness, deploy)
+
+    backup_harness.start_leader()
+    restore = (await backup_harness.until(lambda backups: backups.job is None)).last
+    assert (restore.swapped, restore.error) == (True, "")
+    assert (await cluster.has_ended(deploy)).outcome == "deployed"
+    (run,) = cluster.ledger.state.runs.values()
+    assert changes_database or run.scheduled_ms >= restore.ended_ms

@@ -31,7 +31,7 @@ from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.first_starts import list_warnings_about_rollback
-from reconciler.plan.migrations_and_dumps import describe_wait_for_dump
+from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
@@ -172,18 +172,18 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 await self.ctx.try_propose_command(command)
 
     async def _wait_for_dumps(self, timeout: asyncio.Timeout) -> None:
-        """Wait for the dumps that a migration would queue behind, before any container stops or
+        """Wait for the dumps and restores in a migration's way, before any container stops or
         starts. The deploy's `timeout` stands still meanwhile.
         """
         ledger, deploy = self.ctx.ledger, self.ctx.current_deploy_record
-        if notice := describe_wait_for_dump(ledger.state, deploy.id):
+        if notice := describe_wait_of_deploy(ledger.state, deploy.id):
             now = asyncio.get_running_loop().time
             remaining_s = (timeout.when() or 0.0) - now()
             timeout.reschedule(None)
             if not deploy.waiting_since_ms:  # otherwise a previous leader began the wait
                 await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, True))
                 await self.ctx.try_propose_command(c.WarnDeploy(deploy.id, notice))
-            await ledger.wait_until(lambda state: not describe_wait_for_dump(state, deploy.id))
+            await ledger.wait_until(lambda state: not describe_wait_of_deploy(state, deploy.id))
             timeout.reschedule(now() + remaining_s)
         if self.ctx.current_deploy_record.waiting_since_ms:
             await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, False))
