@@ -71,6 +71,8 @@ def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
     """Return the error for a commit with obstacles that a release does not override."""
     causes = "; ".join(map(describe_obstacle, steps.blockers))
     hint = "nothing was changed; free those obstacles, or wait for them to end"
+    if any(item.kind in ("checks", "after") for item in steps.blockers):
+        hint += "; if the commit has failed there, push a fix, because --now skips every gate"
     if any(item.kind == "hotfix" and not item.command for item in steps.blockers):
         hint += "; for other ways to end a hotfix, see: mill hotfix --help"
     return Conflict(f"cannot release {steps.commit[:7]} to {source}: {causes}", hint=hint)
