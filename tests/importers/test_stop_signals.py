@@ -55,6 +55,7 @@ def rewrite(command: str, *, has_bash: bool, yarn: str = "1.22.0") -> str | None
         ("npm run cycle", None, None),
         ("npm run versioned", "exec npm run versioned", None),
         ("npm run warm", "exec npm run warm", "npm run prewarm && exec node a"),
+        ("yarn warm", "exec npm run warm", "yarn run prewarm && exec node a"),
         ("npm run tidy", "exec npm run tidy", None),
     ],
 )

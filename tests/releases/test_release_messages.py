@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 
+import httpx
 import pytest
 
+from reconciler.fsm.commands import RecordSourcePoll
 from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.test_obstacles import SMALL_STACK, commit_all, deploy_hotfix
 
@@ -119,3 +122,36 @@ def test_cancel_advises_only_a_person_and_only_on_a_commit(stack, is_commit, opt
     assert result.code == 0
     assert hint in result.text
     assert ("push a revert" in result.text) == bool(hint)
+
+
+@pytest.mark.parametrize(("responses", "waits"), [(0, False), (1, True)])
+def test_wait_outlasts_an_outage_only_after_a_response_and_until_its_timeout(
+    stack, responses, waits
+):
+    send = stack.cluster.network.send
+    requests = itertools.count()
+
+    async def send_or_fail(request):
+        if request.url.path == "/v1/sources/prod" and next(requests) >= responses:
+            problem = dict.fromkeys(("type", "title", "detail", "hint"), "no leader")
+            return httpx.Response(503, json={**problem, "status": 503})
+        return await send(request)
+
+    stack.cluster.network.send = send_or_fail
+    commit = stack.push("v2", "blog")
+    started_s = stack.cluster.loop.time()
+    assert (
+        "no leader" in stack.reader.run(f"mill git wait prod --commit {commit} --timeout 20s").text
+    )
+    assert (stack.cluster.loop.time() - started_s >= 20) == waits
+
+
+def test_hold_of_a_cancel_keeps_a_suspension_from_an_older_version(stack):
+    cluster = stack.cluster
+    stack.settle()
+    ledger = cluster.processes[cluster.log.leader].node.ledger
+    cluster.loop.run(ledger.propose_command(RecordSourcePoll(name="prod", status="suspended")))
+    stack.edit("fix", "blog")
+    hotfix = stack.reader.read_json("mill deploy checkout/blog.mill --detach")["id"]
+    stack.reader.read(f"mill cancel {hotfix} --hold")
+    assert [item["kind"] for item in stack.show()["obstacles"]] == ["suspended", "hold"]
