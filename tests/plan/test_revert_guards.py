@@ -25,6 +25,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import Volume
 from reconciler.plan.releases.rollback_targets import check_live_release
+from reconciler.plan.releases.watch_results import runs_unproven_restored_release
 from reconciler.plan.revert_preparation import (
     list_failed_starts,
     list_started_standbys,
@@ -193,3 +194,17 @@ def test_alarm_is_unchanged_unless_an_unproven_release_was_restored():
         for subject in ("web", DEPLOY, "prod", "removed"):
             alarm = make_alarm(kind, subject, "failed", "it fails")
             assert name_unproven_release(edit_release({}), alarm, 0) == alarm
+
+
+@pytest.mark.parametrize(
+    ("ended_early", "kind", "is_unproven"),
+    [(True, "git", True), (False, "git", False), (True, "restart", False)],
+)
+def test_restored_release_is_unproven_if_its_watch_was_cut_short(ended_early, kind, is_unproven):
+    state = edit_release({"deploy.watch_until_ms": 0, "deploy.watch_ended_early": ended_early})
+    later = edit_release({"origin.kind": kind}).deploys[DEPLOY]
+    failed = replace(later, id="d-900", reverted_by="d-901")
+    revert = replace(later, id="d-901", reverts="d-900")
+    assert not runs_unproven_restored_release(state, "prod", 0)
+    state = replace(state, deploys=state.deploys | {failed.id: failed, revert.id: revert})
+    assert runs_unproven_restored_release(state, "prod", 0) == is_unproven
