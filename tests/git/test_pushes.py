@@ -329,6 +329,22 @@ async def test_branches_and_tags_can_be_pushed_and_other_refs_are_rejected(
         ]
 
 
+async def test_push_stops_following_its_deploy_when_its_token_is_revoked(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    await cluster.add_hosted_source("app")
+    await app.commit(web="slow")
+    token = (await cluster.client().post("/v1/tokens", json={"role": "admin"})).json()
+    push = asyncio.create_task(app.git("push", cluster.url("app", 1, token["token"]), "main"))
+    await cluster.wait_until(lambda state: state.active_deploy)
+    assert (await cluster.client().delete(f"/v1/tokens/{token['id']}")).is_success
+    code, output = await push
+    assert code == 1
+    assert "the push was accepted, and its deploy continues" in output
+    cluster.executor.finish.set()
+    await cluster.wait_until(lambda state: live_service_images(state) == {"web": "slow"})
+
+
 async def test_node_stopping_during_push_reports_that_deploy_continues(
     cluster: PushCluster, app: UserClone
 ) -> None:

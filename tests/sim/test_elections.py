@@ -12,7 +12,7 @@ import pytest
 
 from reconciler.errors import MillError
 from reconciler.raft import messages, pysyncobj_adapter
-from reconciler.raft.errors import NotLeaderError
+from reconciler.raft.errors import LogFailedError, NotLeaderError
 from reconciler.raft.pysyncobj_adapter import RaftPeer
 from reconciler.raft.settings_and_members import AddLearner, PromoteLearner, RaftTimings
 from tests.sim.world import SimNode, SimRaftCluster, member
@@ -203,3 +203,12 @@ def test_proposal_at_deposed_leader_gets_definite_outcome(seed: int, arrived: bo
         assert entry.command.endswith(b"mine")
     else:
         assert isinstance(error, NotLeaderError)
+
+
+def test_leader_fails_instead_of_following_another_leader_of_its_term() -> None:
+    cluster = _stable_cluster(0, 3)
+    leader = _wait_for_leader(cluster)
+    other = next(node for node in cluster.live if node is not leader)
+    heartbeat = messages.AppendEntries(leader.raft.term, 1, 1, 1, 1, [])
+    with pytest.raises(LogFailedError, match="two leaders in term"):
+        leader.raft.replication.on_append_entries(RaftPeer(other.name), heartbeat)

@@ -1,0 +1,60 @@
+"""The agent refuses damaged dumps, the wrong backup store, and to write a secret to a disk."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.errors import MillError, Unprocessable
+from reconciler.executor.agent.backups import postgres_load
+from reconciler.executor.agent.backups.dump_stream import DumpStream
+from reconciler.executor.agent.container_runtime import resolve_container_files
+from reconciler.executor.rpc.messages import ContainerFile, EncryptedSecret, OpenBackupStoreRequest
+from tests.executor.agent.backup_node import BackupTestNode
+
+DUMP = gzip.compress(b"insert into orders values (1);\n", mtime=0)
+
+
+async def stream(data: bytes) -> AsyncIterator[bytes]:
+    yield data
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [(DUMP[:-12], "incomplete"), (DUMP + DUMP[:12], "incomplete"), (DUMP[:-8] + bytes(8), "check")],
+    ids=["truncated", "second-member-truncated", "wrong-checksum"],
+)
+async def test_damaged_compressed_dump_is_an_error(data: bytes, reason: str) -> None:
+    with pytest.raises(Unprocessable, match=f"cannot decompress the backup: .*{reason}"):
+        async for _ in DumpStream(data[:4], stream(data[4:])).read_decompressed():
+            pass
+
+
+async def test_dump_whose_list_of_roles_does_not_end_is_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(postgres_load, "MAX_PREAMBLE_BYTES", 100)
+    with pytest.raises(Unprocessable, match="its list of roles does not end"):
+        await postgres_load._read_preamble(stream(b"CREATE ROLE ada;\n" * 10))
+
+
+def test_file_with_a_secret_is_not_decrypted_without_a_tmpfs(tmp_path: Path) -> None:
+    file = ContainerFile(path="/etc/key", mode="0400", content=(EncryptedSecret("key", b"", b""),))
+    with pytest.raises(MillError, match="has no tmpfs"):
+        resolve_container_files((file,), tmp_path, None, lambda _part: pytest.fail("decrypted"))
+
+
+async def test_empty_mount_point_of_the_backup_store_is_not_written_to(tmp_path: Path) -> None:
+    node = BackupTestNode(tmp_path)
+    node.store.mkdir(exist_ok=True)
+    place = replace(node.backup_location(), marked=True)
+    try:
+        report = await node.run_job(OpenBackupStoreRequest(term=1, job="a", place=place, new=True))
+    finally:
+        await node.jobs.close()
+    assert "is not the configured backup store" in report.error
+    assert not list(node.store.iterdir())
