@@ -1,0 +1,46 @@
+"""A rollout fails instead of running a singleton twice or switching to a replica that is not up."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from tests.executor.world import service, slow_start_service, virtual_time_world
+
+
+async def test_recreate_starts_no_second_container_while_the_first_may_run(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.has_ended(await w.deploy(service("web", strategy="recreate")))
+        w.nodes["node-1"].runtime.failing_probes.add("web")
+        deploy = await w.deploy(service("web", "new", strategy="recreate"))
+        await w.until(lambda state: any(a.status == "running" for a in state.allocations.values()))
+        await w.nodes["node-1"].down()
+        state = await w.until(lambda state: state.deploys[deploy].outcome != "running", 300)
+        assert state.deploys[deploy].failure.node == "node-1"
+        assert [name for name, node in w.nodes.items() if node.runtime.started] == ["node-1"]
+
+
+async def test_replica_that_becomes_unhealthy_before_the_switch_fails_the_deploy(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.has_ended(await w.deploy(service("web")))
+        for node in w.nodes.values():
+            node.runtime.failing_probes.add("api")
+        deploy = await w.deploy(service("web", "new"), slow_start_service("api"))
+        await w.until(lambda state: "web" in state.deploys[deploy].healthy)
+        for node in w.nodes.values():
+            node.runtime.failing_probes.add("web")
+        assert "became unhealthy" in (await w.has_ended(deploy)).failure.reason
+        assert w.ledger.state.services["web"].live == 1
+
+
+async def test_recreate_does_not_begin_while_the_old_replica_cannot_stop(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.has_ended(await w.deploy(service("web", strategy="recreate", replicas=2)))
+        before = w.containers()
+        w.nodes["node-2"].fault = "connection refused"
+        await asyncio.sleep(5)  # virtual time, in which a heartbeat reports the fault
+        deploy = await w.deploy(service("web", "new", strategy="recreate"))
+        assert "node-2 cannot stop" in (await w.has_ended(deploy, 300)).failure.reason
+        assert w.containers() == before
