@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, MillError
 from reconciler.machine import join_and_leave, teardown
 from reconciler.machine.installation import (
     NodeInstallation,
@@ -127,3 +127,17 @@ def test_agent_of_a_removed_node_does_not_start(installation: NodeInstallation) 
     assert result.returncode == 1
     assert "node-1 was removed from" in result.stderr
     assert "Traceback" not in result.stderr
+
+
+async def test_stop_of_the_agent_fails_while_its_lock_is_held(
+    installation: NodeInstallation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(join_and_leave, "AGENT_STOP_TIMEOUT_S", 0)
+    agent = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    try:
+        with acquire_agent_lock_file(installation):
+            (installation.data_dir / "lock").write_text(str(agent.pid))
+            with pytest.raises(MillError, match="timed out waiting for the agent"):
+                await join_and_leave._stop_agent(installation)
+    finally:
+        await agent.communicate(b"")

@@ -515,3 +515,14 @@ async def test_client_without_a_secret_sends_only_its_id(
     assert "mill ui set --secret NAME" in (await complete_oidc_flow(cluster, oidc)).text
     assert oidc.token_form["client_id"] == "mill"
     assert "client_secret" not in oidc.token_form
+
+
+async def test_refusal_by_the_provider_is_shown_and_creates_no_token(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    sign_in = oidc.sign_in
+    oidc.sign_in = lambda address: sign_in(address).replace("code=c-1", "error=access_denied")
+    response = await complete_oidc_flow(cluster, oidc)
+    assert response.status_code == 403
+    assert "rejected the sign-in: access_denied" in response.text
+    assert not any(item.issuer for item in cluster.nodes[0].state.tokens.values())

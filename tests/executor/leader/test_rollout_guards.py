@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from reconciler.fsm import commands as c
 from tests.executor.world import service, slow_start_service, virtual_time_world
 
 
@@ -44,3 +45,24 @@ async def test_recreate_does_not_begin_while_the_old_replica_cannot_stop(tmp_pat
         deploy = await w.deploy(service("web", "new", strategy="recreate"))
         assert "node-2 cannot stop" in (await w.has_ended(deploy, 300)).failure.reason
         assert w.containers() == before
+
+
+async def test_container_whose_start_hangs_fails_the_deploy(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        for node in w.nodes.values():
+            node.runtime.start_s = 300
+        deploy = await w.deploy(service("web"), budget_ms=600_000)
+        state = await w.until(lambda state: state.deploys[deploy].outcome != "running", 300)
+        assert "its container did not start within" in state.deploys[deploy].failure.reason
+
+
+async def test_deploy_fails_if_all_nodes_go_down_before_the_placement(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.unlead()
+        deploy = await w.deploy(service("web"))
+        for name, node in w.nodes.items():
+            await node.down()
+            await w.ledger.propose_command(c.SetNodeStatus(name, "down", "power cut"))
+        w.lead()
+        assert "web could not be placed on node-1" in (await w.has_ended(deploy)).failure.reason
+        assert not w.ledger.state.allocations

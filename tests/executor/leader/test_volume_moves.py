@@ -690,3 +690,30 @@ async def test_adoption_that_a_leader_did_not_record_can_be_repeated(tmp_path: P
         await wait_until(lambda: any(item.kept for _, item in operations.list_orphaned_data()))
         await operations.adopt_orphaned_data("db", "data")
         assert (volume_record(w).folder, read_rows(w)) == ("data.1", ["1"])
+
+
+async def test_no_move_starts_late_in_a_shutdown(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.unlead()
+        record = VolumeRecord(name="data", node="node-2", folder="data.1")
+        w.replica.machine.state = replace(w.ledger.state, volumes={"data": record})
+        await w.ledger.propose_command(c.DrainNode("node-2", "", ("data",)))
+        await asyncio.sleep(volumes_service.SHUTDOWN_MOVE_WINDOW_MS / 1000 + 1)  # virtual time
+        w.lead()
+        await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert "too little time remains" in w.volumes.blocked_reasons["data"]
+        assert volume_record(w) == record
+
+
+async def test_drain_does_not_repeat_a_failed_move_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes_service, "STOP_TIMEOUT_S", 0)
+    async with virtual_time_world(tmp_path) as w:
+        await deploy_db(w)
+        await w.ledger.propose_command(c.MoveVolumes(("data",), "node-2"))
+        await w.until(lambda s: "has not stopped" in s.volumes["data"].fault)
+        await w.ledger.propose_command(c.DrainNode("node-1"))
+        await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert w.volumes.blocked_reasons["data"] == volume_record(w).fault
+        assert volume_record(w).move is None
