@@ -289,6 +289,19 @@ async def test_backup_command_with_empty_output_fails_also_in_gzip_and_shows_its
         assert await dump(script)
 
 
+@pytest.mark.usefixtures("exec_sessions")
+async def test_exit_of_a_restore_command_ends_its_input_and_fails_the_restore(
+    client: ContainerdClient, tmp_path: Path
+) -> None:
+    async def produce(consume) -> None:
+        while True:
+            await consume(b"rows" * 4096)
+
+    runner = BackupCommandRunner(client, tmp_path / "exec")
+    with pytest.raises(BackupCommandError, match="exited with code 3: access denied"):
+        await runner.run_with_input("one", ("sh", "-c", "echo access denied >&2; exit 3"), produce)
+
+
 async def test_restarted_agent_kills_commands_of_the_previous_agent(
     exec_sessions: ExecSessionManager, client: ContainerdClient, tmp_path: Path
 ) -> None:
