@@ -300,6 +300,14 @@ async def test_exit_of_a_restore_command_ends_its_input_and_fails_the_restore(
     runner = BackupCommandRunner(client, tmp_path / "exec")
     with pytest.raises(BackupCommandError, match="exited with code 3: access denied"):
         await runner.run_with_input("one", ("sh", "-c", "echo access denied >&2; exit 3"), produce)
+    with pytest.raises(BackupCommandError, match="before it had read the whole backup"):
+        await runner.run_with_input("one", ("sh", "-c", "exit 0"), produce)
+
+    async def produce_megabyte(consume) -> None:
+        await consume(bytes(10**6))
+
+    count = ("sh", "-c", "busybox wc -c >&2")
+    assert await runner.run_with_input("one", count, produce_megabyte) == "1000000"
 
 
 async def test_restarted_agent_kills_commands_of_the_previous_agent(

@@ -100,10 +100,23 @@ class BackupCommandRunner:
         """
         process, stderr = await self._start(alloc, command)
         stdout_task = asyncio.ensure_future(_discard_stdout(process))
+        exit_task = asyncio.ensure_future(process.wait())
         ended = False
 
         async def consume(chunk: bytes) -> None:
-            if not await process.write_stdin(chunk):
+            # The shim keeps the pipe open after the command's exit, so a write can block forever.
+            write = asyncio.ensure_future(process.write_stdin(chunk))
+            try:
+                await asyncio.wait((write, exit_task), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                write.cancel()
+                await asyncio.wait((write,))
+            if write.cancelled() and exit_task.result() == 0:
+                raise BackupCommandError(
+                    f"restore command {describe_command(command)} exited before it had read the "
+                    "whole backup from its standard input"
+                )
+            if write.cancelled() or not write.result():
                 raise _StdinClosedError
 
         try:
@@ -112,12 +125,13 @@ class BackupCommandRunner:
                 await produce(consume)
             await process.close_stdin()
             await stdout_task
-            code = await process.wait()
+            code = await exit_task
             ended = True
             _check_exit_code(command, code, await stderr)
             return await stderr
         finally:
             stdout_task.cancel()
+            exit_task.cancel()
             await _clean_up_command(process, stderr, ended=ended)
 
     @contextlib.asynccontextmanager
