@@ -160,3 +160,10 @@ def test_command_gives_up_on_a_busy_source(edits, reason):
 
     with pytest.raises(Conflict, match=reason):
         ReportedRelease({}).run(pause_twice())
+
+
+@pytest.mark.parametrize(("kind", "hotfixes"), [("hotfix", []), ("removal", []), ("empty", None)])
+async def test_poll_follows_the_hotfixes_only_if_they_hold_its_commit(kind, hotfixes):
+    source = PolledSource(refusal=CommitBlockedError([Obstacle(kind, "held")]))
+    await source.sync.poll()
+    assert source.sync.memory.hotfixes == hotfixes
