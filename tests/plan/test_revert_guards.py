@@ -208,3 +208,6 @@ def test_restored_release_is_unproven_if_its_watch_was_cut_short(ended_early, ki
     assert not runs_unproven_restored_release(state, "prod", 0)
     state = replace(state, deploys=state.deploys | {failed.id: failed, revert.id: revert})
     assert runs_unproven_restored_release(state, "prod", 0) == is_unproven
+    for subject, is_named in ((AlarmKind.SOURCE, is_unproven), (AlarmKind.APPROVAL, False)):
+        alarm = name_unproven_release(state, make_alarm(subject, "prod", "failed", "it fails"), 0)
+        assert ("was unproven" in alarm.hint) == is_named

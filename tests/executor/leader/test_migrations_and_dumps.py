@@ -10,7 +10,11 @@ from msgspec.structs import replace
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import DeployWarningEvent
-from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS, must_dump_give_way
+from reconciler.plan.migrations_and_dumps import (
+    GIVE_WAY_AFTER_MS,
+    describe_wait_of_deploy,
+    must_dump_give_way,
+)
 from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.world import service, task
 from tests.support.wait import wait_until
@@ -138,6 +142,7 @@ async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_de
     deploy = await cluster.deploy(*changed, tasks=(migration,))
     state = await cluster.until(lambda s: s.runs or s.deploys[deploy].waiting_since_ms)
     assert bool(state.runs) == changes_database
+    assert not describe_wait_of_deploy(state, "d-0"), "another deploy does not wait"
     if not changes_database:
         assert "waits for the restore of volume db" in await wait_for_notice(backup_harness, deploy)
 
