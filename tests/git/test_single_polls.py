@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unavailable, Unprocessable
-from reconciler.fsm.state_records import Obstacle, PendingSync, ReleaseGates
+from reconciler.fsm.state_records import HotfixComparison, Obstacle, PendingSync, ReleaseGates
 from reconciler.git.reader.reader_messages import (
     BranchUnchanged,
     CommitManifests,
@@ -34,7 +34,7 @@ GATED = {"source.gates": ReleaseGates(approval=True)}
 class PolledSource:
     """The source `prod`. Its forge responds with `head`, and each deploy meets `refusal`."""
 
-    def __init__(self, head=COMMIT, refusal=INVALID, edits=None):
+    def __init__(self, head=COMMIT, refusal=INVALID, edits=None, compare=None):
         self.head = head
         self.refusal = refusal
         self.attempts = []
@@ -47,7 +47,7 @@ class PolledSource:
             PollSchedule(lambda: 0.5),
             ReleaseGateDependencies(self),
         )
-        self.sync = SourceSync("prod", dependencies)
+        self.sync = SourceSync("prod", dependencies._replace(compare_hotfixes=compare))
         self.recorder = self.sync.recorder
 
     async def _read_branch(self, _location, _branch, _path, last, **_options):
@@ -167,3 +167,14 @@ async def test_poll_follows_the_hotfixes_only_if_they_hold_its_commit(kind, hotf
     source = PolledSource(refusal=CommitBlockedError([Obstacle(kind, "held")]))
     await source.sync.poll()
     assert source.sync.memory.hotfixes == hotfixes
+
+
+async def test_poll_records_how_the_head_differs_from_a_hotfix():
+    comparisons = (HotfixComparison(hotfix="d-1", commit=NEXT, differences="app.py"),)
+
+    async def compare(*_arguments):
+        return comparisons
+
+    source = PolledSource(compare=compare)
+    await source.sync.poll()
+    assert source.recorder.source.hotfix_comparisons == comparisons
