@@ -33,6 +33,7 @@ TEST_DIRECTORIES = (
     "alarms",
     "api",
     "cli",
+    "edge",
     "executor",
     "fsm",
     "git",
