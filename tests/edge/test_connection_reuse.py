@@ -1,0 +1,36 @@
+"""When the edge ends connections to a container instead of keeping them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
+from structlog.testing import capture_logs
+
+from reconciler.edge.envoy.upstreams import build_http_cluster
+from reconciler.edge.replaced_connections import ReplacedConnectionCloser
+from reconciler.net.netns import NodeNetworkLayout
+from tests.executor.virtual_time import enable_virtual_time
+from tests.plan.watched_release import ALLOCS, WEB, edit_release
+
+
+@pytest.mark.parametrize(("keep_alive", "limit"), [(True, 0), (False, 1)])
+def test_connection_without_keep_alive_carries_one_request(keep_alive, limit):
+    cluster = build_http_cluster("web", "http", keep_alive=keep_alive)
+    (packed,) = cluster.typed_extension_protocol_options.values()
+    options = HttpProtocolOptions.FromString(packed.value).common_http_protocol_options
+    assert options.max_requests_per_connection.value == limit
+
+
+@pytest.mark.parametrize(
+    ("edits", "warned"), [({}, {ALLOCS["standby"]}), ({"state.specs": {}}, set())]
+)
+async def test_missing_namespace_is_logged_for_a_standby_with_a_known_spec(edits, warned):
+    enable_virtual_time()
+    layout = NodeNetworkLayout("absent", "node-1", 1)
+    closer = ReplacedConnectionCloser(layout)
+    closer.update(edit_release({"standby.address": layout.subnet.replace("0/24", "9")} | edits))
+    with capture_logs() as logs, pytest.raises(TimeoutError):
+        await asyncio.wait_for(closer.run(), WEB.stop_timeout_ms / 1000 + 1.5)
+    assert {line["alloc"] for line in logs if line["event"] == "connections_not_ended"} == warned
