@@ -19,7 +19,7 @@ FLASK = {"requirements.txt": "flask", "app.py": "app = Flask(__name__)\n"}
 RAILS = {"Gemfile": 'gem "rails"'}
 
 
-class _Project(FakeProjectFiles):
+class FakeProjectDirectory(FakeProjectFiles):
     def list_directory(self, path: str) -> tuple[str, ...] | None:
         if path:
             return super().list_directory(path)
@@ -59,7 +59,7 @@ def describe_scaffold(files: Files) -> str:
     present = {path: text for path, text in files.items() if text is not None}
     options = ScaffoldOptions("test", "--databases" in present, "--tls" in present)
     try:
-        scaffold = generate_scaffold(_Project(present), "shop", options)
+        scaffold = generate_scaffold(FakeProjectDirectory(present), "shop", options)
     except NotFound as error:
         return str(error)
     if scaffold is None:

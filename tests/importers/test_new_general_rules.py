@@ -117,7 +117,12 @@ OFFERS = [
     ),
     rule("variable was not found", pip("psycopg", "getenv('DB_HOST')"), {"app.py": READS_URL}),
     rule("`env`, as REDIS_URL", pip("redis", "getenv('REDIS_URL')")),
-    rule("has more databases", gems("rails pg") | QUEUE_DATABASE, {"config/database.yml": None}),
+    rule(
+        "has more databases",
+        gems("rails pg") | QUEUE_DATABASE,
+        {"config/database.yml": None},
+        {"config/database.yml": "production:\n  primary:\n    migrations_paths: p\n"},
+    ),
     rule("Backups require", POSTGRES, {"--databases": None}),
     rule("Backups require", pip("", SQLITE), pip("")),
 ]

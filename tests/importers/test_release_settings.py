@@ -14,6 +14,7 @@ from tests.importers.helpers import (
     FakeProjectFiles,
     generate,
     import_service,
+    import_task,
     import_todos,
     read_generated_manifest,
     run_import,
@@ -119,8 +120,29 @@ def test_kamal_import_names_its_certificate_and_no_hidden_hook() -> None:
         servers: {web: [a], ticks: {hosts: [a], cmd: bundle exec clockwork clock.rb}}
         proxy: {host: shop.example.com, ssl: {certificate_pem: CRT, private_key_pem: KEY}}
     """
-    result = run_import(text, files={".kamal/hooks/.keep": ""})
+    result = run_import(text, files={".kamal/hooks/.keep": "", ".kamal/hooks/pre-build.sample": ""})
     assert [secret.name for secret in result.secrets] == ["shop.crt", "shop.key"]
     assert ".keep" not in result.text
+    assert "pre-build" not in result.text
     assert '"always"' in result.text
     assert import_service(text, "shop-ticks").singleton
+
+
+def test_plug_n_play_does_not_affect_a_command_without_yarn() -> None:
+    files = FakeProjectFiles({"package.json": '{"installConfig": {"pnp": true}}'})
+    assert pass_signal_on(files, "node a.js", has_bash=True) == ("exec node a.js", True)
+
+
+def test_scheduler_on_every_node_is_no_singleton() -> None:
+    text = stack("cron: {image: a, deploy: {mode: global}}")
+    assert not import_service(text, "cron").singleton
+    assert "each replica of this scheduler" in import_todos(text)
+
+
+def test_task_with_the_name_of_a_scheduler_is_no_singleton() -> None:
+    text = stack(
+        "cron: {image: a}",
+        "web: {image: a, depends_on: {cron: {condition: service_completed_successfully}}}",
+    )
+    assert import_task(text, "cron").run == "before"
+    assert "singleton" not in run_import(text).text

@@ -9,7 +9,7 @@ from reconciler.fsm.commands import RollBackDeploy
 from reconciler.fsm.state_records import ReplicaSlot, TaskChange
 from reconciler.language.spec import TaskSpec, Volume
 from reconciler.plan.drain import services_being_deployed
-from reconciler.plan.drain_during_build import iter_commands_for_drains
+from reconciler.plan.drain_during_build import iter_commands_for_drains, revise_placement
 from tests.plan.watched_release import ALLOCS, BUILDING, DEPLOY, RUNNING, WEB, edit_release
 
 DRAINING = BUILDING | {
@@ -81,3 +81,17 @@ def test_build_blocks_a_move_only_until_it_has_another_node(edits, services):
 )
 def test_deploy_needs_its_nodes_until_its_switch(edits, node, deploy):
     assert find_deploy_needing_node(edit_release(RUNNING | edits), node) == deploy
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        {"web.change.action": "remove", "web.change.spec_hash": "", "web.change.slots": ()},
+        {"web.spec.per_node": True, "web.spec.nodes": ("node-1",)},
+        {"web.spec.replicas": 0},
+    ],
+)
+def test_service_that_would_have_no_replica_is_not_placed_again(edits):
+    state = edit_release(DRAINING | edits)
+    deploy = state.deploys[DEPLOY]
+    assert revise_placement(state, deploy, deploy.find_service_change("web"), ()) is None

@@ -51,6 +51,8 @@ def test_dump_that_may_not_load_is_named(
         (["bash", "-c", "set -o pipefail; su db -c 'dump | gzip'"], "A > FILE"),
         (["bash", "-c", "set -euo pipefail; dump | gzip"], ""),
         (["bash", "-o", "pipefail", "-c", "dump | gzip"], ""),
+        (["bash", "-c", "-e", "dump | gzip"], "set -o pipefail;"),
+        (["bash", "-co", "pipefail", "su db -c 'dump | gzip'"], "A > FILE"),
         (["sh", "-c", "dump > /tmp/a && gzip < /tmp/a || exit 1"], ""),
         (["sh", "-c", "case $A in a|b) dump -t 'a|b' \"c|d\" e\\|f;; esac"], ""),
         (["psql", "-c", "select 1 | 2"], ""),

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm.state_records import DeployFailure, Preview, WatchedWorker
+from reconciler.language.spec import ListenPortSpec
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
 from reconciler.plan.releases.watch_scope import explain_failure_without_revert
@@ -53,6 +54,8 @@ def advise(edits):
         (VACATED | {"worker.failures": 0}, ""),
         (VACATED | {"worker.vacated_ms": 1}, ""),
         (ROLLBACK, READ_LOGS),
+        (ROLLBACK | TO_OLD_WEB | {"web.service.live": 0}, READ_LOGS),
+        (ROLLBACK | TO_OLD_WEB | {"web.service.live": OLD_WEB.number}, READ_LOGS),
         (ROLLBACK | TO_OLD_WEB, "to roll back without worker, run: mill rollback web --hold"),
         (
             ROLLBACK | TO_OLD_WEB | {"state.sources": {}},
@@ -145,3 +148,16 @@ def test_alarm_names_only_the_deploys_that_ran_a_worker():
         [ran]
     )
     assert describe_impact_of_failed_deploys([waited]).startswith("none: ")
+
+
+@pytest.mark.parametrize(
+    ("edits", "waiting"),
+    [
+        ({}, {"worker": ["web"]}),
+        ({"worker.spec.routes": WEB.routes}, {}),
+        ({"worker.spec.listens": (ListenPortSpec(protocol="udp", port=53, to=53),)}, {}),
+    ],
+)
+def test_service_that_takes_traffic_without_a_main_port_is_no_worker(edits, waiting):
+    state = edit_release({"state.allocations": {}} | edits)
+    assert select_waiting_workers(state, state.deploys[DEPLOY], 1000) == waiting

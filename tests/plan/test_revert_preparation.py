@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployFailure
+from reconciler.fsm.state_records import DeployFailure, ServiceChange
 from reconciler.plan import revert_preparation as preparation
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
 from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
@@ -136,3 +136,23 @@ def test_log_rejects_a_second_standby_in_a_slot_and_a_revert_after_the_watch():
     release.cluster.submit(c.EndDeployWatch(release.deploy.id))
     with pytest.raises(AssertionError, match="not in its watch period"):
         release.start_old_web(0)
+
+
+def test_service_that_the_revert_removes_needs_no_node_and_explains_no_failed_start():
+    release = Release(ROUTED)
+    release.fail_starts(0, 0)
+    state, deploy, planned = release.plan()
+    removal = ServiceChange(service="other", action="remove")
+    changes = [removal if change.service == "other" else change for change in planned]
+    obstacle = preparation.describe_obstacle_to_revert(state, deploy, changes, "other")
+    assert obstacle.startswith("the old version did not start")
+
+
+@pytest.mark.parametrize("fields", [{"action": "create"}, {"service": "unwatched"}])
+def test_absent_or_unwatched_service_does_not_hurry_the_switch(fields):
+    release = Release(ROUTED)
+    release.lose("other")
+    state, deploy, planned = release.plan()
+    changes = [replace(item, **fields) if item.service == "other" else item for item in planned]
+    first = preparation.select_changes_to_start_first(state, deploy, changes)
+    assert [change.service for change in first] == ["web"]
