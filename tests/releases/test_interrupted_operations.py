@@ -16,7 +16,7 @@ from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from reconciler.node.node_server import NodeServer
 from reconciler.versioned_structs import FORMAT
 from tests.releases.ordinary_stack import Stack, running_stack
-from tests.releases.test_obstacles import FORGE, SMALL_STACK, push
+from tests.releases.small_stack import FORGE, SMALL_STACK, push
 
 
 @pytest.fixture

@@ -12,35 +12,11 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.releases.forge import Files, StoryCommit
-from tests.releases.ordinary_stack import (
-    FILES,
-    HEALTH,
-    POLL_S,
-    WATCH_S,
-    Fault,
-    Stack,
-    running_stack,
-)
+from tests.releases.ordinary_stack import POLL_S, Fault, Stack, running_stack
+from tests.releases.small_stack import FORGE, SMALL_STACK, commit_all, deploy_hotfix, push
 
-SMALL_STACK = {
-    "app.mill": FILES["app.mill"].replace(f'watch = "{WATCH_S}s"', 'watch = "6s"'),
-    "db.mill": f"""\
-variables {{ level = "info" }}
-service "db" {{
-  image = "registry.test/db:v1"
-  env {{ LEVEL = "${{var.level}}" }}
-  {HEALTH}
-}}
-""",
-}
 Action = str | Callable[[Stack], object]
 """A command line without `mill`, or a function."""
-
-
-def push(stack: Stack) -> None:
-    commit = stack.push("v2", "app")
-    stack.cluster.forge.commits.append(StoryCommit(commit, "v2", Files(), check="pending"))
 
 
 def fail(workload: str, after_s: float = 1.0) -> Action:
@@ -64,23 +40,9 @@ def cancel(options: str = "") -> Action:
     return push_and_cancel
 
 
-def deploy_hotfix(stack: Stack) -> None:
-    """Ship a change of the file that the commit then changes in another way."""
-    (stack.checkout / "app" / "v1").write_text("the hotfix\n")
-    stack.edit("fix")
-    assert stack.run("mill deploy --hold").code == 0
-    (stack.checkout / "app" / "v1").write_text("the final fix\n")
-
-
 def require_secret(stack: Stack) -> None:
     path = stack.checkout / "app.mill"
     path.write_text(path.read_text().replace("port ", 'env { KEY = "${secret(key)}" }\nport '))
-
-
-def commit_all(stack: Stack) -> None:
-    stack.git("add", "-A")
-    stack.git("commit", "-qm", "Change some files")
-    stack.git("push", "-q", "origin", "main")
 
 
 def remove(pattern: str) -> Action:
@@ -162,7 +124,6 @@ class Obstacle(NamedTuple):
     gates: str = ""
 
 
-FORGE = ("secret set forge token", "git set prod --forge gitea --forge-token forge")
 OBSTACLES = {
     "suspension": Obstacle(("git suspend prod", push), "suspended", "resume pause"),
     "approval": Obstacle(("git gate prod --approval", push), "gated", "release script approve now"),

@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.fsm.commands import RecordSourcePoll
 from tests.releases.ordinary_stack import Fault, running_stack
-from tests.releases.test_obstacles import SMALL_STACK, commit_all, deploy_hotfix
+from tests.releases.small_stack import SMALL_STACK, commit_all, deploy_hotfix
 
 RELEASE = "mill git release prod"
 
