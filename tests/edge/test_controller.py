@@ -186,7 +186,8 @@ async def test_frozen_process_is_reported_although_nothing_changes(
     web = await start_web_service()
     node.start(FakeLedger(web.state), hang_check_interval_s=0.1)
     await node.wait_until_confirmed()
-    await node.envoy.wait_until_ready()
+    # An Envoy that freezes before its supervisor has seen it ready is reported as a failed start.
+    await node.wait_until(lambda edge: edge._supervisor._serving.is_set())
     assert node.edge.last_error == ""
     (pid,) = [node.envoy.pid] if program == "Envoy" else companion_pids(shared_dns[0])
     os.kill(pid, signal.SIGSTOP)
