@@ -39,7 +39,7 @@ def npm(names: str = "", fields: dict | None = None, **scripts: str) -> Files:
     return {"package.json": json.dumps(package | (fields or {}))}
 
 
-def django(*settings: str) -> Files:
+def make_django_project(*settings: str) -> Files:
     return {
         "manage.py": '"DJANGO_SETTINGS_MODULE", "a.settings"',
         "a/settings.py": "\n".join(settings),

@@ -8,9 +8,9 @@ from tests.importers.scaffold_rules import (
     DATABASES,
     FLASK,
     check_rule,
-    django,
     dockerfile,
     gems,
+    make_django_project,
     npm,
     pip,
     rule,
@@ -22,7 +22,7 @@ READS_OWN_URL = "os.getenv('DB_URL')\n"
 SQLITE = "import sqlite3\nsqlite3.connect('a.db')\n"
 POSTGRES = pip("psycopg") | DATABASES
 REDIS = pip("redis") | DATABASES
-DJANGO = django() | pip("psycopg")
+DJANGO = make_django_project() | pip("psycopg")
 QUEUE_DATABASE = {"config/database.yml": "production:\n  queue:\n    migrations_paths: q\n"}
 COPIES_ALL = dockerfile("COPY . .")
 
@@ -90,7 +90,12 @@ CONNECTIONS = [
         {"app.py": ""},
         pip("redis", SQLITE),
     ),
-    rule("Django does not read", DJANGO | DATABASES, pip("redis"), django(f"URL = {READS_URL}")),
+    rule(
+        "Django does not read",
+        DJANGO | DATABASES,
+        pip("redis"),
+        make_django_project(f"URL = {READS_URL}"),
+    ),
 ]
 OFFERS = [
     rule("requirepass", REDIS, pip("psycopg")),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.importers.scaffold_rules import FLASK, check_rule, django, pip, rule, web
+from tests.importers.scaffold_rules import FLASK, check_rule, make_django_project, pip, rule, web
 
 PACKAGE = "[build-system]\n"
 SCRIPT = "[project.scripts]\nserve = 'a:b'"
@@ -16,7 +16,7 @@ STATIC_FILES = "from fastapi.staticfiles import StaticFiles\n"
 
 BUILD = [
     rule("COPY requirements.txt", FLASK, pip("-rbase.txt")),
-    rule("a.wsgi is the application", django()),
+    rule("a.wsgi is the application", make_django_project()),
     rule("-r requirements/prod.txt", {"app.py": "", "requirements/prod.txt": ""}),
     rule("-slim", pip("psycopg[binary]"), pip("psycopg"), pip("psycopg2")),
     rule("uv pip install gunicorn", FLASK | {"uv.lock": ""}, {"uv.lock": None}),
@@ -57,8 +57,8 @@ BUILD = [
     ),
     rule(
         "collectstatic --noinput",
-        django("STATIC_ROOT = 'a'"),
-        django(),
+        make_django_project("STATIC_ROOT = 'a'"),
+        make_django_project(),
         web("./manage.py collectstatic && gunicorn a"),
     ),
 ]
@@ -71,28 +71,46 @@ SERVERS = [
     rule("remove debug=True", pip("", "app.run(debug=True)"), web("gunicorn a")),
 ]
 DJANGO = [
-    rule("manage.py rqworker", django("RQ_QUEUES = {}"), django()),
-    rule("manage.py db_worker", django("B = 'django_tasks.db.DatabaseBackend'"), django()),
-    rule('path = "/"', django("ROOT_URLCONF = 'urls'") | {"urls.py": "path('', home)"}),
+    rule("manage.py rqworker", make_django_project("RQ_QUEUES = {}"), make_django_project()),
+    rule(
+        "manage.py db_worker",
+        make_django_project("B = 'django_tasks.db.DatabaseBackend'"),
+        make_django_project(),
+    ),
+    rule(
+        'path = "/"', make_django_project("ROOT_URLCONF = 'urls'") | {"urls.py": "path('', home)"}
+    ),
     rule(
         "to ALLOWED_HOSTS",
-        django(),
+        make_django_project(),
         *(
-            django(f"ALLOWED_HOSTS = [{host}]")
+            make_django_project(f"ALLOWED_HOSTS = [{host}]")
             for host in ("'*'", "'shop.test'", "'.test'", "os.environ['HOST']")
         ),
     ),
-    rule("to ALLOWED_HOSTS", django("ALLOWED_HOSTS = ['op.test', '.other']")),
+    rule("to ALLOWED_HOSTS", make_django_project("ALLOWED_HOSTS = ['op.test', '.other']")),
     rule(
         "to ALLOWED_HOSTS",
-        django("ALLOWED_HOSTS = []", "if DEBUG:", "  ALLOWED_HOSTS = ['*']"),
-        django("ALLOWED_HOSTS = []", "ALLOWED_HOSTS = ['*']"),
+        make_django_project("ALLOWED_HOSTS = []", "if DEBUG:", "  ALLOWED_HOSTS = ['*']"),
+        make_django_project("ALLOWED_HOSTS = []", "ALLOWED_HOSTS = ['*']"),
     ),
-    rule('ORIGIN = "https://shop.test"', django("CSRF_TRUSTED_ORIGINS = [os.environ['ORIGIN']]")),
-    rule("# import os", django(), django("import os", "A = 1"), django("ALLOWED_HOSTS = ['*']")),
-    rule("DEBUG is on", django("DEBUG = True"), django("DEBUG = False")),
-    rule("SECRET_KEY is in the code", django("SECRET_KEY = 'a'"), django("SECRET_KEY = load()")),
-    rule("exceptions do not reach", django(), django("LOGGING = {}")),
+    rule(
+        'ORIGIN = "https://shop.test"',
+        make_django_project("CSRF_TRUSTED_ORIGINS = [os.environ['ORIGIN']]"),
+    ),
+    rule(
+        "# import os",
+        make_django_project(),
+        make_django_project("import os", "A = 1"),
+        make_django_project("ALLOWED_HOSTS = ['*']"),
+    ),
+    rule("DEBUG is on", make_django_project("DEBUG = True"), make_django_project("DEBUG = False")),
+    rule(
+        "SECRET_KEY is in the code",
+        make_django_project("SECRET_KEY = 'a'"),
+        make_django_project("SECRET_KEY = load()"),
+    ),
+    rule("exceptions do not reach", make_django_project(), make_django_project("LOGGING = {}")),
     rule(
         'DJANGO_SETTINGS_MODULE = "a.settings.base"',
         {
@@ -103,15 +121,23 @@ DJANGO = [
     ),
     rule(
         "Django's static files",
-        django(STATIC),
-        django(),
-        django(STATIC, "STATIC_URL = '//cdn.test/'"),
-        django(STATIC, "WhiteNoise", "STATIC_ROOT = 'a'"),
+        make_django_project(STATIC),
+        make_django_project(),
+        make_django_project(STATIC, "STATIC_URL = '//cdn.test/'"),
+        make_django_project(STATIC, "WhiteNoise", "STATIC_ROOT = 'a'"),
     ),
-    rule("*MIDDLEWARE[:1]", django(STATIC, "MIDDLEWARE = ['a']"), django(STATIC)),
-    rule("serves the uploads", django("MEDIA_ROOT = 'a'"), {"urls.py": "import views.static"}),
-    rule("SECURE_PROXY_SSL_HEADER", django() | web("daphne a"), web("gunicorn a")),
-    rule("SESSION_COOKIE_SECURE", django() | {"--tls": ""}, {"--tls": None}),
+    rule(
+        "*MIDDLEWARE[:1]",
+        make_django_project(STATIC, "MIDDLEWARE = ['a']"),
+        make_django_project(STATIC),
+    ),
+    rule(
+        "serves the uploads",
+        make_django_project("MEDIA_ROOT = 'a'"),
+        {"urls.py": "import views.static"},
+    ),
+    rule("SECURE_PROXY_SSL_HEADER", make_django_project() | web("daphne a"), web("gunicorn a")),
+    rule("SESSION_COOKIE_SECURE", make_django_project() | {"--tls": ""}, {"--tls": None}),
 ]
 FRAMEWORKS = [
     rule(

@@ -43,7 +43,7 @@ def test_drain_names_what_no_ready_node_has(edits, copies):
     assert list_sole_copies(release.state, release.agents, "node-3") == copies
 
 
-class Move(ReportedRelease):
+class PendingVolumeMove(ReportedRelease):
     """The move of the volume of `db` to node-1."""
 
     def __init__(self, edits):
@@ -62,7 +62,7 @@ class Move(ReportedRelease):
 
 
 def test_stopped_service_needs_no_image():
-    assert not Move({"db.spec.replicas": 0}).is_waiting()
+    assert not PendingVolumeMove({"db.spec.replicas": 0}).is_waiting()
 
 
 @pytest.mark.parametrize(
@@ -74,11 +74,11 @@ def test_stopped_service_needs_no_image():
 )
 def test_sick_destination_fails_at_once(edits):
     with pytest.raises(Unavailable, match="cannot pull"):
-        Move(edits).is_waiting()
+        PendingVolumeMove(edits).is_waiting()
 
 
 def test_failed_pull_is_tried_again_later():
-    move = Move({})
+    move = PendingVolumeMove({})
     assert move.is_waiting()
     move.report("failed", error="denied")
     with pytest.raises(Unavailable, match="denied"):
@@ -89,7 +89,7 @@ def test_failed_pull_is_tried_again_later():
 
 
 def test_slow_pull_fails_only_after_five_minutes_without_progress():
-    move = Move({})
+    move = PendingVolumeMove({})
     for received_bytes in (*range(20), *[19] * 10):
         move.report("pulling", received_bytes=received_bytes)
         assert move.is_waiting(after_s=30)
