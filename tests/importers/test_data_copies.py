@@ -31,6 +31,7 @@ def read_files(directory: Path) -> dict[str, bytes]:
     [
         ("compose.yml", COMPOSE % "volumes: ['./data:/data']", True),
         ("compose.yml", COMPOSE % "volumes: ['data:/data'], environment: {DB: /data/a.db}", True),
+        ("compose.yml", COMPOSE % "volumes: ['data:/db:ro'], environment: {DB: /db/a.db}", False),
         ("compose.yml", COMPOSE % "volumes: ['data:/data']", False),
         ("compose.yml", COMPOSE % "volumes: ['./uploads:/app/uploads']", False),
         ("compose.yml", COMPOSE % "volumes: ['./data:/data', 'data:/data/inner']", False),

@@ -13,8 +13,10 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.importers.project.settings_files import is_uploaded
 from reconciler.oci.dockerignore import DockerignoreMatcher
 from tests.importers.helpers import env_as_text, generate, read_generated_manifest
+from tests.importers.scaffold_rules import FakeProjectDirectory
 from tests.support.ports import free_port
 
 FLASK = {"requirements.txt": "flask\n", "app.py": "app = Flask(\n    __name__,\n)\n"}
@@ -238,6 +240,12 @@ def test_own_ignore_file_is_kept_and_admits_only_secrets_that_it_names(
     assert is_omitted(".env") == ("!" not in rules)
     assert "the build omits .env.production" in output
     assert (tmp_path / ".dockerignore").read_text() == rules
+
+
+def test_file_that_the_ignore_file_admits_is_uploaded_only_if_it_exists() -> None:
+    files = {".dockerignore": "!.npmrc\n"}
+    assert not is_uploaded(FakeProjectDirectory(files), ".npmrc")
+    assert is_uploaded(FakeProjectDirectory(files | {".npmrc": ""}), ".npmrc")
 
 
 @pytest.mark.parametrize("ignore_file", ["unused", ".gitignore", ".dockerignore"])

@@ -132,6 +132,27 @@ def test_databases_of_a_compose_file_are_reused(tmp_path: Path) -> None:
     assert specs["admin"].routes[0].tls
 
 
+def test_app_needs_no_password_for_a_compose_database_that_has_none(tmp_path: Path) -> None:
+    files = python("redis", "os.getenv('REDIS_HOST')")
+    output, specs = generate_specs(
+        tmp_path, files | {"compose.yml": stack("queue: {image: redis}")}
+    )
+    assert env_as_text(specs["a"])["REDIS_HOST"] == "queue"
+    assert "reads no password" not in output
+
+
+@pytest.mark.parametrize("options", [[], ["--tls"]])
+def test_tls_option_changes_only_the_route_of_a_compose_service(
+    options: list[str], tmp_path: Path
+) -> None:
+    compose = stack("web: {image: shop, ports: ['80:80'], environment: {MODE: live}}")
+    generate(tmp_path, {"compose.yml": compose}, *options)
+    (web,) = read_generated_manifest(tmp_path).services
+    assert bool(web.routes[0].tls) == bool(options)
+    assert env_as_text(web) == {"MODE": "live"}
+    assert len(re.findall("tls += true", (tmp_path / "app.mill").read_text())) == len(options)
+
+
 @pytest.mark.parametrize(
     ("tool", "scripts", "command"),
     [

@@ -47,7 +47,12 @@ CONNECTIONS = [
         pip("celery psycopg"),
         {"app.py": "'amqp://queue'"},
     ),
-    rule("RQ_REDIS_URL", REDIS | pip("rq"), pip("redis")),
+    rule(
+        "\n RQ_REDIS_URL",
+        REDIS | pip("rq"),
+        pip("rq psycopg") | {".env": "REDIS_HOST=redis.example.net"},
+        pip("redis"),
+    ),
     rule(
         'SHOP = "postgres',
         POSTGRES | {"app.py": "getenv('SHOP', 'postgres:///a')"},
@@ -96,6 +101,15 @@ CONNECTIONS = [
         pip("redis"),
         make_django_project(f"URL = {READS_URL}"),
     ),
+    rule(
+        "DB_URI =",
+        POSTGRES | {"db.py": "getenv('DB_URI')"},
+        {"db.py": '"""\nExample: getenv("DB_URI")\n"""'},
+        *(
+            {"db.py": None, path: "getenv('DB_URI')"}
+            for path in ("notes.md", "tests/db.py", "node_modules/a/db.js")
+        ),
+    ),
 ]
 OFFERS = [
     rule("requirepass", REDIS, pip("psycopg")),
@@ -130,6 +144,9 @@ OFFERS = [
     ),
     rule("Backups require", POSTGRES, {"--databases": None}),
     rule("Backups require", pip("", SQLITE), pip("")),
+    rule('\n volume "', pip("psycopg", SQLITE), pip("psycopg", SQLITE + READS_URL)),
+    rule('\n depends_on = ["shop-postgres"]', POSTGRES, {"--databases": None}),
+    rule('# }\n# service "shop-postgres"', pip("psycopg")),
 ]
 PROCESSES = [
     rule('\ntask "shop-release"', DJANGO),
@@ -195,6 +212,7 @@ PROCESSES = [
         dockerfile() | web("serve"),
         dockerfile("CMD exec a"),
         FLASK | {"Dockerfile": None},
+        {"Dockerfile": None, "index.html": ""},
     ),
     rule(
         "has no `sh`",
@@ -203,6 +221,12 @@ PROCESSES = [
         dockerfile(),
     ),
     rule("watch =", pip(""), pip("", SQLITE)),
+    rule("tls = true", FLASK | {"--tls": ""}, {"--tls": None}),
+    rule(
+        "`alembic upgrade head` migrates",
+        pip("", SQLITE) | {"alembic.ini": ""} | DATABASES,
+        {"--databases": None},
+    ),
 ]
 IMAGES = [
     rule(
@@ -223,6 +247,11 @@ IMAGES = [
     ),
     rule("Pass a token", COPIES_ALL | {".env": "A=b", ".npmrc": "_authToken=a"}, {".npmrc": None}),
     rule("Set KEY in `env`", FLASK | {".env.production": "KEY=a\nsecret=="}),
+    rule(
+        "CMD exec serve",
+        {"Dockerfile": "FROM --platform=linux/amd64 debian AS base\nCMD serve\nFROM base"},
+        {"Dockerfile": "FROM debian AS base\nCMD serve\nFROM debian"},
+    ),
     rule("has no EXPOSE", dockerfile(), dockerfile("EXPOSE 80"), {"Dockerfile": "FROM nginx"}),
 ]
 

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.importers.scaffold_rules import FLASK, check_rule, make_django_project, pip, rule, web
+from reconciler.importers.project.detection import detect_app
+from tests.importers.scaffold_rules import (
+    FLASK,
+    FakeProjectDirectory,
+    check_rule,
+    make_django_project,
+    pip,
+    rule,
+    web,
+)
 
 PACKAGE = "[build-system]\n"
 SCRIPT = "[project.scripts]\nserve = 'a:b'"
@@ -93,6 +102,12 @@ DJANGO = [
         "to ALLOWED_HOSTS",
         make_django_project("ALLOWED_HOSTS = []", "if DEBUG:", "  ALLOWED_HOSTS = ['*']"),
         make_django_project("ALLOWED_HOSTS = []", "ALLOWED_HOSTS = ['*']"),
+    ),
+    rule('DOMAIN = "shop.test"', make_django_project("ALLOWED_HOSTS = [os.environ['DOMAIN']]")),
+    rule(
+        'ALLOWED_HOSTS = "shop.test"',
+        make_django_project(),
+        make_django_project("ALLOWED_HOSTS = ['*']"),
     ),
     rule(
         'ORIGIN = "https://shop.test"',
@@ -189,3 +204,18 @@ FRAMEWORKS = [
 @pytest.mark.parametrize(("text", "project", "exceptions"), BUILD + SERVERS + DJANGO + FRAMEWORKS)
 def test_rule_applies_only_to_the_projects_that_need_it(text, project, exceptions):
     check_rule(text, project, exceptions)
+
+
+class CaseInsensitiveDirectory(FakeProjectDirectory):
+    """A directory that opens a file by any spelling of its name, as on macOS."""
+
+    def read_text(self, path: str) -> str | None:
+        return {name.lower(): text for name, text in self.files.items()}.get(path.lower())
+
+
+@pytest.mark.parametrize(
+    ("paths", "module"), [(["App.py"], "App"), (["shop/App.py", "shop/wsgi.py"], "shop.wsgi")]
+)
+def test_module_found_on_a_case_insensitive_disk_exists_in_the_image(paths, module):
+    files = {"requirements.txt": "flask"} | dict.fromkeys(paths, "app = Flask()")
+    assert f"{module}:app" in detect_app(CaseInsensitiveDirectory(files)).command.split()
