@@ -1,4 +1,4 @@
-"""Alarms about certificates, reboots and migrations say what happened."""
+"""Alarms about certificates, reboots, migrations and sources say what happened."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.rollback_announcements import list_rollback_announcements
+from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,
@@ -14,12 +15,15 @@ from reconciler.fsm.state_records import (
     DeployFailure,
     DeployTrigger,
     EncryptedText,
+    Obstacle,
     Preview,
+    ReleaseInputs,
     TaskChange,
 )
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from tests.alarms.faults import put, update
 from tests.alarms.world import Fault, World
+from tests.plan.watched_release import NEW, edit_release
 
 
 def test_expired_certificate_names_the_reason_and_a_preview_raises_no_alarm() -> None:
@@ -80,3 +84,32 @@ def test_failed_migration_is_announced_although_no_service_changes(
         cluster.submit(command)
     (item,) = list_rollback_announcements(cluster.state, "team", cluster.state.time_ms)
     assert item.alarm.what == f"app: bbbbbbb was rolled back by {deploy}: migrate exited"
+
+
+def test_source_that_stays_unreachable_is_announced_once() -> None:
+    world = World()
+    world.cluster.submit(c.RecordSourcePoll(name="other", status="unreachable", reason="timeout"))
+    assert world.run(120) == ["source:other"]
+
+
+@pytest.mark.parametrize(
+    ("edits", "ending"),
+    [
+        ({"source.quarantined": (NEW,)}, "anyway, run: mill git sync prod --retry"),
+        ({"source.obstacles": (Obstacle("invalid", "no such secret"),)}, "push to main"),
+        (
+            {
+                "source.quarantined": (NEW,),
+                "source.variables": (("pool", "0"),),
+                "deploy.inputs": ReleaseInputs(),
+            },
+            "variables, or change them back",
+        ),
+    ],
+)
+def test_source_alarm_offers_a_sync_only_if_that_is_the_next_step(
+    edits: dict[str, object], ending: str
+) -> None:
+    state = edit_release({"source.status": "failing"} | edits)
+    (alarm,) = evaluate_git_source_alarms(state, state.time_ms)
+    assert alarm.hint.endswith(ending)

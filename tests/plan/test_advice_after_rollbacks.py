@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import make_alarm
 from reconciler.alarms.deploy_rules import evaluate_interrupted_watch_alarms
+from reconciler.alarms.rollback_announcements import list_rollback_announcements
 from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.errors import Conflict
 from reconciler.fsm.state_records import (
@@ -98,9 +99,12 @@ def test_alarm_of_an_interrupted_watch_lasts_while_another_source_waits():
     assert alarm.who == "eu cannot deploy it until a watch passes"
 
 
-@pytest.mark.parametrize(("edits", "is_advised"), [({}, True), (PREVIEW, False)])
-def test_further_rollback_is_not_advised_for_a_preview(edits, is_advised):
-    hint = name_unproven_release(add_deploys(CUT_SHORT | edits, FAILED, REVERT), ALARM, 0).hint
+@pytest.mark.parametrize(
+    ("edits", "is_advised"),
+    [({}, True), (PREVIEW, False), ({"state.deploys": {DEPLOY: RELEASE}}, False)],
+)
+def test_further_rollback_is_not_advised_for_a_preview_or_a_first_release(edits, is_advised):
+    hint = name_unproven_release(add_deploys(edits | CUT_SHORT, FAILED, REVERT), ALARM, 0).hint
     assert "was unproven" in hint
     assert ("mill git rollback prod" in hint) == is_advised
 
@@ -110,3 +114,25 @@ def test_unproven_version_is_not_named_without_a_recorded_release():
     state = add_deploys(edits, FAILED, REVERT)
     assert runs_unproven_restored_release(state, "prod", 0)
     assert name_unproven_release(state, ALARM, 0) == ALARM
+
+
+def test_message_about_a_revert_names_the_unproven_commit():
+    state = add_deploys(CUT_SHORT | {"origin.subject": "Raise the pool"}, FAILED, REVERT)
+    (message,) = list_rollback_announcements(state, "team", state.time_ms)
+    assert message.alarm.hint.startswith(f"{NEW[:7]} was unproven")
+
+
+@pytest.mark.parametrize(
+    ("kind", "subject", "edits", "is_named"),
+    [
+        (AlarmKind.SERVICE, "web", {}, True),
+        (AlarmKind.SERVICE, "web", {"state.sources": {}}, False),
+        (AlarmKind.BACKUP, "web", {}, False),
+        (AlarmKind.DEPLOY, DEPLOY, {}, True),
+        (AlarmKind.NODE, DEPLOY, {}, False),
+    ],
+)
+def test_only_failures_of_a_source_point_to_its_unproven_release(kind, subject, edits, is_named):
+    state = add_deploys(CUT_SHORT | edits, FAILED, REVERT)
+    alarm = name_unproven_release(state, make_alarm(kind, subject, "failed", "it fails"), 0)
+    assert ("was unproven" in alarm.hint) == is_named
