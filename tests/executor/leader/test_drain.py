@@ -12,6 +12,7 @@ from reconciler.executor.leader.lifecycle import drain
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import ReplicaSlot
 from reconciler.ledger.replicated_state import ProposalRejectedError, StateMachine
 from tests.executor.drain_helpers import (
     DRAIN_TIMEOUT_MS,
@@ -23,8 +24,10 @@ from tests.executor.drain_helpers import (
     service,
     wait_until_settled,
 )
+from tests.executor.leader.reported_release import ReportedRelease
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, virtual_time_world
 from tests.executor.world import service as quick_service
+from tests.plan.watched_release import ALLOCS, BUILDING
 
 
 async def test_drain_empties_node_without_reducing_serving_replicas(tmp_path: Path) -> None:
@@ -331,3 +334,22 @@ async def test_drain_on_non_leader_is_unavailable(tmp_path: Path) -> None:
         w.replica.leading = False
         with pytest.raises(Unavailable):
             await drain_node(w, "node-2")
+
+
+@pytest.mark.parametrize(("kept", "status"), [("web", "healthy"), ("standby", "stopping")])
+def test_moved_replica_stays_until_a_building_deploy_keeps_its_replacement(
+    kept: str, status: str
+) -> None:
+    draining = {"node-3.draining": True, "node-3.status": "draining", "web.node": "node-3"}
+    replacement = {"standby.standby": False, "standby.live": True, "standby.revision": 2}
+    plan = {"web.change.slots": (ReplicaSlot("node-1", ALLOCS[kept]),)}
+    release = ReportedRelease(BUILDING | draining | replacement | plan)
+
+    async def run_drain() -> None:
+        release.clock.monotonic = asyncio.get_running_loop().time
+        controller = drain.DrainController(release.ledger, release.agents, "{}-new".format)
+        await asyncio.wait_for(controller.run(), 2 * drain.EDGE_CONFIRM_TIMEOUT_S)
+
+    with pytest.raises(TimeoutError):
+        release.run(run_drain())
+    assert release.ledger.state.allocations[ALLOCS["web"]].status == status

@@ -7,7 +7,8 @@ import pytest
 from reconciler.executor.leader.lifecycle.planned_outages import PlannedOutageTracker
 from reconciler.fsm.state_records import VolumeMove, VolumeRecord
 from reconciler.language.spec import Volume
-from tests.plan.watched_release import edit_release
+from tests.executor.leader.reported_release import ReportedRelease
+from tests.plan.watched_release import ALLOCS, edit_release
 
 DOWN = {"db.status": "starting"}
 DRAINING = {"node-3.status": "draining"}
@@ -38,3 +39,11 @@ def test_outage_is_planned_until_the_dependency_is_healthy_again(history, is_exc
         for hour, edits in enumerate(history)
     ]
     assert results[-1] == is_excused
+
+
+@pytest.mark.parametrize(("missing", "nodes"), [("web", {"node-1"}), ("standby", set())])
+def test_missing_container_excuses_its_node_only_if_it_had_traffic(missing, nodes):
+    release = ReportedRelease({})
+    del release.agents["node-1"].allocs[ALLOCS[missing]]
+    tracker = PlannedOutageTracker()
+    assert tracker.list_rebooted_nodes(release.state, release.agents, "web", 0) == nodes

@@ -59,3 +59,17 @@ def test_running_deploy_is_warned_once_of_killed_containers(edits, verdict, warn
     state = release.ledger.state
     assert state.allocations[ALLOCS["standby"]].stop_verdict == verdict
     assert str(state.deploy_events[DEPLOY]).count("raise that setting") == warnings
+
+
+@pytest.mark.parametrize(
+    ("verdict", "timed_out"), [(KILLED, True), (StopVerdict("exit", 0), False)]
+)
+def test_only_a_container_that_outlasts_its_timeout_has_a_kill_event(verdict, timed_out):
+    release = ReportedRelease(STOPPING)
+    release.agents["node-1"].handle_report(
+        AllocReport(
+            alloc=ALLOCS["standby"], phase="absent", stop_verdict=verdict, timed_out=timed_out
+        )
+    )
+    run_controller(release)
+    assert ("stop_killed" in str(release.ledger.state.events)) == timed_out

@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.deploy.pipeline import DeployPipeline
+from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
-from reconciler.fsm.commands import EndDeployWatch
-from reconciler.fsm.state_records import DeployFailure, PendingRevert
+from reconciler.fsm.commands import (
+    EndDeployWatch,
+    EndRollback,
+    RollBackDeploy,
+    SetAllocStatus,
+    SetPendingRevert,
+)
+from reconciler.fsm.state_records import DeployFailure, PendingRevert, ServiceChange
+from reconciler.language.spec import spec_hash
+from reconciler.plan.watches import make_watch_carry
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.executor.virtual_time import enable_virtual_time
-from tests.plan.watched_release import DEPLOY, RUNNING, edit_release
+from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, WEB, edit_release
 
 FAILED = {"web.status": "starting", "web.reason": "exited with code 1"}
+FAILING_WORKER = {"worker.failures": 3}
+PENDING = {"deploy.pending_revert": PendingRevert(DeployFailure(reason="errors", service="web"), 1)}
+LATER = "d-999"
+CANCEL_LATER = RollBackDeploy(LATER, DeployFailure(reason="cancelled"))
 
 
 def make_controller(release):
@@ -70,3 +85,86 @@ async def test_rollback_preempts_only_a_commit_in_its_own_way(kind, has_overlap,
     reverted = release.deploy if has_overlap else replace(release.deploy, id="d-998", changes=())
     await make_controller(release)._prepare_revert(reverted, (), failure)
     assert release.ledger.state.deploys[later.id].outcome == outcome
+
+
+async def watch_for_a_second(release):
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(make_controller(release).run(), 1)
+    return release.ledger.state.deploys[DEPLOY]
+
+
+def with_later_deploy(edits):
+    """Return the edits that add a running deploy, which repeats the watched one with `edits`."""
+    later = edit_release(RUNNING | {"deploy.id": LATER, "deploy.watch_until_ms": 0} | edits)
+    return {
+        "state.deploys": edit_release({}).deploys | {LATER: later.deploys[DEPLOY]},
+        "state.active_deploy": LATER,
+    }
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        RUNNING | {"deploy.committed": True},
+        with_later_deploy({"deploy.changes": (ServiceChange(service="db", action="remove"),)}),
+        {"node-3.format": SetPendingRevert.__since__ - 1},
+    ],
+    ids=["old containers are stopping", "unrelated deploy", "older node"],
+)
+async def test_rollback_to_a_healthy_standby_is_immediate(edits):
+    deploy = await watch_for_a_second(ReportedRelease(FAILED | edits))
+    assert deploy.reverted_by
+
+
+async def test_carried_watch_records_a_failure_without_waiting_for_a_faulty_node():
+    release = ReportedRelease(FAILED | {"node-1.fault": "its disk is full"})
+    await release.ledger.propose_command(make_watch_carry(release.state, release.deploy, "a push"))
+    deploy = await watch_for_a_second(release)
+    assert [failure.service for failure in deploy.carried_watch.failures] == ["web"]
+
+
+async def test_watch_waits_for_an_excused_worker_until_its_time_limit():
+    release = ReportedRelease(FAILING_WORKER | {"node-2.fault": "its disk is full"})
+    watch = await start_waiting_watch(release)
+    release.clock.now_s += 3600
+    await asyncio.wait_for(watch, 30)
+    assert "a node's fault" in release.ledger.state.deploys[DEPLOY].watch_interruption
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+async def test_delayed_rollback_is_dropped_if_the_failing_worker_replica_is_gone(is_gone):
+    release = ReportedRelease(with_later_deploy({"origin.kind": "restart"}) | FAILING_WORKER)
+    propose = release.ledger.propose_command
+    watch = await start_waiting_watch(release)
+    if is_gone:
+        await propose(SetAllocStatus(alloc=ALLOCS["worker"], status="lost", was="healthy"))
+    await propose(CANCEL_LATER)
+    await propose(EndRollback(LATER, "rolled_back"))
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(watch, 1)
+    assert bool(release.ledger.state.deploys[DEPLOY].reverted_by) != is_gone
+
+
+async def test_rollback_waits_for_the_end_of_a_preempted_commit_that_claims_its_route():
+    rival = ServiceChange(service="shop", action="create", spec_hash=spec_hash(WEB))
+    release = ReportedRelease(with_later_deploy({"deploy.changes": (rival,)}) | PENDING)
+    watch = await start_waiting_watch(release)
+    assert "preempted" in release.ledger.state.deploys[LATER].failure.reason
+    await release.ledger.propose_command(EndRollback(LATER, "rolled_back"))
+    await asyncio.wait_for(watch, 1)
+    assert release.ledger.state.deploys[DEPLOY].reverted_by
+
+
+async def test_commit_that_is_cancelled_behind_a_rollback_leaves_the_watch_running():
+    enable_virtual_time()
+    release = ReportedRelease(with_later_deploy({}) | PENDING, now_s=1)
+
+    async def skip(*_):
+        return None
+
+    context = DeployContext(release.ledger, release.agents, LATER, str, confirm=skip, build=skip)
+    pipeline = asyncio.create_task(DeployPipeline(context).run())
+    await asyncio.wait({pipeline}, timeout=1)
+    await release.ledger.propose_command(CANCEL_LATER)
+    await asyncio.wait_for(pipeline, 60)
+    assert release.ledger.state.deploys[DEPLOY] == release.deploy

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from reconciler.executor.leader.deploy.worker_reports import make_worker_warnings
@@ -10,6 +12,7 @@ from reconciler.executor.leader.lifecycle.worker_excuses import (
     list_services_down_with_node,
     list_services_of_stack,
 )
+from reconciler.executor.rpc.messages import ProbeReport
 from reconciler.fsm.commands import ExtendDeployWatch
 from reconciler.fsm.state_records import (
     DeployFailure,
@@ -18,6 +21,7 @@ from reconciler.fsm.state_records import (
     StackRecord,
     WorkerExcuses,
 )
+from reconciler.versioned_structs import FORMAT
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import ALLOCS, DEPLOY, WATCH_MS, edit_release
 
@@ -176,3 +180,30 @@ def test_failed_deploy_says_whether_its_worker_may_have_taken_jobs(edits, runs):
     release = ReportedRelease(edits)
     warnings = make_worker_warnings(release.state, release.agents, release.deploy, keep=True)
     assert [bool(warning.worker_run) for warning in warnings] == runs
+
+
+@pytest.mark.parametrize(("failed", "is_advised"), [("web", True), ("db", False), ("", False)])
+def test_depends_on_is_advised_only_for_a_service_that_the_worker_waited_for(failed, is_advised):
+    failure = DeployFailure(reason="", service=failed)
+    release = ReportedRelease(UNSTARTED | {"deploy.failure": failure})
+    (warning,) = make_worker_warnings(release.state, release.agents, release.deploy, keep=True)
+    assert ("depends_on" in warning.message) == is_advised
+
+
+@pytest.mark.parametrize(("passed", "fails"), [(False, True), (True, False), (None, False)])
+def test_final_probe_of_an_unhealthy_worker_counts_only_if_it_fails(passed, fails):
+    release = ReportedRelease(
+        {"worker.failures": 2, "worker.report.healthy": False, "node-2.agent.format": FORMAT}
+    )
+    evidence = WatchEvidence(release.ledger, release.agents)
+    agent = release.agents["node-2"]
+
+    async def answer_probe():
+        probing = asyncio.create_task(evidence.probe_replicas(release.deploy))
+        request = await agent.requests.get()
+        agent.handle_report(ProbeReport(request.alloc, passed))
+        release.agents.wake_report_waiters()
+        await probing
+
+    release.run(answer_probe())
+    assert bool(evidence.find_failed_alloc(release.state, release.deploy)) == fails
