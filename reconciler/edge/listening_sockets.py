@@ -134,7 +134,8 @@ def socket_owner_names(inodes: set[int]) -> dict[int, str]:
     for pid in sorted(pids, reverse=True):
         if owned := (inodes & socket_inodes(pid)) - names.keys():
             with suppress(FileNotFoundError, ProcessLookupError):
-                names |= dict.fromkeys(owned, Path(f"/proc/{pid}/comm").read_text().strip())
+                name = Path(f"/proc/{pid}/comm").read_text(errors="replace")
+                names |= dict.fromkeys(owned, name.strip())
             if len(names) == len(inodes):
                 break
     return names

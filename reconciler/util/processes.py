@@ -19,7 +19,7 @@ def process_age_s(pid: int) -> float:
     exist.
     """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return 0.0
     started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # proc(5): starttime, relative to boot

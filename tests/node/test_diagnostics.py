@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -34,6 +35,18 @@ def test_only_foreign_program_on_ingress_port_is_reported() -> None:
     )
     assert fault.name == "port-tcp-80"
     assert fault.what.startswith("nginx is using tcp port 80")
+
+
+def test_owner_of_a_socket_may_have_a_name_that_is_cut_within_a_character(tmp_path: Path) -> None:
+    program = tmp_path / ("é" * 8)
+    program.symlink_to(shutil.which("cat"))
+    ours, theirs = socket.socketpair()
+    inode = os.fstat(theirs.fileno()).st_ino
+    with subprocess.Popen(["cat"], executable=program, stdin=theirs, stdout=theirs), ours:
+        theirs.close()
+        ours.send(b"x")
+        ours.recv(1)
+        assert socket_owner_names({inode})[inode].startswith("é" * 7)
 
 
 def test_owner_of_a_port_is_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -723,7 +723,8 @@ def _program_catches_signal(pid: int, signum: int) -> bool:
 def _read_process_status(pid: int) -> dict[str, str]:
     """Return the fields of /proc/PID/status, or none if the process is gone."""
     try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+        # The kernel cuts the process's name after 15 bytes, even within a character.
+        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
     except OSError:
         return {}
     return dict(line.split(":", 1) for line in lines if ":" in line)
