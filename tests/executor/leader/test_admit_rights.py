@@ -7,6 +7,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.authorize_stage import (
     ALARMS_FORMAT,
@@ -22,7 +23,7 @@ from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FOR
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.node_versions import OutdatedNodeError
-from reconciler.fsm.state_records import DeployTrigger, Preview, Source
+from reconciler.fsm.state_records import DeployTrigger, Preview, Source, WorkloadMoveBetweenSources
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.capacity import PreviewQuotaExceededError
@@ -94,6 +95,24 @@ async def test_privileged_service_of_source_requires_privileged_source(
     with pytest.raises(ManifestForbiddenError, match="source shop is not privileged"):
         await harness.admission.admit(harness.cluster.state, request)
     assert await harness.admission.admit(harness.cluster.state, replace(request, privileged=True))
+
+
+async def test_unprivileged_source_keeps_its_privileged_service_but_takes_over_none(
+    harness: AdmissionHarness,
+) -> None:
+    shop = SourceUnderTest(harness)
+    tools = SourceUnderTest(harness, "tools")
+    agent = service_manifest("agent", extra="privileged = true")
+    await shop.push(agent, privileged=True)
+    await shop.push(agent + service_manifest("web"))
+
+    state = harness.cluster.state
+    giver = replace(state.sources["shop"], moves=(WorkloadMoveBetweenSources("agent", "tools"),))
+    harness.cluster.state = replace(state, sources=state.sources | {"shop": giver})
+    with pytest.raises(Unprocessable, match="cannot move agent to source tools"):
+        await tools.admit(agent)
+    await tools.push(agent, privileged=True)
+    assert harness.cluster.state.services["agent"].owner == "tools"
 
 
 @pytest.mark.parametrize(

@@ -21,14 +21,14 @@ REPLACES_DB = {
 RUNS_WEB = {"web.node": "node-3", "web.change.slots": (ReplicaSlot("node-3"),)}
 
 
-def report(edits, copies=(), *, is_leaving=False, is_shutdown=False):
-    """Return the reasons of a drain's steps in its first second, and `done` if it ends."""
+def report(edits, copies=(), *, is_leaving=False, is_shutdown=False, node="node-3", timeout_s=1):
+    """Return the reasons of a drain's steps until its timeout, and `done` if it ends."""
     release = ReportedRelease(DRAINING | edits)
 
     async def follow():
         release.clock.monotonic = asyncio.get_running_loop().time
         reporter = _DrainReporter(
-            release.ledger, "node-3", 1, lambda: None, lambda _: copies, is_leaving, is_shutdown
+            release.ledger, node, timeout_s, lambda: None, lambda _: copies, is_leaving, is_shutdown
         )
         return [step.reason or step.phase async for step in reporter.steps()]
 
@@ -60,3 +60,16 @@ def test_shutdown_keeps_waiting_for_a_deploy_with_containers_on_the_node(edits, 
     assert (steps.count(f"waiting for deploy {DEPLOY}") > 1) == waits
     assert warning not in steps
     assert (warning in report(edits)) == waits
+
+
+def test_drain_names_a_build_that_keeps_blocking_it():
+    assert f"web: will move after {DEPLOY} has finished" in report(
+        BUILDING | RUNS_WEB, timeout_s=10
+    )
+
+
+def test_drain_of_an_empty_leader_waits_for_a_successor_and_warns_if_none_takes_over():
+    edits = {"node-1.draining": True, "web.node": "node-2", "standby.node": "node-2"}
+    warning, end = report(edits, node="node-1", timeout_s=60)
+    assert warning.startswith("node-1 is still the leader")
+    assert end == "done"

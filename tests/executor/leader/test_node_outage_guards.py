@@ -73,9 +73,14 @@ def test_expired_suspicion_does_not_count_towards_a_majority():
 
 
 @pytest.mark.parametrize(
-    ("edits", "is_copied"), [({}, True), ({"node-3.shutdown_volumes": ()}, False)]
+    ("edits", "is_copied"),
+    [
+        ({}, True),
+        ({"node-3.shutdown_volumes": ()}, False),
+        ({"node-3.draining": False, "node-3.status": "down"}, False),
+    ],
 )
-def test_shutdown_copies_no_image_of_a_stopped_service(edits, is_copied):
+def test_only_a_drain_copies_the_image_of_a_stopped_service(edits, is_copied):
     image = (DB.image, fake_digest(DB))
     release = ReportedRelease(DRAINED | {"node-3.agent.images": {image}} | edits)
     replicator = RunningImageReplicator(release.ledger, calls=None, agents=release.agents)

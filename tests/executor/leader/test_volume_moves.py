@@ -36,6 +36,7 @@ from reconciler.executor.rpc.messages import ContainerMount
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeRecord
 from reconciler.language.spec import Volume
+from reconciler.ledger.replicated_state import StateMachine
 from tests.executor.agent.helpers import create_orphan
 from tests.executor.drain_helpers import drain_node, fail_probes, service
 from tests.executor.virtual_time import enable_virtual_time
@@ -303,6 +304,7 @@ async def test_shutdown_leaves_a_large_volume_in_place_but_a_later_drain_moves_i
         await w.ledger.propose_command(c.DrainNode("node-2", "", ("cache",)))
         await w.until(lambda s: s.volumes["cache"].node != "node-2")
         await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert "too large" in w.volumes.blocked_reasons["data"]
         assert (volume_record(w), list_volume_alarms(w)) == (volumes["data"], [])
         await w.ledger.propose_command(c.UndrainNode("node-2"))
         await w.ledger.propose_command(c.DrainNode("node-2"))
@@ -717,3 +719,71 @@ async def test_drain_does_not_repeat_a_failed_move_at_once(
         await wait_until(lambda: "data" in w.volumes.blocked_reasons)
         assert w.volumes.blocked_reasons["data"] == volume_record(w).fault
         assert volume_record(w).move is None
+
+
+async def test_drain_of_a_node_that_is_down_says_why_its_volume_stays(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, timings=FAST_NODE_DOWN_TIMINGS) as w:
+        record = VolumeRecord(name="data", node="node-2", folder="data.1")
+        w.replica.machine.state = replace(w.ledger.state, volumes={"data": record})
+        await w.nodes["node-2"].down()
+        await w.until(lambda s: s.nodes["node-2"].status == "down")
+        await w.ledger.propose_command(c.DrainNode("node-2"))
+        await wait_until(lambda: "data" in w.volumes.blocked_reasons)
+        assert w.volumes.blocked_reasons["data"] == "its node node-2 is down"
+        assert volume_record(w) == record
+
+
+async def test_drain_moves_one_volume_at_a_time(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        volumes = {
+            name: VolumeRecord(name=name, node="node-2", folder=f"{name}.1") for name in "ab"
+        }
+        w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+        replay = StateMachine()
+        replay.state = w.ledger.state
+        await w.ledger.propose_command(c.DrainNode("node-2"))
+        await w.until(lambda s: all(volume.node != "node-2" for volume in s.volumes.values()))
+        for entry in w.replica.entries[replay.state.index :]:
+            replay.apply(replay.state.index + 1, entry)
+            assert not all(volume.move for volume in replay.state.volumes.values())
+
+
+async def deploy_db_without_data(w: ExecutorCluster) -> None:
+    """Run `db` on node-1, with a volume whose move needs no copy."""
+    await deploy_db(w)
+    volumes = {"data": replace(volume_record(w), has_data=False)}
+    w.replica.machine.state = replace(w.ledger.state, volumes=volumes)
+
+
+async def test_failed_pull_for_a_move_is_repeated_at_once_only_by_a_new_drain(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path, 2) as w:
+        await deploy_db_without_data(w)
+        images = w.nodes["node-2"].images
+        images.fault = "denied"
+        for count in (1, 2):
+            await w.ledger.propose_command(c.DrainNode("node-1"))
+            await asyncio.sleep(10)  # virtual time
+            assert "cannot pull" in w.volumes.blocked_reasons["data"]
+            assert images.pull_count == count
+            await w.ledger.propose_command(c.UndrainNode("node-1"))
+            await wait_until(lambda: not w.volumes.blocked_reasons)
+
+
+async def test_drain_that_is_cancelled_during_the_pull_stops_no_service(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, 2) as w:
+        await deploy_db_without_data(w)
+        before = w.containers()
+        images = w.nodes["node-2"].images
+        pull_image = images.pull_image
+
+        async def cancel_and_pull(*arguments: object) -> None:
+            await w.ledger.propose_command(c.UndrainNode("node-1"))
+            await pull_image(*arguments)
+
+        images.pull_image = cancel_and_pull
+        await w.ledger.propose_command(c.DrainNode("node-1"))
+        await asyncio.sleep(10)  # virtual time
+        assert images.pulled
+        assert (w.containers(), volume_record(w).move) == (before, None)
