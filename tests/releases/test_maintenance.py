@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from reconciler.errors import Unavailable
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
@@ -20,7 +21,7 @@ from reconciler.fsm.commands import SetImageNodes
 from reconciler.fsm.state_records import HostedRepository
 from reconciler.fsm.stop_verdict import StopVerdict
 from tests.releases.maintenance import drain, leave, list_nodes, reboot
-from tests.releases.ordinary_stack import HEALTH, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack
 from tests.releases.world import find_commands
 
 SMALL_SERVICES = f"""\
@@ -228,3 +229,15 @@ def test_reboot_keeps_a_replica_until_its_slow_replacement_has_started(stack: St
         runtime.start = start_slowly
     assert reboot(stack, node) < 60
     assert was_running == [True]
+
+
+def test_reboot_logs_that_a_replica_cannot_move_and_does_not_wait_for_it(tmp_path: Path) -> None:
+    pinned = FILES["db.mill"].replace(HEALTH, f'{HEALTH}\n  nodes = ["node-3"]')
+    others = f'{HEALTH}\n  nodes = ["node-1", "node-2"]'
+    files = {name: text.replace(HEALTH, others) for name, text in FILES.items()}
+    with running_stack(tmp_path, files=files | {"db.mill": pinned}) as stack:
+        with capture_logs() as logs:
+            assert reboot(stack, "node-3") < 10
+        start, warning = (line for line in logs if line["event"] == "drain")
+        assert start["phase"] == "draining"
+        assert "volume data cannot move" in warning["reason"]
