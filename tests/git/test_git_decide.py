@@ -24,6 +24,7 @@ from reconciler.fsm.state_records import (
     Source,
     SourceDeployHold,
     SourceStatus,
+    Task,
 )
 from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
@@ -547,3 +548,15 @@ def test_new_settings_stay_pending_until_a_commit_is_deployed_with_them(
         state, _ = apply(state, 8, LogEntry(1, command))
     assert state.sources["app"].redeploy_index == pending
     assert make_source_status_command(state.sources["app"], status, applied=applied) is None
+
+
+def test_allow_empty_also_removes_the_tasks_of_a_source_without_services() -> None:
+    task = Task(name="report", revision=1, spec_hash="", digest="", owner="app")
+    state = State(tasks={"report": task})
+    decision = decide(state, SYNCED_SOURCE, COMMIT_WITHOUT_MANIFESTS, SyncOptions(allow_empty=True))
+    assert decision == COMMIT_WITHOUT_MANIFESTS
+
+
+def test_refused_retry_keeps_its_reason_while_the_branch_is_unchanged() -> None:
+    source = replace(QUARANTINED_SOURCE, reason="no such secret")
+    assert decide(state_with_deploy("rolled_back"), source, BranchUnchanged(SHA_B)) is None

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from reconciler.fsm.state_records import (
     CommitApproval,
     GateApprovalsAndVerdict,
+    HotfixResolution,
     PendingSync,
     SourceDeployHold,
 )
@@ -20,6 +21,14 @@ HELD = {"source.hold": SourceDeployHold(source="prod")}
 QUARANTINED = {"source.quarantined": (NEW,)}
 LOST_IMAGE = {"web.spec.image": "images.mill/web:1"}
 NEW_SETTING = {"source.redeploy_index": 999}
+RESOLVED_HOTFIX = {
+    "origin.kind": "manual",
+    "web.change.diverged": True,
+    "web.service.diverged": True,
+    "deploy.resolutions": (HotfixResolution("prod", OLD, edit_release({}).time_ms),),
+    "source.head": OLD,
+    "source.applied": OLD,
+}
 SYNC = PendingSync(commit="")
 APPROVED = GateApprovalsAndVerdict(approvals=(CommitApproval(commit=NEW, by="ada", at_ms=1),))
 RETRYING = {"head": NEXT, "retry_commit": object()}
@@ -57,6 +66,8 @@ def test_memory_ends_with_any_change_that_could_free_the_head(edits, remembered,
         (QUARANTINED, {}, [SYNC], ""),
         ({}, RETRYING, [SYNC], NEXT),
         ({"source.sync_requests": (SYNC,)}, RETRYING, [SYNC], ""),
+        (RESOLVED_HOTFIX, {}, [], ""),
+        (RESOLVED_HOTFIX | HELD, {}, [], OLD),
         (LOST_IMAGE, {}, [], ""),
         (LOST_IMAGE, {"retry_at": 1.0}, [], NEW),
         (LOST_IMAGE | QUARANTINED, {}, [], NEW),

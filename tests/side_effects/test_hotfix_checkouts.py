@@ -162,3 +162,5 @@ def test_context_has_gits_modes_and_line_endings_beside_a_folder_icon(tmp_path: 
     (tmp_path / "start").chmod(0o644)
     (tmp_path / "Dockerfile").chmod(0o755)
     assert HotfixBuildContext(tmp_path, ["Dockerfile"]).content_hash == pushed
+    run_git(tmp_path, "config", "core.fileMode", "true")
+    assert HotfixBuildContext(tmp_path, ["Dockerfile"]).content_hash != pushed
