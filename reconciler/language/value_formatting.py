@@ -54,9 +54,10 @@ def format_size(memory_bytes: int) -> str:
 
 def format_approximate_size(memory_bytes: int) -> str:
     """Format bytes with three significant digits, for messages: `1.25G`, `0`."""
+    rounded = float(f"{memory_bytes:.3g}")  # first, because rounding may reach the next unit
     for unit, factor in _UNITS_BYTES[:4]:
-        if memory_bytes >= factor:
-            return f"{memory_bytes / factor:.3g}{unit}"
+        if rounded >= factor:
+            return f"{rounded / factor:g}{unit}"
     return str(memory_bytes)
 
 

@@ -1,0 +1,21 @@
+"""Sizes in messages have three significant digits."""
+
+from __future__ import annotations
+
+import pytest
+
+from reconciler.language.value_formatting import format_approximate_size
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "text"),
+    [
+        (999, "999"),
+        (999_400_000, "999M"),
+        (999_600_000, "1G"),
+        (1_254_000_000, "1.25G"),
+        (2 * 10**15, "2000T"),
+    ],
+)
+def test_size_is_rounded_without_an_exponent(size_bytes: int, text: str) -> None:
+    assert format_approximate_size(size_bytes) == text
