@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from reconciler.api.calls import alarms, backups, certificates, cluster_file, sources, web_ui
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import PreviewSettings, Source
+from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
 
 CALLS_WITH_OUTSIDE_EFFECTS = (
@@ -71,3 +73,40 @@ async def test_invalid_revision_commit_or_number_of_replicas_starts_no_deploy(
     ):
         assert reason in (await api.post(f"/v1/{path}", json=body)).json()["detail"]
     assert list(cluster.nodes[0].state.deploys) == [deploy]
+
+
+async def test_request_that_does_not_apply_to_its_source_is_refused(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    node = cluster.nodes[0]
+    source = Source(name="app", url="https://git.test/team/app.git", branch="main")
+    await upgrade_node_format(node.ledger)
+    for command in (
+        c.PutSource(source),
+        c.SetPreviews("app", PreviewSettings(host="p.test")),
+        make_commit_preview_command(source, "a" * 40),
+    ):
+        await node.ledger.propose_command(command)
+    before = node.state
+    for method, path, body, reason in (
+        ("GET", "app/commits/main", None, "expected 4 to 64 hexadecimal digits"),
+        ("GET", "app/checks", None, "source app has no forge token"),
+        ("POST", "app/allow", None, "no pull request or branch was given"),
+        ("PUT", "app-aaaaaaa/previews", {"host": "*.q.test"}, "it is a preview itself"),
+    ):
+        response = await api.request(method, f"/v1/sources/{path}", json=body)
+        assert response.is_client_error, response.text
+        assert reason in response.json()["detail"]
+    assert replace(node.state, index=before.index) == before
+
+
+async def test_repeated_request_creates_no_second_token(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    api.headers["idempotency-key"] = "run-42"
+    token = (await api.post("/v1/tokens", json={"role": "read"})).json()["token"]
+    before = cluster.nodes[0].state.tokens
+    response = await api.post("/v1/tokens", json={"role": "read"})
+    assert "already created a token" in response.json()["detail"]
+    assert token not in response.text
+    assert cluster.nodes[0].state.tokens == before

@@ -181,6 +181,7 @@ def test_commands_neither_overwrite_records_nor_refer_to_missing_ones() -> None:
         (c.LabelAbsentNode("node-1", ("gpu",)), "has just joined"),
         (c.RecordManualSettings(settings=("ui",), by="ada"), "no cluster file"),
         (c.FailCertificateOrder(host="a", error="", at_ms=1, retry_ms=2, counts=True), "outdated"),
+        (c.MoveVolumes((), "node-2"), "no volume has data to move"),
         (c.StoreSpec("0" * 64, 1, 1, b""), "invalid spec chunk number"),
     ):
         assert_rejected(machine, command, reason)
@@ -212,3 +213,15 @@ def test_backup_without_a_live_revision_or_a_task_spec_is_not_restored() -> None
     ):
         (chunk,) = make_restore_chunks(encode_backup_contents(broken), 1 << 20)
         assert_rejected(make_cluster(), chunk, reason)
+
+
+def test_node_gets_no_more_containers_than_it_has_addresses() -> None:
+    machine = make_cluster(1)
+    deploy = machine.start_deploy(make_service(replicas=254, cpu_milli=1, memory_bytes=1))
+    *fitting, extra = (
+        c.ScheduleAlloc(alloc=f"web-{slot}", service="web", node="node-1", slot=slot, deploy=deploy)
+        for slot in range(254)
+    )
+    for command in fitting:
+        assert not machine.submit(command)
+    assert_rejected(machine, extra, "node-1 has no free container IP address")

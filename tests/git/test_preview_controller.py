@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, Unavailable
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PreviewSettings, Source
@@ -18,8 +19,9 @@ from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.preview_controller import PreviewController
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from reconciler.plan.releases.sync_requests import SyncOptions
-from tests.git.git_fixtures import GitWorkTree, git
+from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness
+from tests.support.wait import wait_until
 
 PREVIEWS = PreviewSettings(host="p.example.com", max_previews=2)
 
@@ -78,6 +80,9 @@ async def test_unreachable_repository_removes_no_previews(
     async with asyncio.timeout(60):
         while not controller.get_waiting_branches_and_error("app")[1]:
             await asyncio.sleep(0.02)
+    with pytest.raises(Unavailable) as caught:
+        await controller.resolve_refs(idle_leader.ledger.state.sources["app"], ["refs/heads/a"])
+    assert caught.value.what in controller.get_waiting_branches_and_error("app")[1]
     assert list(idle_leader.ledger.state.preview_sources) == ["app-a"]
     renamed.rename(repository.directory)
     controller.request_poll("app")
@@ -137,3 +142,23 @@ async def test_running_preview_is_deployed_again_for_a_new_host(
     before = count_deploys(leader.ledger.state)
     await leader.ledger.propose_command(c.SetPreviews("app", PreviewSettings(host="q.example.com")))
     await leader.wait_until(lambda s: count_deploys(s) > before)
+
+
+async def test_branch_gets_no_preview_until_its_age_is_known(
+    idle_leader: LeaderHarness,
+    controller: PreviewController,
+    tmp_path: Path,
+    server: GitServer,
+) -> None:
+    ledger = idle_leader.ledger
+    repository = GitWorkTree(tmp_path / "shop")
+    repository.commit({"shop.mill": "ok"})
+    git(repository.directory, "branch", "a")
+    server.refuse = lambda _auth, body: (200, b"overloaded") if b"want " in body else None
+    await idle_leader.add_source(server.url(repository), "shop")
+    await ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="q.example.com")))
+    await wait_until(lambda: "overloaded" in controller.get_waiting_branches_and_error("shop")[1])
+    assert not ledger.state.preview_sources
+    server.refuse = lambda *_: None
+    controller.request_poll("shop")
+    await idle_leader.wait_until(lambda s: "shop-a" in s.preview_sources)

@@ -5,6 +5,7 @@ outcome.
 from __future__ import annotations
 
 import asyncio
+import gzip
 import os
 import random
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.server.handlers.git_http import MAX_FETCH_REQUEST_BYTES
 from reconciler.executor.storage import git_repository_store as hook
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
@@ -391,6 +393,12 @@ async def test_invalid_git_http_request_gets_readable_error(cluster: PushCluster
         assert gzip_response.status_code == 400, gzip_response.text
         plain = await client.post(f"/git/app.git/git-{service}-pack", content=b"\x00nonsense")
         assert plain.status_code == 200, plain.text
+    oversized = await client.post(
+        "/git/app.git/git-upload-pack",
+        content=gzip.compress(bytes(MAX_FETCH_REQUEST_BYTES + 1), 1),
+        headers={"content-encoding": "gzip"},
+    )
+    assert "the git request exceeds the limit of 32 MiB" in oversized.text
     assert cluster.state.repositories["app"].refs == ()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.token_formats import JoinToken, format_join_token
 from reconciler.errors import Conflict, MillError
 from reconciler.machine import join_and_leave, teardown
 from reconciler.machine.installation import (
@@ -141,3 +143,20 @@ async def test_stop_of_the_agent_fails_while_its_lock_is_held(
                 await join_and_leave._stop_agent(installation)
     finally:
         await agent.communicate(b"")
+
+
+@pytest.mark.programs("ip")
+async def test_join_gives_up_after_its_wait_and_writes_nothing(
+    installation: NodeInstallation,
+) -> None:
+    with socket.socket() as closed:
+        closed.bind((HOST, 0))
+        address = f"{HOST}:{closed.getsockname()[1]}"
+        token = format_join_token(
+            JoinToken(address, "0" * 64, "id", "secret", "10.231.0.0/16", clear=True)
+        )
+        with pytest.raises(MillError, match=f"cannot join within .*{address}"):
+            await join_and_leave.join_cluster(
+                installation, address, token, "node-2", HOST, print, pytest.fail, wait_s=0.01
+            )
+    assert not list(installation.data_dir.iterdir())

@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from reconciler.errors import MillError
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.rpc.messages import PullReport, PullRequest
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.git.reader.reader_messages import ListBuildContext, RepositoryUnreachable
 from tests.releases.ordinary_stack import PARTS, Fault, Stack, running_stack
 from tests.side_effects import outside
 
+INVALID_MANIFESTS = {
+    "no-context.mill": 'service "new" { build { context = "web" } }',
+    "no-dockerfile.mill": 'service "new" { build { context = "." } }',
+    "huge.mill": 'task "huge" { image = "registry.test/db:v1"; run = "before"; memory = "1000Gi" }',
+}
 INVALID_REQUESTS = {
     "mill hotfix discard nothing": "service or task nothing not found",
     "mill hotfix discard blog": "blog has no hotfix",
+    "mill restart migrate": "migrate is a task",
+    "mill deploy no-context.mill": "build context `web/` not found",
+    "mill deploy no-dockerfile.mill": "`Dockerfile` not found in",
+    "mill deploy huge.mill": "of huge do not fit",
     "mill rollback nothing": "not found",
     "mill git rollback nothing": "source nothing not found",
     "mill git approve prod --off --commit xyz": "invalid commit id",
@@ -68,6 +81,8 @@ def deploy_hotfix_of_blog(stack: Stack) -> None:
 
 
 def test_invalid_requests_change_nothing(stack: Stack) -> None:
+    for name, text in INVALID_MANIFESTS.items():
+        (stack.checkout / name).write_text(text)
     with expect_no_change(stack):
         for request, reason in INVALID_REQUESTS.items():
             assert_refused(stack, request, reason)
@@ -198,3 +213,22 @@ def test_second_cancel_does_not_disturb_the_rollback_of_the_first(stack: Stack) 
     assert_refused(stack, f"/v1/deploys/{deploy}/cancel", "it is already rolling back")
     stack.settle()
     assert stack.list_serving("db") == {frozenset({"v1"})}
+
+
+def test_leader_checks_again_what_may_have_changed_since_the_api_checked_it(stack: Stack) -> None:
+    node = stack.cluster.processes[stack.cluster.log.leader].node
+    (finished,) = node.ledger.state.deploys
+    starting = dataclasses.replace(node.leadership, agents=None)
+    web = node.ledger.state.live_spec("web")
+    with expect_no_change(stack):
+        for request, reason in (
+            (lambda: node.deploys.cancel("d-0"), "deploy d-0 not found"),
+            (lambda: node.deploys.cancel(finished), "has already finished"),
+            (lambda: NodeOperations(node.ledger).remove("node-9"), "node node-9 not found"),
+            (
+                lambda: starting.build_before_deploy(web, DeployTrigger(), print, "b-1"),
+                "is still starting",
+            ),
+        ):
+            with pytest.raises(MillError, match=reason):
+                stack.cluster.loop.run(request())

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.ui import form_actions
+from reconciler.ui import app, form_actions
 from reconciler.ui.form_actions import build_form_call
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
@@ -240,3 +240,22 @@ async def test_volume_shows_its_running_job_and_then_its_failure(cluster: ApiTes
     page = (await client.get("/volumes")).text
     assert re.search("The last restore failed.*: no backup found", page)
     assert "data replaced" not in page
+
+
+async def test_unconfirmed_form_or_one_that_cannot_be_checked_changes_nothing(
+    cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "LEADER_WAIT_TIMEOUT_S", 0.0)
+    client = await sign_in(cluster)
+    before = cluster.nodes[0].state
+    for typed, has_quorum, status, message in (
+        ("yes", True, 404, "form is incomplete, or has an invalid value"),
+        ("data", False, 503, "once the cluster has a leader"),
+    ):
+        cluster.log.has_quorum = has_quorum
+        form = {"typed": typed, "expected": "lost node-2", "page": "/volumes"}
+        response = await client.post(
+            "/volumes/data/forget", data=form, headers=same_origin_headers(client)
+        )
+        assert (response.status_code, message in response.text) == (status, True), response.text
+    assert replace(cluster.nodes[0].state, index=before.index) == before

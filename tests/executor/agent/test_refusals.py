@@ -1,4 +1,4 @@
-"""The agent refuses damaged dumps, the wrong backup store, and to write a secret to a disk."""
+"""The agent refuses damaged dumps, the wrong backup store, and unsafe files and volumes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,18 @@ from msgspec.structs import replace
 from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.agent.backups import postgres_load
 from reconciler.executor.agent.backups.dump_stream import DumpStream
-from reconciler.executor.agent.container_runtime import resolve_container_files
-from reconciler.executor.rpc.messages import ContainerFile, EncryptedSecret, OpenBackupStoreRequest
+from reconciler.executor.agent.container_runtime import resolve_container_files, select_init_program
+from reconciler.executor.agent.volumes import VolumeMounts
+from reconciler.executor.rpc.messages import (
+    ContainerFile,
+    ContainerMount,
+    EncryptedSecret,
+    OpenBackupStoreRequest,
+)
 from tests.executor.agent.backup_node import BackupTestNode
 
 DUMP = gzip.compress(b"insert into orders values (1);\n", mtime=0)
+MOUNT = ContainerMount(name="data", path="/data", folder="data.1")
 
 
 async def stream(data: bytes) -> AsyncIterator[bytes]:
@@ -58,3 +65,35 @@ async def test_empty_mount_point_of_the_backup_store_is_not_written_to(tmp_path:
         await node.jobs.close()
     assert "is not the configured backup store" in report.error
     assert not list(node.store.iterdir())
+
+
+async def test_volume_whose_directory_is_missing_does_not_start_empty(tmp_path: Path) -> None:
+    mounts = VolumeMounts(tmp_path)
+    with pytest.raises(MillError, match="the data of volume data is not on this machine"):
+        await mounts.reserve_for_container("db-1", (MOUNT,))
+    assert not (tmp_path / MOUNT.folder).exists()
+
+
+async def test_volume_is_not_locked_for_a_copy_until_its_container_releases_it(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / MOUNT.folder).mkdir()
+    mounts = VolumeMounts(tmp_path)
+    await mounts.reserve_for_container("db-1", (MOUNT,))
+    with (
+        pytest.raises(MillError, match="still in use by db-1"),
+        mounts.lock_volume(MOUNT.folder, "copy"),
+    ):
+        pass
+    mounts.release_for_container("db-1")
+    with mounts.lock_volume(MOUNT.folder, "copy") as path:
+        assert path == tmp_path / MOUNT.folder
+
+
+def test_missing_init_program_is_an_error_only_if_the_manifest_requires_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert select_init_program(("node",), required=False) == ""
+    with pytest.raises(MillError, match="requires tini-static, which is not installed"):
+        select_init_program(("node",), required=True)

@@ -66,3 +66,17 @@ async def test_deploy_fails_if_all_nodes_go_down_before_the_placement(tmp_path: 
         w.lead()
         assert "web could not be placed on node-1" in (await w.has_ended(deploy)).failure.reason
         assert not w.ledger.state.allocations
+
+
+async def test_replica_that_is_lost_while_it_starts_is_replaced_before_the_switch(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        w.nodes["node-1"].runtime.failing_probes.add("web")
+        deploy = await w.deploy(slow_start_service("web"))
+        await w.until(lambda state: any(a.status == "running" for a in state.allocations.values()))
+        await w.nodes["node-1"].down()
+        await w.ledger.propose_command(c.SetNodeStatus("node-1", "down", "power cut"))
+        assert (await w.has_ended(deploy, 300)).outcome == "deployed"
+        allocs = w.ledger.state.allocs_of_deploy(deploy)
+        assert {a.node: a.status for a in allocs} == {"node-1": "lost", "node-2": "healthy"}
