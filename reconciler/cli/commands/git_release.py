@@ -168,7 +168,7 @@ async def _wait_for_deploy(
                     break
             if source.status in ("waiting", "deploying"):
                 busy_s = loop.time()
-                if source.reason and status != reported and not settings.json:
+                if source.reason and status != reported:
                     print_notice(settings, sanitize_line(f"  waiting: {status}"))
                     reported = status
         await asyncio.sleep(POLL_INTERVAL_S)
