@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.conftest import empty_cluster, fast_key_derivation
@@ -65,3 +68,18 @@ async def test_web_ui_says_that_a_release_deploys_the_head(cluster: ApiTestClust
     page = await (await sign_in(cluster)).get("/sources")
     assert "This ends the hold" in page.text
     assert "Release bbbbbbb to shop" in page.text
+
+
+@pytest.mark.parametrize(
+    "origin",
+    [
+        DeployTrigger(kind="git", source="shop"),  # the removal of a source's services
+        DeployTrigger(kind="rollback", source="shop", commit=GOOD_COMMIT),
+    ],
+)
+async def test_cancel_advises_no_revert_unless_a_push_started_the_deploy(
+    mill: CliRunner, cluster: ApiTestCluster, origin: DeployTrigger
+) -> None:
+    request = DeployRequest(files={"web.mill": b"service web"}, origin=origin)
+    result = await mill.run_async("cancel", await cluster.nodes[0].deploys.start(request))
+    assert (result.code, result.err) == (0, "")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from reconciler.language.spec import ListenPortSpec, Route, TrafficSplitShare
 from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
 from tests.cli.conftest import CliRunner
@@ -19,6 +21,18 @@ async def test_ps_filters_by_service_and_rejects_an_unknown_one(
     ]
     rejected = await mill.run_async("ps", "web", "nosuch")
     assert (rejected.code, rejected.err.splitlines()[0]) == (5, "error: service nosuch not found")
+    listing = json.loads((await mill.run_async("ps", "web", "--json")).out)
+    assert [alloc["service"] for alloc in listing["allocations"]] == ["web"]
+    assert "stopped" not in listing
+
+
+async def test_ps_on_a_terminal_says_how_to_deploy_the_first_service(
+    mill: CliRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert "no services yet: deploy one with" in (await mill.run_async("ps")).out
 
 
 async def test_service_details_show_routes_revisions_and_last_deploy(

@@ -36,3 +36,4 @@ def test_summary_names_only_the_steps_that_remain(tmp_path, driver, options, exp
     output = generate(tmp_path, pip(driver), *options)
     texts = ("--databases to add", "--tls for HTTPS", "mill volume store", "found no database")
     assert [text for text in texts if text in output] == expected
+    assert ("mill certificates set" in output) == ("--tls" in options)

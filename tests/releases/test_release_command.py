@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -94,7 +95,9 @@ def test_release_changes_nothing_unless_it_may_take_every_step(tmp_path: Path) -
         assert "is protected" in ada.run(RELEASE, yes).stderr
         assert not find_form(ada.open_page("/sources/prod"), "/release/")
         stack.user.read("mill git gate prod --approvers ada --window '0 0 1 6 *'")
-        assert ada.run(RELEASE, yes).code == 6
+        blocked = ada.run(RELEASE, yes)
+        assert (blocked.code, "[y/N]" in blocked.text) == (6, False)
+        assert "next commit: " in blocked.stdout
         stack.user.read("mill git gate prod --no-window")
         assert "not one of its approvers" in stack.run(RELEASE, yes).stderr
         assert_still_held(stack)
@@ -190,6 +193,7 @@ def test_web_ui_ends_the_shown_hold_behind_a_closed_window(tmp_path: Path) -> No
         assert [stack.user.submit(form).status_code for _ in range(2)] == [303, 409]
         stack.settle()
         assert [item["kind"] for item in stack.show()["obstacles"]] == ["window"]
+        assert "does not apply yet" in stack.user.read("mill git set prod --privileged")
 
 
 def test_wait_outlasts_a_node_without_a_leader(tmp_path: Path) -> None:
@@ -226,3 +230,20 @@ def test_push_that_overtakes_a_release_is_named_at_once_and_is_not_approved(
         assert f"{stack.git('rev-parse', 'HEAD')[:7]} has replaced it" in result.stderr
         stack.settle()
         assert stack.is_serving("blog", "late") == (gates != "--approval")
+
+
+def test_release_waits_quietly_for_a_slow_fetch(tmp_path: Path) -> None:
+    with held_stack(tmp_path, "--no-approval") as stack:
+        cluster = stack.cluster
+        ledger = cluster.processes[cluster.log.leader].node.ledger
+
+        async def delay_the_fetch_as_the_hold_ends() -> None:
+            await ledger.wait_until(lambda state: not state.sources["prod"].hold)
+            cluster.forge.fault = "silent"
+            await asyncio.sleep(1)
+            cluster.forge.fault = ""
+
+        cluster.loop.start_in(None, delay_the_fetch_as_the_hold_ends())
+        result = stack.run(RELEASE, yes)
+        assert result.code == 0
+        assert "waiting: " not in result.text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 
 import httpx
 import pytest
@@ -30,6 +31,7 @@ def test_approval_needs_the_right_commit_and_a_confirmation(stack):
     user.read("mill git gate prod --approval")
     commit = stack.push("v2", "blog")
     assert "  obstacle: " in user.read(f"{RELEASE} --dry-run")
+    assert "outcome" not in user.read_json("mill git sync prod --discard-hotfix")  # no hotfix
     assert "hotfix" not in read_warnings(stack)
     assert "older version" not in user.run("mill git release other --dry-run").text
     assert "the next commit of prod is" in user.run(f"{RELEASE} --commit 0000000").text
@@ -64,11 +66,16 @@ def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     user.read("mill git rollback prod")
     warnings = read_warnings(stack)
     assert "this commit deploys it again" in warnings
+    release = user.read(f"{RELEASE} --dry-run")
+    assert "this commit deploys it again" in release
+    assert release.count("source prod is held after a rollback") == 1
     assert "a commit that changes what was rolled back is deployed only after" in warnings
     outcome = user.read("mill git set prod --var level=debug")
     assert f"with it, run: {RELEASE}; to set a variable in the running code" in outcome
     user.read("mill git gate prod --approval")
     assert "is held after a rollback" in user.run("mill git sync prod --now").text
+    approval = user.read(f"mill git approve prod --commit {stack.show()['head']}")
+    assert "the hold ends" not in approval
     user.read("mill git suspend prod")
     assert "prod is suspended; run:" in user.read("mill git set prod --var level=info")
     assert (
@@ -93,7 +100,11 @@ def test_plan_names_each_manual_change_that_holds_a_commit(stack):
         assert len(warnings) == count, warnings
         assert warnings[0].startswith("this commit is held: blog would be removed")
         assert warnings[1].startswith("this commit is held if it builds another image: ")
-    assert user.run(f"{RELEASE} --dry-run").code == 6
+    refusal = user.run(f"{RELEASE} --dry-run")
+    assert refusal.code == 6
+    assert refusal.stdout.count("mill git approve prod") == 1, refusal.stdout
+    release = f"/v1/sources/prod/release?approve=true&commit={stack.git('rev-parse', 'HEAD')}"
+    assert user.post(release).status_code == 409
     assert ", and not the head: " in user.read("mill git sync prod --discard-hotfix")
 
 
@@ -156,3 +167,17 @@ def test_hold_of_a_cancel_keeps_a_suspension_from_an_older_version(stack):
     hotfix = stack.reader.read_json("mill deploy checkout/blog.mill --detach")["id"]
     stack.reader.read(f"mill cancel {hotfix} --hold")
     assert [item["kind"] for item in stack.show()["obstacles"]] == ["suspended", "hold"]
+
+
+def test_page_does_not_attribute_a_cancel_to_the_hotfix_of_an_earlier_rollback(stack):
+    user = stack.reader
+    stack.edit("fix", "blog")
+    user.read("mill deploy checkout/blog.mill")
+    user.read("mill git rollback prod")
+    assert "root rolled back hotfix" in user.open_page("/sources/prod").text
+    user.read("mill git resume prod")
+    commit = stack.push("v2", "app")
+    stack.wait_until(lambda: stack.builds, "v2 builds")
+    user.read(f"mill cancel {stack.show()['reason']} --hold")
+    page = user.open_page("/sources/prod").text
+    assert re.search(f"root cancelled the deploy of [a-z, ]+ from {commit[:7]}", page), page

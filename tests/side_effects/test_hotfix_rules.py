@@ -197,6 +197,9 @@ def test_hotfix_and_rollback_say_each_thing_once_on_a_terminal(shop: Shop) -> No
     assert "must keep" in warning
     assert sum("migration" in line for line in piped.splitlines()) == 2
     assert "web: scheduled on" in shop.run("mill deploy")
+    for command in ("mill rollback web --hold", "mill git rollback prod --yes"):
+        lines = run_on_terminal(shop, command)
+        assert sum(bool(re.search(r"(?<!rolled) back to ", line)) for line in lines) == 1
 
 
 def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
