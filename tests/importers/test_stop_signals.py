@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.importers.project.stop_signals import pass_signal_on
-from tests.importers.helpers import FakeProjectFiles
+from tests.importers.helpers import FakeProjectFiles, generate
 from tests.importers.scaffold_rules import npm
 
 SCRIPTS = {
@@ -67,3 +67,35 @@ def test_command_bypasses_a_package_manager_that_loses_the_signal(command, with_
 @pytest.mark.parametrize("has_bash", [False, True])
 def test_modern_yarn_needs_no_help(has_bash):
     assert rewrite("yarn logged", has_bash=has_bash, yarn="4.1.0") == "exec yarn logged"
+
+
+@pytest.mark.parametrize(
+    ("path", "code", "is_copied"),
+    [
+        ("src/about.js", "process.env.npm_package_version", False),
+        ("app/page.tsx", "const { npm_lifecycle_event } = process.env", False),
+        ("bin/www", "process.env.INIT_CWD", False),
+        ("scripts/setup.js", "process.env.npm_config_port", False),
+        ("scripts/publish.js", "process.env.npm_package_version", True),
+        ("node_modules/a/index.js", "process.env.npm_package_version", True),
+        ("src/about.js", "// process.env.npm_package_version", True),
+    ],
+)
+def test_script_is_not_copied_if_the_app_reads_its_variables(path, code, is_copied, tmp_path):
+    files = npm("express", {}, start="node -r ./scripts/setup.js ./bin/www 2>&1") | {path: code}
+    assert ("may get no stop signal" in generate(tmp_path, files)) != is_copied
+    ending = "./bin/www 2>&1\n" if is_copied else "CMD exec npm run start\n"
+    assert (tmp_path / "Dockerfile").read_text().endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("script", "code", "expected"),
+    [
+        ("node a.js", "process.env.npm_package_version", ("exec npm run start", True)),
+        ("node a.js", "process.env.npm_package_description", ("exec yarn start", False)),
+        ("node a.js $npm_package_homepage", "", ("exec yarn start", False)),
+    ],
+)
+def test_classic_yarn_stays_if_npm_lacks_a_variable_that_the_app_reads(script, code, expected):
+    project = FakeProjectFiles(npm("express", {}, start=script) | {"a.js": code})
+    assert pass_signal_on(project, "yarn start", has_bash=True) == expected

@@ -64,12 +64,14 @@ def walk_app_directories(directory: ProjectDirectory) -> Iterator[tuple[str, lis
             yield parent, paths
 
 
-def read_sources(directory: ProjectDirectory) -> dict[str, str]:
+def read_sources(
+    directory: ProjectDirectory, suffixes: tuple[str, ...] = SOURCE_SUFFIXES
+) -> dict[str, str]:
     """Return the code of the application by path, without tests and third-party code."""
     sources: dict[str, str] = {}
     for _, paths in walk_app_directories(directory):
         for path in paths:
-            if path.endswith(SOURCE_SUFFIXES) and len(sources) < _MAX_SOURCE_FILES:
+            if path.endswith(suffixes) and len(sources) < _MAX_SOURCE_FILES:
                 sources[path] = read_code(directory, path)[:_MAX_SOURCE_CHARS]
     return sources
 

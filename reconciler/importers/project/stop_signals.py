@@ -11,10 +11,13 @@ import re
 from typing import NamedTuple
 
 from reconciler.importers.project.directory import (
+    SOURCE_SUFFIXES,
     ProjectDirectory,
     get_section,
     list_npm_dependencies,
+    read_code,
     read_json_object,
+    read_sources,
 )
 from reconciler.importers.project.languages.javascript_packages import uses_modern_yarn
 from reconciler.importers.project.procfiles import (
@@ -34,6 +37,10 @@ _RUNNER_CALL_RE = re.compile(
     r"\s+(?P<name>\S+)(?:\s+--(?=\s))?(?P<arguments>.*)"
 )
 _EXPORT_PATH = 'export PATH="$PWD/node_modules/.bin:$PATH"; '
+_CODE_SUFFIXES = (*SOURCE_SUFFIXES, ".cts", ".jsx", ".tsx", ".astro", ".svelte", ".vue")
+_RUNNER_VARIABLE_RE = re.compile(r"\b(npm_|INIT_CWD)")
+_YARN_VARIABLE_RE = re.compile(r"\bnpm_package_(?!name|version|config_|engines_|bin_|json)")
+"""Yarn 1 exports every field of package.json, but npm exports only these."""
 
 
 class StartCommand(NamedTuple):
@@ -59,7 +66,7 @@ def pass_signal_on(directory: ProjectDirectory, command: str, *, has_bash: bool)
     only as a last resort, because the copy misses later changes to package.json.
     """
     scripts = _PackageScripts(directory, has_bash=has_bash)
-    if scripts.needs_classic_yarn and re.search(r"\byarn\b", command):
+    if re.search(r"\byarn\b", command) and scripts.needs_classic_yarn(command):
         return StartCommand(add_exec(command), False)
     line = scripts.replace_classic_yarn(command)
     prefix = ""
@@ -80,9 +87,21 @@ class _PackageScripts:
         self._programs = {"node", *list_npm_dependencies(package)}
         self._is_yarn_modern = uses_modern_yarn(directory, package)
         self._has_bash = has_bash
-        # With Plug'n'Play, a program finds its dependencies only if Yarn starts it.
-        has_pnp = bool(get_section(package, "installConfig").get("pnp"))
-        self.needs_classic_yarn = has_pnp and not self._is_yarn_modern
+        self._has_pnp = bool(get_section(package, "installConfig").get("pnp"))
+        self._directory = directory
+        self._sources = read_sources(directory, _CODE_SUFFIXES) if package else {}
+
+    def needs_classic_yarn(self, line: str) -> bool:
+        """Return True if a line's program needs Yarn 1, for Plug'n'Play or for a variable."""
+        if self._is_yarn_modern:
+            return False
+        scripts = " ".join(self._scripts.get(word, word) for word in line.split())
+        return self._has_pnp or self._reads_variable(scripts, _YARN_VARIABLE_RE)
+
+    def _reads_variable(self, script: str, pattern: re.Pattern[str]) -> bool:
+        """Return True if a script, a file that it names, or the app's code mentions a variable."""
+        named = (read_code(self._directory, path) for path in re.findall(r"[\w./-]+", script))
+        return any(map(pattern.search, (script, *named, *self._sources.values())))
 
     def replace_classic_yarn(self, line: str) -> str:
         """Let npm run the script that a line ends with, if Yarn 1 would."""
@@ -129,7 +148,9 @@ class _PackageScripts:
             script = name
         else:
             return line
-        if re.search(r"\bnpm_|\n", script) or f"post{name}" in self._scripts:
+        if "\n" in script or f"post{name}" in self._scripts:
+            return line
+        if self._reads_variable(script + arguments, _RUNNER_VARIABLE_RE):
             return line
         steps = [f"export {call['variables'].strip()}"] if call["variables"] else []
         if f"pre{name}" in self._scripts:
