@@ -83,7 +83,8 @@ def describe_wait_of_deploy(state: State, deploy_id: str) -> str:
             if migration.id == deploy_id and is_affected:
                 return (
                     f"{migration.task} waits for the restore of volume {volume}, which would undo "
-                    f"the migration; see: mill volume show {volume}"
+                    f"the migration. To deploy now, run `mill cancel {deploy_id}`, and deploy "
+                    f"without that task. For the progress, see: mill volume show {volume}"
                 )
     return describe_wait_for_dump(state, deploy_id)
 

@@ -144,7 +144,9 @@ async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_de
     assert bool(state.runs) == changes_database
     assert not describe_wait_of_deploy(state, "d-0"), "another deploy does not wait"
     if not changes_database:
-        assert "waits for the restore of volume db" in await wait_for_notice(backup_harness, deploy)
+        notice = await wait_for_notice(backup_harness, deploy)
+        assert "waits for the restore of volume db" in notice
+        assert f"mill cancel {deploy}" in notice
 
     backup_harness.start_leader()
     restore = (await backup_harness.until(lambda backups: backups.job is None)).last
