@@ -291,6 +291,26 @@ def test_root_of_a_django_api_is_not_probed(view: str, apps: str, tmp_path: Path
     assert "tcp = true" in (tmp_path / "app.mill").read_text()
 
 
+@pytest.mark.parametrize(
+    ("code", "check"),
+    [
+        ("render(request, 'home.html')", 'path = "/"'),
+        ("get_object_or_404(Page, slug='home')", 'path = "/admin/login/"'),
+        ("Page.objects.get(slug='home')", 'path = "/admin/login/"'),
+        ("raise PermissionDenied", 'path = "/admin/login/"'),
+        ("HttpResponse(status=401)", "tcp = true"),
+        ("MIDDLEWARE = ['basicauth.middleware.BasicAuthMiddleware']", "tcp = true"),
+    ],
+)
+def test_django_page_that_may_need_data_or_a_password_is_not_probed(
+    code: str, check: str, tmp_path: Path
+) -> None:
+    urls = "urlpatterns = [\n    path('', home),\n    path('admin/', admin.site.urls),\n]"
+    settings = "ROOT_URLCONF = 'urls'"
+    generate(tmp_path, {"manage.py": "", "settings.py": settings, "urls.py": urls, "a.py": code})
+    assert f"  {check}\n" in (tmp_path / "app.mill").read_text()
+
+
 def test_settings_of_the_project_are_neither_questioned_nor_hidden(tmp_path: Path) -> None:
     files = {
         "manage.py": '"DJANGO_SETTINGS_MODULE", "a.settings.dev"',

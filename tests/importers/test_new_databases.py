@@ -176,6 +176,7 @@ def test_migration_needs_no_terminal(
         (python("rq", "import rq"), "worker: rq worker"),
         ({"Gemfile": 'gem "rails"\ngem "sidekiq"'}, "jobs: bundle exec sidekiq"),
         ({"Gemfile": 'gem "rails"\ngem "solid_queue"'}, "solid_queue:install"),
+        ({"Gemfile": 'gem "rails"\ngem "solid_queue"', "bin/jobs": ""}, "no worker was found"),
         (
             {
                 "Gemfile": 'gem "rails"\ngem "good_job"',

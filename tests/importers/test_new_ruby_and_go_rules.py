@@ -24,7 +24,7 @@ RUBY = [
     rule("Start Puma instead", RACK | gems("unicorn"), gems("puma")),
     rule(
         "ruby bin/jobs",
-        gems("rails solid_queue") | {"bin/jobs": ""},
+        gems("rails solid_queue") | {"bin/jobs": "", PRODUCTION: "queue_adapter = :solid_queue"},
         {"config/puma.rb": "plugin :solid_queue"},
     ),
     rule(

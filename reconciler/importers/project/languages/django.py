@@ -12,6 +12,8 @@ from reconciler.importers.project.checklist import Checklist, Migration, format_
 from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, find_django_settings
 
 _DEVELOPMENT_FILE_RE = re.compile(r"[/._](dev\w*|local|test\w*)(_settings)?\.py$")
+_REFUSAL_PATTERN = r"rest_framework|40[34]\b|NotFound|Forbidden|PermissionDenied|objects\.get\("
+"""Code that may fail an anonymous request, or any request while the database is empty."""
 
 
 def check_django(checklist: Checklist) -> None:
@@ -29,11 +31,20 @@ def check_django(checklist: Checklist) -> None:
         checklist.workers["worker"] = "python manage.py rqworker"
     if re.search(r"django_tasks[\w.]*\.DatabaseBackend", settings.code):
         checklist.workers["worker"] = "python manage.py db_worker"
-    # gunicorn opens its port before it imports the app, so only a path shows that the app works.
+    _choose_health_path(checklist, settings)
+
+
+def _choose_health_path(checklist: Checklist, settings: _DjangoSettings) -> None:
+    """Probe a page that needs no password and no data, if the app has one.
+
+    gunicorn opens its port before it imports the app, so only a path shows that the app works.
+    """
+    if checklist.find_code(r"(?i)status(_code)? *= *401|BasicAuth\w*Middleware"):
+        return
     module = settings.read("ROOT_URLCONF").strip("\"' ")
-    urls = project.sources.get(f"{module.replace('.', '/')}.py", "")
+    urls = checklist.project.sources.get(f"{module.replace('.', '/')}.py", "")
     has_root = re.search(r"""\bpath\(["']{2},(?!\s*(include|csrf_exempt|\w+\.urls))""", urls)
-    if has_root and "rest_framework" not in settings.code:  # an API may respond with 401
+    if has_root and not checklist.find_code(_REFUSAL_PATTERN):
         checklist.health_path = "/"
     elif admin := re.search(r"""(?m)^ {4}path\(["']([\w/-]+)["'], admin\.site\.urls""", urls):
         checklist.health_path = f"/{admin[1]}login/"

@@ -167,7 +167,8 @@ def _check_sveltekit(checklist: Checklist) -> None:
     checklist.set_default(
         f"{prefix}ADDRESS_HEADER",
         "x-real-ip",
-        "The ingress sets this header, also with --cidr or a trusted outer proxy.",
+        "The ingress sets this header, also with --cidr or a trusted outer proxy.\n"
+        "A service that calls the app directly must send it too, or getClientAddress() throws.",
     )
     if static := checklist.find_code(r"\$env/static/private"):
         checklist.add_todo(

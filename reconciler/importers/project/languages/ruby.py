@@ -149,6 +149,8 @@ def _check_rails(checklist: Checklist, gems: list[str]) -> None:
         checklist.add_todo(
             "Solid Queue lacks bin/jobs.", format_step("Run", "bin/rails solid_queue:install")
         )
+    elif queue == "solid_queue" and queue not in settings:
+        pass  # an app that has turned it off may lack the tables that its worker needs
     elif queue and not checklist.find_code(r"^plugin :solid_queue *$"):
         checklist.workers["jobs"] = _WORKER_BY_GEM[queue]
     if directory.read_text(config) and not checklist.find_code("trusted_proxies"):
