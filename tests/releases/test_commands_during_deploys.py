@@ -54,6 +54,7 @@ def test_rollback_during_a_deploy_offers_both_meanings_at_once(stack: Stack) -> 
 
     page = stack.user.open_page("/sources/prod")
     assert first in label_of(find_form(page, "/rollback/"))
+    assert f"is cancelled, {live} serves without this rollback" in page.text
     assert live in label_of(find_form(page, "/cancel$"))
     assert stack.user.submit(find_form(page, "/cancel$")).status_code == 303
 

@@ -40,6 +40,7 @@ def test_held_source_offers_only_the_release_of_its_head(tmp_path: Path) -> None
         page = stack.user.open_page("/sources/prod")
         assert find_form(page, "/release/")
         assert not find_form(page, "/resume")
+        assert not find_form(page, "/approve/")
 
 
 def test_release_waits_behind_a_long_deploy_and_names_it_once(

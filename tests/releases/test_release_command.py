@@ -42,6 +42,7 @@ def assert_still_held(stack: Stack) -> None:
 def test_only_a_confirmed_question_ends_a_hold_and_approves(tmp_path: Path) -> None:
     with held_stack(tmp_path) as stack:
         assert RELEASE in stack.run("mill git show prod").text
+        assert not find_form(stack.user.open_page("/sources/prod"), "/resume")
         question = stack.run(RELEASE, lambda: "n\n").text.partition("[y/N]")[0].splitlines()[-1]
         assert "by root (posts vanish)" in question
         assert "is the very commit that was rolled back" in question
@@ -189,7 +190,9 @@ def test_web_ui_ends_the_shown_hold_behind_a_closed_window(tmp_path: Path) -> No
         stack.push("fix", "blog")
         assert stack.user.submit(outdated).status_code == 409
         stack.settle()
-        form = find_form(stack.user.open_page("/sources/prod"), "/resume")
+        page = stack.user.open_page("/sources/prod")
+        assert not find_form(page, "/approve/")
+        form = find_form(page, "/resume")
         assert [stack.user.submit(form).status_code for _ in range(2)] == [303, 409]
         stack.settle()
         assert [item["kind"] for item in stack.show()["obstacles"]] == ["window"]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import GitTag
-from tests.api.cluster import ApiTestCluster
+from reconciler.fsm.state_records import GitTag, SourceDeployHold
+from tests.api.cluster import ApiTestCluster, complete_deploy
+from tests.releases.html import parse_html
 from tests.ui.conftest import same_origin_headers, sign_in
 from tests.ui.gated_source import FIRST, GATES, SECOND, add_source, hold_at_gates, sign_in_as
 
@@ -20,6 +23,7 @@ async def test_waiting_commit_is_shown_with_its_gates_and_plan(cluster: ApiTestC
     cluster.nodes[0].sources.commits[FIRST] = b"service search"
     page = (await (await sign_in_as(cluster, "deploy")).get("/sources")).text
     assert "opens on Monday at 09:00" in page
+    assert page.count("The commit still waits: ") == 1  # for the window, once it is approved
     assert "registry.test/search:v1@" in page
     assert f'action="/sources/prod/approve/{FIRST}"' in page
     assert "<script>alert" not in page
@@ -72,3 +76,22 @@ async def test_environment_and_tags_of_a_source_are_shown(cluster: ApiTestCluste
     assert "Environment <b>staging</b>" in page
     assert "tags v*.*.* of https://git.example.com/app.git" in page
     assert "Runs tag <b>v1.0.0</b>. The highest tag is <b>v1.1.0</b>." in page
+
+
+@pytest.mark.parametrize(("state", "tag"), [("held", "h1"), ("waiting for approval", "li")])
+async def test_home_page_leads_with_a_hold_but_only_lists_an_approval(
+    cluster: ApiTestCluster, state: str, tag: str
+) -> None:
+    await complete_deploy(cluster)
+    if state == "held":
+        hold = SourceDeployHold(source="prod", by="ada", services=("web",), commit=FIRST)
+        await add_source(cluster, status="held", hold=hold)
+    else:
+        await add_source(cluster, gates=GATES)
+        await hold_at_gates(cluster, FIRST)
+    browser = await sign_in(cluster)
+    page = (await browser.get("/")).text
+    main = parse_html(page[page.index("<main") :])
+    mentions = [item.tag for item in main.find_all("h1", "li") if f" is {state}" in item.text]
+    assert mentions == [tag], main.text
+    assert "alarm-banner" not in (await browser.get("/nodes")).text
