@@ -225,3 +225,10 @@ def test_node_gets_no_more_containers_than_it_has_addresses() -> None:
     for command in fitting:
         assert not machine.submit(command)
     assert_rejected(machine, extra, "node-1 has no free container IP address")
+
+
+def test_hold_of_a_removed_source_is_not_announced() -> None:
+    machine = make_cluster()
+    before = machine.state
+    assert not machine.submit(c.HoldSource(SourceDeployHold(source="gone", services=("web",))))
+    assert replace(machine.state, index=before.index, time_ms=before.time_ms) == before

@@ -131,6 +131,8 @@ class PlanningCluster:
             if slot.keep:
                 continue
             self._id_counter += 1
+            while f"{change.service}-{self._id_counter:06}" in self.state.allocations:
+                self._id_counter += 1
             alloc = f"{change.service}-{self._id_counter:06}"
             self.submit(
                 c.ScheduleAlloc(

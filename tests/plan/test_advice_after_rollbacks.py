@@ -14,19 +14,27 @@ from reconciler.fsm.state_records import (
     CommitApproval,
     DeployTrigger,
     GateApprovalsAndVerdict,
+    Obstacle,
     Preview,
     ReleaseGates,
     SourceDeployHold,
+    TaskChange,
 )
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.obstacle_json import ObstacleRow
-from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
+from reconciler.plan.releases.migrations import list_migration_warnings
+from reconciler.plan.releases.next_step import (
+    find_next_step_for_source,
+    find_undone_hold,
+    would_resume_deploy_rolled_back_head,
+)
 from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
 from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.releases.watch_results import runs_unproven_restored_release
-from tests.plan.watched_release import DEPLOY, NEW, NEXT, OLD, edit_release
+from tests.plan.cluster import PlanningCluster
+from tests.plan.watched_release import DEPLOY, NEW, NEXT, OLD, WEB, edit_release
 
 HOLD = SourceDeployHold(source="prod", replaced=NEW)
 RELEASE = edit_release({}).deploys[DEPLOY]
@@ -136,3 +144,58 @@ def test_only_failures_of_a_source_point_to_its_unproven_release(kind, subject, 
     state = add_deploys(CUT_SHORT | edits, FAILED, REVERT)
     alarm = name_unproven_release(state, make_alarm(kind, subject, "failed", "it fails"), 0)
     assert ("was unproven" in alarm.hint) == is_named
+
+
+def test_undone_rollback_does_not_explain_the_hold_of_a_later_cancel():
+    undone = replace(ROLLBACK, hold=HOLD, reverted_by="d-901")
+    state = add_deploys({"source.hold": replace(HOLD, deploy="d-902")}, undone)
+    assert find_undone_hold(state, state.sources["prod"]) is None
+
+
+def test_cancel_of_a_new_commit_advises_a_revert():
+    hold = replace(HOLD, deploy="d-900", replaced=NEXT)
+    state = edit_release({"source.hold": hold, "source.head": NEXT})
+    assert find_next_step_for_source(state, state.sources["prod"]).advice.startswith(
+        "revert the commit"
+    )
+
+
+@pytest.mark.parametrize(("head", "has_run"), [(NEW, True), (NEXT, False)])
+def test_refused_head_counts_as_rolled_back_only_if_it_has_run(head, has_run):
+    refused = {"source.quarantined": (head,), "source.obstacles": (Obstacle("repeat", ""),)}
+    state = edit_release({"source.hold": HOLD, "source.head": head} | refused)
+    source = state.sources["prod"]
+    assert would_resume_deploy_rolled_back_head(state, source) == has_run
+    assert ("revert those too" in find_next_step_for_source(state, source).advice) != has_run
+
+
+@pytest.mark.parametrize(("cancelled", "is_named"), [("", True), ("d-901", False)])
+def test_hotfix_that_a_rollback_restored_is_not_named_for_a_later_cancel(cancelled, is_named):
+    hold = replace(HOLD, services=("web",))
+    cluster = PlanningCluster(edit_release({"source.hold": replace(hold, deploy=cancelled)}))
+    hotfix = cluster.execute_plan(cluster.plan(replace(WEB, image="app:fix")))
+    rollback = replace(ROLLBACK, hold=replace(hold, commit=NEW, release=hotfix))
+    state = replace(cluster.state, deploys=cluster.state.deploys | {rollback.id: rollback})
+    advice = find_next_step_for_source(state, state.sources["prod"]).advice
+    assert ("includes the hotfix of web" in advice) == is_named
+
+
+def test_failed_deploy_warns_only_of_the_migrations_that_it_reached():
+    tasks = tuple(
+        TaskChange(task=name, action="update", run="before") for name in ("schema", "seed")
+    )
+    failed = replace(
+        RELEASE, committed=False, outcome="rolled_back", tasks=tasks, migrations_run=("schema",)
+    )
+    assert list_migration_warnings([failed]) == [
+        "the migration schema ran for bbbbbbb and is not undone"
+    ]
+
+
+def test_restored_release_stays_unproven_after_a_deploy_that_never_switched():
+    later = replace(RELEASE, id="d-902", committed=False, outcome="rolled_back")
+    assert runs_unproven_restored_release(add_deploys(CUT_SHORT, FAILED, REVERT, later), "prod", 0)
+
+
+def test_release_whose_watch_still_runs_is_not_called_unproven():
+    assert not runs_unproven_restored_release(add_deploys({}, FAILED, REVERT), "prod", 0)

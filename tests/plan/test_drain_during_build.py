@@ -95,3 +95,28 @@ def test_service_that_would_have_no_replica_is_not_placed_again(edits):
     state = edit_release(DRAINING | edits)
     deploy = state.deploys[DEPLOY]
     assert revise_placement(state, deploy, deploy.find_service_change("web"), ()) is None
+
+
+def test_replica_that_the_plan_already_keeps_does_not_fill_a_second_slot():
+    slots = (ReplicaSlot("node-1", ALLOCS["web"]), ReplicaSlot("node-2", ALLOCS["standby"]))
+    state = edit_release(DRAINING | MOVING | {"web.change.slots": slots})
+    assert list(iter_commands_for_drains(state, state.deploys[DEPLOY], ())) == []
+
+
+@pytest.mark.parametrize(("room", "nodes"), [(4, ["node-2"] * 3), (3, [])])
+def test_new_placement_may_use_its_own_reserved_room_but_not_the_workers(room, nodes):
+    edits = {
+        "state.allocations": {},
+        "web.spec.replicas": 3,
+        "web.change.slots": (ReplicaSlot("node-1"), ReplicaSlot("node-2"), ReplicaSlot("node-2")),
+        "node-2.memory_bytes": room * WEB.memory_bytes,
+    }
+    state = edit_release(DRAINING | edits)
+    commands = iter_commands_for_drains(state, state.deploys[DEPLOY], ())
+    assert [node for command in commands for node in list_new_nodes(command)] == nodes
+
+
+def test_placement_that_is_still_right_is_not_revised():
+    state = edit_release(BUILDING)
+    deploy = state.deploys[DEPLOY]
+    assert revise_placement(state, deploy, deploy.find_service_change("web"), ()) is None

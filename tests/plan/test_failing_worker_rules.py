@@ -10,7 +10,7 @@ from reconciler.language.spec import ListenPortSpec
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
 from reconciler.plan.releases.watch_scope import explain_failure_without_revert
-from reconciler.plan.worker_failures import is_failing
+from reconciler.plan.worker_failures import is_failing, select_workers_to_watch
 from reconciler.plan.worker_order import select_waiting_workers
 from tests.plan.watched_release import DEPLOY, NEXT, WEB, edit_release
 
@@ -161,3 +161,18 @@ def test_alarm_names_only_the_deploys_that_ran_a_worker():
 def test_service_that_takes_traffic_without_a_main_port_is_no_worker(edits, waiting):
     state = edit_release({"state.allocations": {}} | edits)
     assert select_waiting_workers(state, state.deploys[DEPLOY], 1000) == waiting
+
+
+def test_crashed_replica_and_one_in_a_crash_loop_are_a_failing_majority():
+    second = {"db.service": "worker", "db.slot": 1, "db.failures": 2, "worker.spec.replicas": 2}
+    assert is_failing(edit_release(CRASHED | second), "worker", 1000)
+    assert not is_failing(edit_release(second), "worker", 1000)
+
+
+@pytest.mark.parametrize(("edits", "is_watched"), [({}, True), (CRASHED, False), (ROLLBACK, True)])
+def test_worker_that_is_already_down_is_watched_only_in_an_emergency(edits, is_watched):
+    state = edit_release(edits)
+    deploy = state.deploys[DEPLOY]
+    specs = {name: state.live_spec(name) for name in state.services}
+    workers = select_workers_to_watch(state, deploy.origin, deploy.changes, specs)
+    assert any(worker.service == "worker" for worker in workers) == is_watched

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from reconciler.api.server.commit_plans import is_commit_on_source_branch
 from reconciler.api.source_display import build_release_refusal
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
+from reconciler.fsm.commands import HoldSource
 from reconciler.fsm.state_records import (
     CommitApproval,
     DeployFailure,
@@ -21,12 +22,15 @@ from reconciler.fsm.state_records import (
     ReleaseGates,
     SecretChange,
     SourceDeployHold,
+    TaskRun,
     WorkloadMoveBetweenSources,
 )
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, OwnershipConflictError
 from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
+from reconciler.plan.pipelines import find_next_step_for_stage
 from reconciler.plan.releases.cancel_holds import build_hold_of_cancel
+from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.next_step import describe_earlier_rollback
 from reconciler.plan.releases.obstacle_effects import (
     CommitBlockedError,
@@ -45,8 +49,9 @@ from reconciler.plan.releases.obstacles import (
 )
 from reconciler.plan.releases.release_steps import decide_release_steps, find_recorded_release_steps
 from reconciler.plan.releases.sync_requests import SyncOptions, bind_requests, find_sync_options
-from tests.plan.cluster import fake_digest
-from tests.plan.watched_release import DB, DEPLOY, NEW, NEXT, OLD, WEB, edit_release
+from reconciler.plan.tasks import TaskDiff
+from tests.plan.cluster import PlanningCluster, fake_digest
+from tests.plan.watched_release import DB, DEPLOY, NEW, NEXT, OLD, RUNNING, WEB, edit_release
 
 HOLD = SourceDeployHold(source="prod", services=("web",), replaced=NEW, at_ms=1)
 HELD = {"source.hold": HOLD}
@@ -193,6 +198,8 @@ def test_approval_is_requested_only_if_it_would_release(edits, approvals, awaits
     waiting = {"source.head": NEXT, "source.status": "gated", "source.gate_progress": progress}
     state = edit_release(GATED | waiting | edits)
     assert awaits_only_approval(state, state.sources["prod"]) == awaits
+    step = find_next_step_for_stage(state, state.sources["prod"])
+    assert (step is not None and step.advice == "review and approve ccccccc") == awaits
 
 
 @pytest.mark.parametrize(
@@ -356,3 +363,61 @@ SIGNED = {"source.require_signed": "a key"}
 def test_only_the_verified_head_is_planned_with_the_sources_key(edits, is_trusted):
     state = edit_release(edits)
     assert is_commit_on_source_branch(state, state.sources["prod"], NEW) == is_trusted
+
+
+def test_later_rollback_keeps_holding_a_cancelled_migration():
+    cancel = replace(HOLD, deploy=DEPLOY, services=("migrate",), cancelled=("migrate",))
+    cluster = PlanningCluster(edit_release({"source.hold": cancel}))
+    hold = cluster.submit(HoldSource(HOLD)).sources["prod"].hold
+    assert (hold.services, hold.cancelled) == (("migrate", "web"), ("migrate",))
+
+
+def test_hold_does_not_hide_a_hotfix_of_the_same_service():
+    cluster = PlanningCluster(edit_release(HELD))
+    hotfix = cluster.execute_plan(cluster.plan(replace(WEB, image="app:fix")))
+    obstacles = find_obstacles(
+        cluster.state, hotfixes=[MissingHotfix(workload="web", hotfix=hotfix)]
+    )
+    assert [item.kind for item in obstacles] == ["hold", "hotfix"]
+
+
+@pytest.mark.parametrize(("commit", "kind"), [(NEW, "failed"), (NEXT, "repeat")])
+def test_failure_of_a_version_is_listed_once(commit, kind):
+    failure = DeployFailure(reason="crash", service="web")
+    reverted = {"deploy.failure": failure, "deploy.reverted_by": "d-99", "web.service.live": 1}
+    state = edit_release(QUARANTINED | reverted)
+    obstacles = find_obstacles(state, commit, plan=plan_commit(state, WEB, DB))
+    assert [item.kind for item in obstacles] == [kind]
+
+
+@pytest.mark.parametrize(
+    ("reason", "has_retry"), [("cannot pull app:2: not found", True), ("exited with code 1", False)]
+)
+def test_failed_migration_is_retried_only_if_it_never_started(reason, has_retry):
+    run = TaskRun(
+        id="migrate-1",
+        name="migrate",
+        spec_hash="",
+        image="app:2",
+        digest="",
+        node="node-1",
+        address="",
+        cpu_milli=1,
+        memory_bytes=1,
+        deploy=DEPLOY,
+        status="failed",
+        reason=reason,
+    )
+    edits = {"source.applied": OLD, "state.allocations": {}, "state.runs": {run.id: run}}
+    state = edit_release(RUNNING | edits)
+    failure = DeployFailure(reason=reason, alloc=run.id)
+    assert decide_delayed_retry(state, state.deploys[DEPLOY], failure).has_retry == has_retry
+
+
+def test_failed_version_is_recognized_if_it_replaces_a_task_of_the_same_name():
+    failure = DeployFailure(reason="crash", service="web")
+    edits = {"deploy.failure": failure, "deploy.reverted_by": "d-99", "web.service.live": 1}
+    state = edit_release(edits)
+    plan = plan_commit(state, replace(WEB, watch_ms=60_000), DB)
+    plan = replace(plan, task_diffs=(TaskDiff(task="web", action="remove", spec=None),))
+    assert [item.kind for item in find_obstacles(state, plan=plan)] == ["repeat"]

@@ -16,6 +16,7 @@ from reconciler.fsm.commands import ExtendDeployWatch, ReleaseSourceHold, WarnDe
 from reconciler.fsm.state_records import (
     MISSING_CONTAINER_REASON,
     DeployFailure,
+    DeployTrigger,
     PendingRevert,
     PinnedSecretVersion,
     ServiceChange,
@@ -31,7 +32,11 @@ from reconciler.plan.revert_preparation import (
     list_started_standbys,
     select_changes_to_start_first,
 )
-from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy, plan_deploy_revert
+from reconciler.plan.rollout_strategy import (
+    find_alloc_failed_after_deploy,
+    plan_deploy_revert,
+    services_reverted_without_standby,
+)
 from reconciler.plan.watches import (
     awaits_revert,
     make_revert_commands,
@@ -39,7 +44,7 @@ from reconciler.plan.watches import (
     review_built_deploy,
 )
 from tests.plan.cluster import PlanningCluster
-from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, edit_release
+from tests.plan.watched_release import ALLOCS, DB, DEPLOY, NEXT, RUNNING, WEB, WORKER, edit_release
 
 PENDING = {"deploy.pending_revert": PendingRevert(failure=DeployFailure(reason=""), since_ms=1)}
 STARTED = {"web.change.watch_without_standby": True, "standby.standby_for": DEPLOY}
@@ -211,3 +216,42 @@ def test_restored_release_is_unproven_if_its_watch_was_cut_short(ended_early, ki
     for subject, is_named in ((AlarmKind.SOURCE, is_unproven), (AlarmKind.APPROVAL, False)):
         alarm = name_unproven_release(state, make_alarm(subject, "prod", "failed", "it fails"), 0)
         assert ("was unproven" in alarm.hint) == is_named
+
+
+def test_extended_watch_keeps_its_excuses():
+    excuses = WorkerExcuses((), ("db",))
+    cluster = PlanningCluster(edit_release({"deploy.worker_excuses": excuses}))
+    deploy = cluster.submit(ExtendDeployWatch(DEPLOY, 99_000)).deploys[DEPLOY]
+    assert (deploy.worker_excuses, deploy.watch_until_ms) == (excuses, 99_000)
+
+
+def test_rollback_to_a_commit_does_not_end_the_hold():
+    hold = SourceDeployHold(source="prod", at_ms=1)
+    state = edit_release({"source.hold": hold, "origin.kind": "rollback"})
+    assert review_built_deploy(state, state.deploys[DEPLOY]) == []
+
+
+@pytest.mark.parametrize(
+    ("edits", "held"), [({}, set()), (STARTED | {"standby.status": "starting"}, {"web"})]
+)
+def test_revert_holds_requests_only_for_an_old_version_that_had_to_start(edits, held):
+    state = edit_release(edits)
+    (revert,) = make_revert_commands(
+        state, state.deploys[DEPLOY], [ALLOCS["standby"]], DeployFailure(reason="errors")
+    )
+    state = PlanningCluster(state).submit(revert)
+    assert services_reverted_without_standby(state, state.deploys[state.active_deploy]) == held
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_revert_names_only_the_hotfix_that_it_undoes(is_committed):
+    cluster = PlanningCluster(edit_release({}))
+    cluster.deploy(replace(WEB, image="app:fix1"))
+    fixed = replace(WEB, image="app:fix2")
+    cluster.deploy(fixed)
+    (hotfix,) = cluster.state.deploys_in_post_deploy_watch()
+    if is_committed:
+        plan = cluster.plan(fixed, WORKER, DB, owner="prod")
+        cluster.execute_plan(plan, DeployTrigger(kind="git", source="prod", commit=NEXT))
+    (revert,) = make_revert_commands(cluster.state, hotfix, [], DeployFailure(reason="web crashed"))
+    assert revert.failure.reason == f"the hotfix {hotfix.id} is gone, because web crashed"

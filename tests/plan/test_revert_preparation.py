@@ -9,7 +9,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, ServiceChange
 from reconciler.plan import revert_preparation as preparation
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
-from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
+from tests.plan.cluster import GIB, make_routes, make_service, make_three_node_cluster
 
 ROUTED = {"routes": make_routes("other.test")}
 NO_STANDBY = {**ROUTED, "standby": False}
@@ -22,7 +22,7 @@ class Release:
         self.cluster = make_three_node_cluster()
         specs = (
             make_service("web", routes=make_routes("a.test"), watch_ms=9000, standby=False, **web),
-            make_service("other", watch_ms=9000, nodes=("node-2",), **other),
+            make_service("other", nodes=("node-2",), **{"watch_ms": 9000, **other}),
         )
         self.cluster.deploy(*specs)
         self.cluster.deploy(*specs, build=2)
@@ -38,7 +38,7 @@ class Release:
             for alloc in self.cluster.live_alloc_nodes(service):
                 self.cluster.submit(c.SetAllocStatus(alloc=alloc, status="failed", was="healthy"))
 
-    def impair_node(self, **fields: str) -> None:
+    def impair_node(self, **fields: object) -> None:
         nodes = dict(self.cluster.state.nodes)
         nodes["node-2"] = replace(nodes["node-2"], **fields)
         self.cluster.state = replace(self.cluster.state, nodes=nodes)
@@ -156,3 +156,33 @@ def test_absent_or_unwatched_service_does_not_hurry_the_switch(fields):
     changes = [replace(item, **fields) if item.service == "other" else item for item in planned]
     first = preparation.select_changes_to_start_first(state, deploy, changes)
     assert [change.service for change in first] == ["web"]
+
+
+def test_failed_start_stays_failed_after_its_revert_and_its_watch_end():
+    release = Release({})
+    release.fail_starts(0)
+    deploy = release.deploy.id
+    for command in (c.SetPendingRevert(deploy, None), c.EndDeployWatch(deploy)):
+        allocs = release.cluster.submit(command).allocations.values()
+        assert [alloc.status for alloc in allocs if alloc.standby_for] == ["failed"]
+
+
+@pytest.mark.parametrize(("memory_bytes", "is_blocked"), [(3 * GIB // 2, False), (GIB // 2, True)])
+def test_old_version_may_use_the_room_of_the_new_one(memory_bytes, is_blocked):
+    release = Release({"memory_bytes": GIB}, nodes=("node-1",))
+    release.impair_node(memory_bytes=memory_bytes)
+    assert bool(preparation.describe_obstacle_to_revert(*release.plan(), "web")) == is_blocked
+
+
+def test_unwatched_server_without_a_node_does_not_block_the_revert():
+    release = Release({"watch_ms": 0})
+    release.impair_node(status="draining")
+    assert preparation.describe_obstacle_to_revert(*release.plan(), "web") == ""
+
+
+def test_second_old_replica_starts_on_another_node_than_the_first():
+    release = Release({}, replicas=2, nodes=("node-1", "node-3"))
+    release.start_old_web(0)
+    state, deploy, changes = release.plan()
+    (web,) = preparation.select_changes_to_start_first(state, deploy, changes)
+    assert preparation.place_standbys(state, deploy, [web]) == [(web, 1, "node-3")]
