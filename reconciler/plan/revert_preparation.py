@@ -60,6 +60,9 @@ def _find_service_without_node(
     kept = {slot.keep for change in changes for slot in change.slots}
     allocs = (a for change in changes for a in state.active_allocs_of_service(change.service))
     freed = _without_allocs(state, [alloc for alloc in allocs if alloc.id not in kept])
+    # The kept standbys go live. Only those of other watches can give up their room.
+    live = {k: replace(a, standby=False) for k, a in freed.allocations.items() if k in kept}
+    freed = replace(freed, allocations={**freed.allocations, **live})
     for change in with_port or restored:
         name = change.service
         if any(slot.keep for slot in change.slots):

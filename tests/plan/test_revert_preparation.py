@@ -7,9 +7,16 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, ServiceChange
+from reconciler.language.spec import encode_canonical_spec, spec_hash
 from reconciler.plan import revert_preparation as preparation
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
-from tests.plan.cluster import GIB, make_routes, make_service, make_three_node_cluster
+from tests.plan.cluster import (
+    GIB,
+    PlanningCluster,
+    make_routes,
+    make_service,
+    make_three_node_cluster,
+)
 
 ROUTED = {"routes": make_routes("other.test")}
 NO_STANDBY = {**ROUTED, "standby": False}
@@ -186,3 +193,30 @@ def test_second_old_replica_starts_on_another_node_than_the_first():
     state, deploy, changes = release.plan()
     (web,) = preparation.select_changes_to_start_first(state, deploy, changes)
     assert preparation.place_standbys(state, deploy, [web]) == [(web, 1, "node-3")]
+
+
+@pytest.mark.parametrize(("db_gib", "is_blocked"), [(3, False), (4, True)])
+def test_standby_that_the_revert_keeps_leaves_no_room_for_another_service(db_gib, is_blocked):
+    cluster = PlanningCluster()
+    cluster.add_node("node-1", 1, memory_bytes=8 * GIB)
+    web = make_service("web", watch_ms=9000, memory_bytes=GIB, **ROUTED)
+    api = make_service("api", watch_ms=9000, memory_bytes=4 * GIB)
+    cluster.deploy(web, api)
+    cluster.deploy(web, replace(api, memory_bytes=GIB), build=2)
+    (deploy,) = cluster.state.deploys_in_post_deploy_watch()
+    db = make_service("db", memory_bytes=db_gib * GIB)
+    cluster.submit(c.StoreSpec(spec_hash(db), 0, 1, encode_canonical_spec(db)))
+    start = c.StartDeploy(changes=cluster.plan(db).changes, origin=deploy.origin, budget_ms=9000)
+    cluster.run_deploy(replace(start, keeps_watches=True))
+    (standby,) = old_allocs_kept_for_revert(cluster.state, deploy)
+    changes = plan_deploy_revert(cluster.state, deploy, [standby.id])
+    obstacle = preparation.describe_obstacle_to_revert(cluster.state, deploy, changes, "web")
+    assert obstacle == ("no node can run the old version of api" if is_blocked else "")
+
+
+def test_standby_that_the_revert_does_not_need_gives_up_its_room():
+    release = Release({**ROUTED, "memory_bytes": GIB}, memory_bytes=GIB, nodes=("node-2",))
+    release.impair_node(memory_bytes=2 * GIB)
+    state, deploy, planned = release.plan()
+    changes = [change for change in planned if change.service == "web"]
+    assert preparation.describe_obstacle_to_revert(state, deploy, changes, "web") == ""
