@@ -298,6 +298,8 @@ def test_root_of_a_django_api_is_not_probed(view: str, apps: str, tmp_path: Path
         ("get_object_or_404(Page, slug='home')", 'path = "/admin/login/"'),
         ("Page.objects.get(slug='home')", 'path = "/admin/login/"'),
         ("raise PermissionDenied", 'path = "/admin/login/"'),
+        ("def home(r):\n  return page\n\ndef post(r):\n  raise Http404", 'path = "/"'),
+        ("def home(\n  r,\n):\n  pass\n\n  raise Http404", 'path = "/admin/login/"'),
         ("HttpResponse(status=401)", "tcp = true"),
         ("MIDDLEWARE = ['basicauth.middleware.BasicAuthMiddleware']", "tcp = true"),
     ],

@@ -12,7 +12,7 @@ from reconciler.importers.project.checklist import Checklist, Migration, format_
 from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, find_django_settings
 
 _DEVELOPMENT_FILE_RE = re.compile(r"[/._](dev\w*|local|test\w*)(_settings)?\.py$")
-_REFUSAL_PATTERN = r"rest_framework|40[34]\b|NotFound|Forbidden|PermissionDenied|objects\.get\("
+_REFUSAL_PATTERN = r"40[34]\b|NotFound|Forbidden|PermissionDenied|objects\.get\("
 """Code that may fail an anonymous request, or any request while the database is empty."""
 
 
@@ -34,6 +34,14 @@ def check_django(checklist: Checklist) -> None:
     _choose_health_path(checklist, settings)
 
 
+def _may_refuse_probe(checklist: Checklist, view: str) -> bool:
+    """Return True if a view may need a password or data. If it is not found, all code counts."""
+    code = "\n".join(checklist.project.sources.values())
+    name = view.removesuffix(".as_view").rpartition(".")[2]
+    bodies = re.findall(rf"(?ms)^(?:async def|def|class) {name}\b.*?(?=^[\w@]|\Z)", code)
+    return "rest_framework" in code or bool(re.search(_REFUSAL_PATTERN, "".join(bodies) or code))
+
+
 def _choose_health_path(checklist: Checklist, settings: _DjangoSettings) -> None:
     """Probe a page that needs no password and no data, if the app has one.
 
@@ -43,8 +51,8 @@ def _choose_health_path(checklist: Checklist, settings: _DjangoSettings) -> None
         return
     module = settings.read("ROOT_URLCONF").strip("\"' ")
     urls = checklist.project.sources.get(f"{module.replace('.', '/')}.py", "")
-    has_root = re.search(r"""\bpath\(["']{2},(?!\s*(include|csrf_exempt|\w+\.urls))""", urls)
-    if has_root and not checklist.find_code(_REFUSAL_PATTERN):
+    root = re.search(r"""\bpath\(["']{2},\s*(?!include|csrf_exempt|\w+\.urls)([\w.]+)""", urls)
+    if root and not _may_refuse_probe(checklist, root[1]):
         checklist.health_path = "/"
     elif admin := re.search(r"""(?m)^ {4}path\(["']([\w/-]+)["'], admin\.site\.urls""", urls):
         checklist.health_path = f"/{admin[1]}login/"
