@@ -143,9 +143,10 @@ def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Ite
 def _iter_changes_of_held_workloads(
     state: State, hold: SourceDeployHold, plan: DeployPlan
 ) -> Iterator[WorkloadVersion]:
-    diffs: dict[str, ServiceDiff | TaskDiff] = {diff.service: diff for diff in plan.diffs}
-    diffs |= {diff.task: diff for diff in plan.task_diffs}
-    for name, diff in diffs.items():
+    # A name occurs twice if a task replaces a service, or the reverse.
+    diffs: list[tuple[str, ServiceDiff | TaskDiff]] = [(diff.service, diff) for diff in plan.diffs]
+    diffs += [(diff.task, diff) for diff in plan.task_diffs]
+    for name, diff in diffs:
         version = WorkloadVersion(diff.spec_hash, diff.digest, diff.spec)
         restarts = isinstance(diff, ServiceDiff) and not diff.keeps_containers
         if _changes_held_workload(state, hold, name, version, differs=diff.diverged or restarts):
@@ -175,13 +176,10 @@ def _iter_removals(
     if plan is None or options.discard_hotfix:
         return
     replaced = {*options.discards, *options.rollbacks} - {h.workload for h in candidate.hotfixes}
-    lost = tuple(
-        name
-        for name, change in list_changes(plan).items()
-        if change.action == "remove" and name not in replaced
-        if (state.services.get(name) or state.tasks[name]).diverged
-    )
-    if lost:
+    services = (state.services[c.service] for c in plan.changes if c.action == "remove")
+    tasks = (state.tasks[c.task] for c in plan.tasks if c.action == "remove")
+    diverged = [s.name for s in services if s.diverged] + [t.name for t in tasks if t.diverged]
+    if lost := tuple(name for name in diverged if name not in replaced):
         text = f"{', '.join(lost)} would be removed, and manual changes would be lost"
         yield Obstacle("removal", text, workloads=lost)
 

@@ -202,6 +202,24 @@ async def test_revert_ends_a_hold_even_if_it_changes_other_workloads(harness: Ad
     assert await ends_hold(shop, web(1) + service_manifest("api") + report(2))
 
 
+@pytest.mark.parametrize(("old", "new"), [("service", "task"), ("task", "service")])
+async def test_hotfix_is_not_lost_to_another_kind_of_workload_with_its_name(harness, old, new):
+    await harness.deploy(web(1) + report(1).replace("task", old), **GIT_FIELDS)
+    replacement = web(1) + report(1).replace("task", new)
+    await harness.admit(replacement, **GIT_FIELDS)
+    await harness.deploy(report(2).replace("task", old))
+    with pytest.raises(HotfixWouldBeLostError, match="report would be removed"):
+        await harness.admit(replacement, **GIT_FIELDS)
+
+
+async def test_migration_that_replaces_a_held_service_ends_no_hold(harness: AdmissionHarness):
+    shop = SourceUnderTest(harness)
+    for user in (1, 2):
+        await shop.push(web(1) + service_manifest("migrate", extra=f'user = "{user}"'))
+    await shop.roll_back()
+    assert not await ends_hold(shop, web(1) + migration(2))
+
+
 async def test_hold_does_not_stop_the_removal_of_its_source(harness: AdmissionHarness):
     shop = SourceUnderTest(harness)
     await shop.push(web(1))
