@@ -30,6 +30,7 @@ from reconciler.plan.drain import (
     has_start_on_draining_node,
     is_only_building,
 )
+from reconciler.plan.worker_failures import list_replicas
 
 
 def iter_commands_for_drains(
@@ -67,7 +68,8 @@ def revise_placement(
     state: State, deploy: Deploy, change: ServiceChange, suspects: Collection[str]
 ) -> ReviseDeploy | None:
     """Return the command that places a service on the current nodes, or None if its placement is
-    the same, does not fit, or depends on a volume.
+    the same, does not fit, or depends on a volume. A per-node service that does not fit still
+    loses its drained replicas.
     """
     specs = (state.specs.get(change.spec_hash), state.live_spec(change.service))
     if not change.slots or any(map(persistent_volumes, specs)):
@@ -80,7 +82,23 @@ def revise_placement(
         placed = place_change_again(unreserved, change, suspects)
         if placed != change and placed.slots:
             return ReviseDeploy(deploy.id, (placed,), ())
-    return None
+    return _drop_drained_replicas(state, deploy, change)
+
+
+def _drop_drained_replicas(
+    state: State, deploy: Deploy, change: ServiceChange
+) -> ReviseDeploy | None:
+    """Return the command that removes the kept per-node replicas that a drain has stopped.
+
+    They have no replacement, and the switch would count them as failed.
+    """
+    draining = draining_nodes(state)
+    live = {a.id for a in list_replicas(state, change.service) if a.status != "stopping"}
+    stopped = [s for s in change.slots if s.keep and s.keep not in live and s.node in draining]
+    if not stopped or not state.specs[change.spec_hash].per_node:
+        return None
+    slots = tuple(slot for slot in change.slots if slot not in stopped)
+    return ReviseDeploy(deploy.id, (replace(change, slots=slots),), ())
 
 
 def can_postpone(state: State, deploy: Deploy) -> bool:

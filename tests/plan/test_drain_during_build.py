@@ -97,6 +97,24 @@ def test_service_that_would_have_no_replica_is_not_placed_again(edits):
     assert revise_placement(state, deploy, deploy.find_service_change("web"), ()) is None
 
 
+@pytest.mark.parametrize(
+    ("edits", "is_dropped"),
+    [
+        ({}, True),
+        ({"web.live": True}, False),
+        ({"web.live": True, "web.status": "stopping"}, True),
+        ({"web.spec.per_node": False}, False),
+        ({"node-1.draining": False, "node-1.status": "down"}, False),
+    ],
+)
+def test_plan_drops_only_a_per_node_replica_that_a_drain_has_stopped(edits, is_dropped):
+    stopped = {"web.spec.per_node": True, "web.spec.nodes": ("node-1",), "web.live": False}
+    state = edit_release(DRAINING | KEPT | stopped | edits)
+    deploy = state.deploys[DEPLOY]
+    command = revise_placement(state, deploy, deploy.find_service_change("web"), ())
+    assert (command and list_new_nodes(command)) == ([] if is_dropped else None)
+
+
 def test_replica_that_the_plan_already_keeps_does_not_fill_a_second_slot():
     slots = (ReplicaSlot("node-1", ALLOCS["web"]), ReplicaSlot("node-2", ALLOCS["standby"]))
     state = edit_release(DRAINING | MOVING | {"web.change.slots": slots})

@@ -130,6 +130,21 @@ def test_replicas_move_during_a_build_and_its_deploy_succeeds(tmp_path: Path, em
         assert counts == [4, 1, 2]
 
 
+def test_drain_of_the_only_node_of_a_per_node_service_fails_no_build(tmp_path: Path) -> None:
+    pinned = SMALL_SERVICES.replace("singleton = true", 'per_node = true\n  nodes = ["node-2"]')
+    with running_stack(tmp_path, files={"small.mill": pinned}) as stack:
+        (stack.checkout / "small.mill").write_text(pinned.replace("old.", "new."))
+        stack.faults["build", "v2"] = Fault("hang")
+        stack.push("v2", "app")
+        stack.wait_until(lambda: stack.builds, "the build runs")
+        assert drain(stack, "node-2", "--timeout 30s")
+        stack.faults.clear()
+        stack.wait_until(lambda: stack.cluster.is_idle, "the deploy has ended")
+        assert list_outcomes(stack) == ["deployed"] * 2
+        assert not stack.run("mill undrain node-2").code
+        stack.wait_until(lambda: list_nodes(stack, "single") == ["node-2"], "it runs again")
+
+
 def test_volume_moves_during_a_build_and_the_commit_follows(stack: Stack) -> None:
     stack.faults["build", "v2"] = Fault("hang")
     stack.push("v2", "app", "db")
