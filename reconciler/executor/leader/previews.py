@@ -104,7 +104,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         }
         if not new or state.store is None:
             return
-        await self.deploys.plan(request)  # avoid a restore for a deploy that would be rejected
+        # Avoid a restore for a deploy that would be refused. A plan would only list its obstacles.
+        await self.deploys.admission.admit(state, request)
         node = choose_preview_volume_node(
             state,
             name,

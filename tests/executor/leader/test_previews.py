@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reconciler.errors import Unavailable
+from reconciler.errors import Unavailable, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
@@ -18,6 +18,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     BackupSnapshot,
     BackupStore,
+    DeployFailure,
     DeployTrigger,
     EncryptedText,
     Preview,
@@ -114,7 +115,7 @@ DB = f"""service "db" {{
 }}"""
 
 
-async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: ParserPool) -> None:
+async def ledger_with_backup() -> Ledger:
     ledger = await ledger_with_two_previews()
     await ledger.propose_command(
         c.SetBackupStore(BackupStore(location="/mnt/x", password=EncryptedText(b"", b"")))
@@ -125,6 +126,34 @@ async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: P
     await ledger.propose_command(
         c.EndBackupJob(volume="rows", job="b", snapshots=(BackupSnapshot(id="s", at_ms=1),))
     )
+    return ledger
+
+
+async def test_no_volume_is_restored_for_a_commit_that_is_refused(reader: ParserPool) -> None:
+    ledger = await ledger_with_backup()
+    admission = DeployAdmission(
+        ledger.read_linearizable, reader, resolve_unexpected, decrypt_secret
+    )
+    deploys = DeployOperations(ledger, admission, lambda: None)
+    failed = await deploys.start(preview_request(ledger, "a"))
+    failure = DeployFailure(reason="exited with code 1", service="web-a")
+    await ledger.propose_command(c.RollBackDeploy(failed, failure))
+    await ledger.propose_command(c.EndRollback(failed, "rolled_back"))
+    request = DeployRequest(
+        files={**manifest_files("web"), "db.mill": DB.encode()},
+        owner="app-a",
+        origin=DeployTrigger(kind="git", source="app-a", commit="2" * 40),
+    )
+
+    def new_job_id() -> str:
+        raise AssertionError("a restore has begun")
+
+    with pytest.raises(Unprocessable, match="rolled back"):
+        await PreviewOperations(ledger, deploys, reader, new_job_id, dict).start(request)
+
+
+async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: ParserPool) -> None:
+    ledger = await ledger_with_backup()
     deploys = DeployOperations(
         ledger,
         DeployAdmission(ledger.read_linearizable, reader, resolve_unexpected, decrypt_secret),
