@@ -117,6 +117,8 @@ def build_release_buttons(source: SourceRow, result: PlanResult | None) -> list[
     obstacles = source.obstacles
     live = source.release.id if source.release else ""
     plan = result.plan if result else None
+    if result and plan is None:  # a release needs the plan, unlike an approval or a resume
+        return []
     if steps and plan:  # a plan also knows the obstacles behind the gates
         steps = plan.next_release
         obstacles = plan.obstacles

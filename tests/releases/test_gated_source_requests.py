@@ -103,3 +103,16 @@ def test_discard_does_not_pass_a_gate_if_no_commit_has_stayed_live(tmp_path: Pat
         refusal = stack.run("mill hotfix discard blog")
         assert refusal.code == 6
         assert "has not passed the gates" in refusal.stderr
+
+
+def test_commit_that_cannot_be_planned_yet_can_be_approved_on_its_page(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.user.read("mill git gate prod --approval")
+        manifest = 'service "api" { image = "registry.test/db:v1"; env { K = "${secret(key)}" } }'
+        (stack.checkout / "api.mill").write_text(manifest)
+        commit = stack.push("post", "blog")
+        stack.settle()
+        assert stack.run(f"mill git release prod --commit {commit}").code != 0
+        page = stack.user.open_page("/sources/prod")
+        assert find_form(page, f"/approve/{commit}")
+        assert not find_form(page, "/release/")
