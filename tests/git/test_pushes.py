@@ -443,3 +443,15 @@ async def test_sha256_clone_deploys_through_a_repository_of_its_format(
     code, output = await clone.git("push", cluster.url("app", node=1), "main")
     assert code == 0, output
     assert (len(commit), live_service_images(cluster.state)) == (64, {"web": "ok"})
+
+
+async def test_repository_that_does_not_fit_is_left_out_of_a_backup(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    await cluster.add_hosted_source("app")
+    await app.commit(web="ok")
+    code, output = await app.git("push", cluster.url("app"), "main")
+    assert code == 0, output
+    repositories = cluster.hosts["node-1"].repositories
+    packs = await repositories.pack_for_backup(cluster.state, 1 << 20)
+    assert await repositories.pack_for_backup(cluster.state, len(packs["app"]) - 1) == {}

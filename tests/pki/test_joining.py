@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import ssl
@@ -284,3 +285,14 @@ async def test_ca_key_is_encrypted_in_log_and_needs_cluster_key(single_node: Pki
     assert certificate_fingerprint(state.authority.cert_pem) == certificate_fingerprint(
         single_node.ca.cert_pem
     )
+
+
+async def test_token_that_is_revoked_during_a_join_admits_no_node(single_node: PkiCluster) -> None:
+    token = await create_join_token(single_node.ledger)
+    request = join_request(token, "node-2", create_key_and_csr("node-2")[1])
+    with pytest.raises(UnknownJoinTokenError, match="the join token was revoked"):
+        await asyncio.gather(
+            single_node.ledger.propose_command(c.RevokeToken(token[0])),
+            single_node.joining.admit_new_node(request),
+        )
+    assert list(single_node.ledger.state.nodes) == ["node-1"]

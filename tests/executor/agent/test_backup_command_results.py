@@ -86,3 +86,12 @@ async def test_download_ends_once_the_command_closes_its_input(tmp_path):
     async with ScriptedContainerd(tmp_path, code=3) as client:
         with pytest.raises(BackupCommandError, match="exited with code 3"):
             await BackupCommandRunner(client, tmp_path).run_with_input("db", ("load",), produce)
+
+
+async def test_partial_response_of_a_session_is_an_error(tmp_path):
+    async with ScriptedContainerd(tmp_path, b"row\n", b"connection lost\n", 1) as client:
+        runner = BackupCommandRunner(client, tmp_path)
+        async with runner.open_session("db", ("sql",)) as exchange:
+            client.exited.set()
+            with pytest.raises(BackupCommandError, match="connection lost"):
+                await exchange(b"select 1;", b"end\n")

@@ -74,3 +74,8 @@ def test_cluster_that_returns_after_two_rebuilds_is_a_rival_of_the_latest() -> N
 def test_unknown_cluster_or_backup_is_not_found(cluster: str, at: str) -> None:
     with pytest.raises(NotFound):
         select_cluster_backup(REPLACED, cluster, at)
+
+
+def test_empty_store_offers_no_backup() -> None:
+    with pytest.raises(NotFound, match="no cluster backup found in the store"):
+        select_cluster_backup([], "", "")

@@ -54,3 +54,10 @@ async def test_slow_check_times_out(tmp_path: Path) -> None:
     with pytest.raises(ContainerStartError, match="did not respond"):
         await checker.build_bind_mounts([HostMount(name="m", path="/m", source=str(tmp_path))])
     assert await asyncio.wait_for(checker._timed_out[str(tmp_path)].wait(), 10) == -9
+
+
+async def test_unregistered_folder_is_not_mounted() -> None:
+    with pytest.raises(ContainerStartError, match="no longer registered for this workload"):
+        await HostDirectoryChecker([]).build_bind_mounts(
+            [HostMount(name="m", path="/m", source="")]
+        )

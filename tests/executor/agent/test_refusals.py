@@ -14,6 +14,8 @@ from reconciler.executor.agent.backups import postgres_load
 from reconciler.executor.agent.backups.dump_stream import DumpStream
 from reconciler.executor.agent.container_runtime import resolve_container_files, select_init_program
 from reconciler.executor.agent.volumes import VolumeMounts
+from reconciler.executor.checkout_listings import unpack_listing
+from reconciler.executor.rpc.exec_session_frames import decode_frame
 from reconciler.executor.rpc.messages import (
     ContainerFile,
     ContainerMount,
@@ -97,3 +99,27 @@ def test_missing_init_program_is_an_error_only_if_the_manifest_requires_it(
     assert select_init_program(("node",), required=False) == ""
     with pytest.raises(MillError, match="requires tini-static, which is not installed"):
         select_init_program(("node",), required=True)
+
+
+async def test_volume_whose_directory_is_missing_is_not_backed_up(tmp_path: Path) -> None:
+    node = BackupTestNode(tmp_path)
+    node.init_repositories("volumes/db")
+    try:
+        assert "volume data is not on this node" in (await node.back_up("one")).error
+    finally:
+        await node.jobs.close()
+    assert not list(node.store.glob("volumes/db/snapshots/*"))
+
+
+@pytest.mark.parametrize(
+    ("frame", "message"),
+    [(b"", "unknown channel"), (b"\4", "unknown channel"), (b"\3{}", "invalid control frame")],
+)
+def test_invalid_exec_frame_is_rejected(frame: bytes, message: str) -> None:
+    with pytest.raises(MillError, match=message):
+        decode_frame(frame)
+
+
+def test_invalid_checkout_listing_is_rejected() -> None:
+    with pytest.raises(MillError, match="cannot read the listing of a build context"):
+        unpack_listing(b"not compressed")

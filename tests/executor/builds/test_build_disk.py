@@ -6,6 +6,10 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
+from reconciler.errors import MillError
+from reconciler.executor.builds import sandbox
 from reconciler.executor.builds.sandbox import BuildDisk
 
 DISK_BYTES = 1 << 30  # mkfs.ext4 gives a small disk more inodes by itself; this file is sparse
@@ -29,3 +33,13 @@ async def test_older_disk_is_kept_until_half_its_inodes_are_used(tmp_path: Path)
     await disk.ensure_exists()
     assert count_inodes(disk) == DISK_BYTES // 4096
     assert disk.used_bytes < DISK_BYTES // 100
+
+
+async def test_disk_is_not_created_without_enough_free_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sandbox, "MIN_DISK_BYTES", 1 << 62)
+    disk = BuildDisk(tmp_path, "node-1", DISK_BYTES)
+    with pytest.raises(MillError, match="the disk of node-1 is too full to build on"):
+        await disk.ensure_exists()
+    assert not disk.file.exists()

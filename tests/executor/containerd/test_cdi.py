@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,17 @@ async def test_container_gets_all_edits_and_a_restart_gets_the_updated_driver(
         await stop_container(client, spec.id, 0)
     await remove_container(client, spec.id)
     assert (cdi_dir / "marker").read_text() == "1\n7\n"
+
+
+def test_device_whose_host_files_are_missing_is_rejected(cdi_dir: Path) -> None:
+    path = str(cdi_dir / "missing")
+    mount = {"hostPath": path, "containerPath": "/driver", "options": ["bind"]}
+    devices = [
+        {"name": "node", "containerEdits": {"deviceNodes": [{"path": path}]}},
+        {"name": "mount", "containerEdits": {"mounts": [mount]}},
+    ]
+    (cdi_dir / "gpu.json").write_text(json.dumps({"kind": "a.org/b", "devices": devices}))
+    oci = {"process": {"env": [], "user": {"additionalGids": []}}, "mounts": []}
+    for name, message in (("node", "is not a device"), ("mount", "does not exist")):
+        with pytest.raises(ContainerRuntimeError, match=f"missing {message} on this machine"):
+            cdi_devices.add_devices_to_oci_spec(oci, [f"a.org/b={name}"])

@@ -1,15 +1,19 @@
 """Reading the files of a container that is not running, merged as overlayfs would."""
 
+import json
 import os
 from pathlib import Path
 
 import pytest
 
 from reconciler.errors import Unprocessable
+from reconciler.executor.containerd.client import ContainerRuntimeError
+from reconciler.executor.containerd.generated.containers_pb2 import Container
 from reconciler.executor.containerd.generated.types_pb2 import Mount
 from reconciler.executor.containerd.oci_runtime_spec import BindMount, ContainerUser
 from reconciler.executor.containerd.rootfs import (
     SnapshotLayers,
+    check_volume_dirs_not_replaced,
     is_mount_source_replaced,
     prepare_anonymous_volumes,
     resolve_user,
@@ -149,3 +153,15 @@ def test_volume_directory_replaced_by_a_symlink_is_detected(
     (tmp_path / "upper/data").rename(tmp_path / "upper/moved")
     (tmp_path / "upper/data").symlink_to("/etc")
     assert is_mount_source_replaced(bind.source, layers)
+
+
+def test_replaced_volume_directory_is_not_mounted_again(tmp_path: Path) -> None:
+    rootfs = [Mount(type="bind", source=str(tmp_path))]
+    (bind,) = prepare_anonymous_volumes(["/data"], [], SnapshotLayers(rootfs))
+    spec = {"mounts": [{"destination": bind.target, "source": bind.source}]}
+    record = Container(id="web", spec={"value": json.dumps(spec).encode()})
+    check_volume_dirs_not_replaced(record, rootfs)
+    (tmp_path / "data").rename(tmp_path / "moved")
+    (tmp_path / "data").symlink_to("moved")
+    with pytest.raises(ContainerRuntimeError, match="volume /data was replaced"):
+        check_volume_dirs_not_replaced(record, rootfs)

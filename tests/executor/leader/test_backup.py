@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import json
 import os
 from pathlib import Path
 
@@ -11,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.errors import Conflict, Unprocessable
+from reconciler.executor.leader import cluster_backup
 from reconciler.executor.leader.cluster_backup import (
     MAGIC,
     DecryptedBackup,
@@ -197,3 +200,32 @@ async def test_services_run_again_after_restore(tmp_path: Path) -> None:
         # The restored cluster accepts a normal deploy.
         done = await new.has_ended(await new.deploy(service("web", replicas=2, user="7")))
         assert done.outcome == "deployed"
+
+
+def test_unusable_header_is_rejected_despite_a_valid_checksum(backup_bytes: bytes) -> None:
+    fields, _ = json.JSONDecoder().raw_decode(backup_bytes[len(MAGIC) + 4 :].decode("latin-1"))
+    for header, message in (
+        (fields | {"cluster": "x" * cluster_backup.MAX_HEADER_BYTES}, "header is too long"),
+        ({}, "cannot read the backup's header"),
+        (fields | {"n": 2}, "encryption format"),
+        (fields | {"nonce": ""}, "encryption format"),
+        (fields | {"salt": ""}, "encryption format"),
+    ):
+        encoded = json.dumps(header).encode()
+        data = MAGIC + len(encoded).to_bytes(4, "big") + encoded
+        with pytest.raises(Unprocessable, match=message):
+            decrypt_backup(data + hashlib.sha256(data).digest(), PASSPHRASE)
+
+
+def test_oversized_backup_is_neither_read_nor_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster_backup, "SCRYPT_N", 2)  # makes the key derivation fast
+    state = state_with_secrets()
+    data = create_backup(state, OLD_KEY, PASSPHRASE, os.urandom)
+    monkeypatch.setattr(cluster_backup, "MAX_CONTENTS_BYTES", 100)
+    with pytest.raises(Unprocessable, match="cannot read the backup: "):
+        decrypt_backup(data, PASSPHRASE)
+    monkeypatch.setattr(cluster_backup, "MAX_FILE_BYTES", 100)
+    with pytest.raises(Unprocessable, match="the backup is too large"):
+        decrypt_backup(data, PASSPHRASE)
+    with pytest.raises(Conflict, match="exceeds the limit"):
+        create_backup(state, OLD_KEY, PASSPHRASE, os.urandom)

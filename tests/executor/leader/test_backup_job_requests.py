@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.volumes.backup_scheduler import (
     BackupJobNotReadyError,
+    backup_repository_config,
     build_backup_job_request,
 )
 from reconciler.executor.rpc.messages import VolumeBackupRequest, VolumeRestoreRequest
@@ -99,3 +101,22 @@ def test_check_of_a_dump_is_skipped_for_a_copy_of_files(is_dump: bool, check: tu
     snapshot = BackupSnapshot(id="aa", at_ms=1, dump=is_dump)
     assert not machine.submit(c.EndBackupJob(volume="db", job="b", snapshots=(snapshot,)))
     assert start_job_and_get_request(machine, "verify").check == check
+
+
+def test_backup_does_not_start_if_its_volume_is_gone_or_elsewhere() -> None:
+    machine = machine_with_backup(VolumeBackupSpec())
+    start_job_and_get_request(machine, "backup")
+    job = machine.state.backups["db"].job
+    with pytest.raises(Unprocessable, match="volume db has no data yet"):
+        build_backup_job_request(replace(machine.state, volumes={}), "db", job, 1)
+    with pytest.raises(Unprocessable, match="moved to node-1 after the backup was requested"):
+        build_backup_job_request(machine.state, "db", replace(job, node="node-2"), 1)
+    assert not machine.submit(c.MoveVolumes(("db",), "node-2"))
+    with pytest.raises(BackupJobNotReadyError, match="is moving to node-2"):
+        build_backup_job_request(machine.state, "db", job, 1)
+
+
+def test_own_store_of_a_volume_is_not_used_without_its_secret() -> None:
+    state = machine_with_backup(VolumeBackupSpec()).state
+    with pytest.raises(Unprocessable, match="secret key not found: it is required to access"):
+        backup_repository_config(state, "db", "/mnt/b", "key")

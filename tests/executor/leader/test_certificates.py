@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from reconciler.edge.dns.forwarder import ExternalResolver
 from reconciler.edge.envoy.path_matching import ACME_CHALLENGE_PATH as PATH
 from reconciler.edge.routing_table import acme_challenge_responses
-from reconciler.errors import Unprocessable
+from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.certificates.acme_configuration import CertificateOperations
@@ -453,3 +453,12 @@ async def test_wildcard_certificate_is_issued_through_dns_task(
         for site in HostCertificateCache(KEY).list_certificates_with_hosts(ledger.state)
         for host in site.hosts
     }
+
+
+async def test_untrusted_acme_server_gets_no_account(cert_harness: CertificateHarness) -> None:
+    body = ConfigureAcmeRequest(
+        authority=cert_harness.front.directory, contact=("ops@example.com",), agree=True
+    )
+    with pytest.raises(MillError, match="has a certificate that this machine does not trust"):
+        await cert_harness.operations.configure(body)
+    assert cert_harness.create_cluster.ledger.state.acme is None

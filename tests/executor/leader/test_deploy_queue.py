@@ -6,6 +6,8 @@ import asyncio
 
 import pytest
 
+from reconciler.errors import Conflict
+from reconciler.executor.leader.admission import deploy_operations
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
@@ -265,3 +267,34 @@ async def test_concurrent_duplicate_requests_create_one_deploy(reader: ParserPoo
             gate.set()
             (item,), both = await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
             assert [await item] == list(deploys.ledger.state.deploys)
+
+
+async def test_queued_deploy_gives_up_at_its_timeout(
+    reader: ParserPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploys = await single_node_deploys(reader)
+    first = await QueuedDeploy(deploys, "web").deploy
+    monkeypatch.setattr(deploy_operations, "QUEUE_TIMEOUT_S", 0)
+    with pytest.raises(ConflictingDeployRunningError, match=f"{first} is running"):
+        await QueuedDeploy(deploys, "web", "db").deploy
+    assert list(deploys.ledger.state.deploys) == [first]
+
+
+async def test_build_that_has_become_a_deploy_cannot_be_cancelled(reader: ParserPool) -> None:
+    async def build(*_: object) -> str:
+        return "sha256:" + "b" * 64
+
+    deploys = await single_node_deploys(reader, build)
+    await deploys.ledger.propose_command(
+        c.PushImage(
+            repository="mill.folder/f1",
+            tag="",
+            size_bytes=1,
+            digest="sha256:" + "f" * 64,
+            nodes=("node-1",),
+        )
+    )
+    deploy = await QueuedDeploy(deploys, "web", built=True).deploy
+    with pytest.raises(Conflict, match="the build has finished"):
+        await deploys.cancel(deploys.builds.build_ids_by_deploy()[deploy])
+    assert deploys.ledger.state.deploys[deploy].failure is None

@@ -209,3 +209,11 @@ async def test_service_volumes_are_mounted_only_on_request(
         run, spec = await _spawn_run(w, tasks, task="db", command=("ls",), volumes=True)
         assert (run.node, [item.name for item in spec.volumes]) == (volume_node, ["data"])
         assert not (await _spawn_run(w, tasks, "k2", task="db", command=("ls",)))[1].volumes
+
+
+async def test_unknown_run_cannot_be_stopped(
+    task_cluster: tuple[ExecutorCluster, TaskOperations],
+) -> None:
+    _, tasks = task_cluster
+    with pytest.raises(MillError, match="run nothing not found"):
+        await tasks.stop("nothing", "alice")

@@ -8,7 +8,10 @@ import contextlib
 import pytest
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.manifest_parser_pool import ParserScheduler
+from reconciler.executor.leader.admission.manifest_parser_pool import (
+    MAX_QUEUED_MANIFESTS,
+    ParserScheduler,
+)
 
 LARGE, SMALL = 1_000, 10
 
@@ -88,3 +91,13 @@ async def test_waiting_caller_times_out_and_holder_keeps_lane() -> None:
     await callers.release("a")
     await holder
     assert callers.turns.is_parser_process_free(LARGE)
+
+
+async def test_full_queue_rejects_only_the_newest_caller() -> None:
+    callers = QueueCallers(LARGE)
+    *accepted, newest = [callers.enqueue(str(n), SMALL) for n in range(MAX_QUEUED_MANIFESTS + 2)]
+    with pytest.raises(Unavailable, match="manifests are already queued"):
+        await newest
+    await callers.release(*map(str, range(len(accepted))))
+    await asyncio.gather(*accepted)
+    assert len(callers.served) == len(accepted)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator
 
+import grpc
 import pytest
 
 from reconciler.executor.agent.port_forward import PortForwarder, _relay
+from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.containerd.generated import task_pb2, tasks_pb2
 from reconciler.executor.rpc.exec_session_frames import (
     MAX_FORWARDED_CONNECTIONS,
     STDIN,
@@ -77,3 +81,41 @@ async def test_connections_over_the_limit_are_rejected_until_others_close() -> N
         close.set()
     await forwarder.serve(REQUEST, no_frames(), responses.put)
     assert responses.empty()
+
+
+@pytest.mark.parametrize(
+    "is_running_at_first", [False, pytest.param(True, marks=pytest.mark.containers)]
+)
+async def test_port_of_an_exited_container_does_not_lead_to_the_host(
+    tmp_path_factory: pytest.TempPathFactory, is_running_at_first: bool
+) -> None:
+    """A fake containerd reports a pid that now belongs to this process."""
+    statuses = iter([task_pb2.RUNNING] if is_running_at_first else [])
+    responses: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def get_task(_request: bytes, _context: object) -> bytes:
+        process = task_pb2.Process(pid=os.getpid(), status=next(statuses, task_pb2.STOPPED))
+        return tasks_pb2.GetResponse(process=process).SerializeToString()
+
+    async def frames() -> AsyncIterator[bytes]:
+        yield encode_frame(STDIN, b"")
+
+    directory = tmp_path_factory.mktemp("tasks")  # a socket's path must be short
+    methods = {"Get": grpc.unary_unary_rpc_method_handler(get_task)}
+    tasks = grpc.method_handlers_generic_handler("containerd.services.tasks.v1.Tasks", methods)
+    server = grpc.aio.server(handlers=[tasks])
+    server.add_insecure_port(f"unix:{directory}/socket")
+    await server.start()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        request = PortForwardRequest(alloc="db-1", port=listener.getsockname()[1])
+        try:
+            async with ContainerdClient(
+                directory / "socket", "test", runc_root=directory
+            ) as client:
+                await PortForwarder(client).serve(request, frames(), responses.put)
+        finally:
+            await server.stop(None)
+        assert b"db-1 is not running" in responses.get_nowait()
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()

@@ -17,7 +17,12 @@ from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.executor.storage.image_push import ImageRpcClient
-from reconciler.executor.storage.image_rpc_messages import PREFETCH_IMAGE_RPC, ReplicationProgress
+from reconciler.executor.storage.image_rpc_messages import (
+    PREFETCH_IMAGE_RPC,
+    SEND_BLOB_RPC,
+    ReplicationProgress,
+    SendBlobRequest,
+)
 from tests.executor.world import service, world
 
 
@@ -57,3 +62,16 @@ async def test_download_of_a_spare_image_ends_when_a_deploy_starts(tmp_path: Pat
         with pytest.raises(Unavailable, match="cancelled: a deploy has started"):
             await asyncio.wait_for(download, 30)
         assert (await w.has_ended(deploy)).outcome == "deployed"
+
+
+async def test_transfer_that_ends_without_a_confirmation_is_an_error(tmp_path: Path) -> None:
+    async def end_silently(_request: object) -> AsyncIterator[object]:
+        return
+        yield
+
+    async with world(tmp_path, 1) as w:
+        await w.nodes["node-1"].restart_as_faulty_peer({SEND_BLOB_RPC: end_silently})
+        peers = PeerClient(w.ledger, w.nodes["node-1"].credentials)
+        request = SendBlobRequest(digest="sha256:1", offset=0)
+        with pytest.raises(Unavailable, match="did not confirm that the data transfer is complete"):
+            await peers.call_and_wait_until_done("node-1", SEND_BLOB_RPC, request)
