@@ -342,8 +342,10 @@ async def _check_commit_survived_watch(
     """Raise Conflict if a commit was rolled back or replaced, or its watch was interrupted."""
     try:
         releases = (await send_call_with(client, ListReleases(source.name))).value.releases
-    except NotFound as error:  # an older server, which reports no watch either
-        raise Conflict(
+    except MillError as error:
+        if error.status != NotFound.status:
+            raise
+        raise NotFound(  # an older server, which reports no watch either
             f"cannot tell whether the watch has ended: {error}",
             hint="upgrade the cluster, or omit --watch",
         ) from error
