@@ -330,6 +330,17 @@ async def test_wrong_revoked_used_or_expired_join_token_is_rejected(
     assert sorted(two_nodes.nodes[0].state.nodes) == ["m-1", "node-1", "node-2"]
 
 
+async def test_limit_on_wrong_join_tokens_outlasts_the_leader(two_nodes: ApiTestCluster) -> None:
+    token = await create_join_token(two_nodes)
+    _, csr = create_key_and_csr("m-1")
+    body = {**make_join_body(token, csr), "token": "outdated"}
+    anonymous = two_nodes.client(0, token=None)
+    for _ in range(30):
+        assert (await anonymous.post("/v1/join", json=body)).status_code == 401
+    two_nodes.log.leader = "node-2"
+    assert (await anonymous.post("/v1/join", json=body)).status_code == 429
+
+
 async def test_repeated_wrong_join_tokens_are_429(two_nodes: ApiTestCluster) -> None:
     token = await create_join_token(two_nodes)
     _, csr = create_key_and_csr("m-1")

@@ -2,16 +2,41 @@
 
 from __future__ import annotations
 
+import os
 import re
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import httpx
-from msgspec.structs import replace
+import pytest
+from msgspec.structs import force_setattr, replace
 
 from reconciler.api.calls import alarms, backups, certificates, cluster_file, sources, web_ui
+from reconciler.api.client import Client
+from reconciler.api.client.join import fetch_cluster_ca
+from reconciler.errors import MillError
+from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.leader.cluster_backup import create_backup
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
+from reconciler.executor.rpc.messages import BackupJobReport
+from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
+from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
-from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import (
+    CLUSTER_KEY,
+    TOKENS,
+    ApiTestCluster,
+    complete_deploy,
+    running_cluster,
+    upgrade_node_format,
+)
+from tests.executor.world import world
+from tests.images.build import build_image, digest_of
 
 CALLS_WITH_OUTSIDE_EFFECTS = (
     alarms.SendTestNotification,
@@ -110,3 +135,126 @@ async def test_repeated_request_creates_no_second_token(
     assert "already created a token" in response.json()["detail"]
     assert token not in response.text
     assert cluster.nodes[0].state.tokens == before
+
+
+async def test_rebuild_needs_the_password_and_an_intact_backup_and_a_drill_stays_a_drill(
+    cluster: ApiTestCluster, empty_cluster: ApiTestCluster, tmp_path: Path
+) -> None:
+    node = empty_cluster.nodes[0]
+    api = empty_cluster.client()
+    request = {"location": str(tmp_path / "store"), "password": "a long password", "drill": True}
+    backup = create_backup(cluster.nodes[0].state, CLUSTER_KEY, "a long password", os.urandom)
+    reports = [
+        BackupJobReport(done=True, error="cannot open it", problem_type="wrong-password"),
+        BackupJobReport(done=True, data=backup[:-1]),
+        BackupJobReport(done=True, data=backup, snapshot="abcd1234"),
+    ]
+
+    async def read_store(_request: object) -> AsyncIterator[BackupJobReport]:
+        yield reports.pop(0)
+
+    async def assert_refused(reason: str, **changes: object) -> None:
+        before = node.state
+        response = await api.post("/v1/rebuild", json=request | changes)
+        assert reason in response.json()["detail"]
+        assert replace(node.state, index=before.index) == before
+
+    async with world(tmp_path, 1) as w:
+        await w.nodes["node-1"].restart_as_faulty_peer({BACKUP_JOB_RPC: read_store})
+        node.ledger._replica.term = w.ledger.raft_term  # the agent refuses an older term
+        jobs = BackupJobClient(PeerClient(w.ledger, w.nodes["node-1"].credentials))
+        operations = BackupOperations(node.ledger, jobs, "node-1", CLUSTER_KEY, os.urandom, str)
+        force_setattr(node.server.api.server_context.backend, "backups", lambda: operations)
+        await assert_refused("the backup password is empty", password="")
+        await assert_refused("wrong password", password="another password")
+        await assert_refused("cannot read the backup store")
+        response = await api.post("/v1/rebuild", json=request)
+        assert response.is_success, response.text
+        await assert_refused("wrong password", password="another password")
+        await assert_refused("it is a drill", drill=False)
+
+
+async def test_joining_machine_refuses_the_ca_of_another_cluster() -> None:
+    async with running_cluster(tls=True) as cluster:
+        with pytest.raises(MillError, match="does not match the token"):
+            await fetch_cluster_ca(f"127.0.0.1:{cluster.nodes[0].port}", "0" * 64, print)
+
+
+@pytest.fixture
+async def registry(cluster: ApiTestCluster, tmp_path: Path) -> httpx.AsyncClient:
+    """Return a client of an empty image registry that has no containerd."""
+    node = cluster.nodes[0]
+    containerd = ContainerdClient(tmp_path / "none", "mill", runc_root=tmp_path)
+    store = PushedImageStore(containerd, DiskSpaceGuard("node-1", tmp_path))
+    images = ClusterImageRegistry("node-1", store, node.ledger, None)
+    force_setattr(node.server.api.server_context.backend, "images", images)
+    return cluster.client()
+
+
+async def test_invalid_registry_request_stores_no_image(
+    cluster: ApiTestCluster, registry: httpx.AsyncClient
+) -> None:
+    image = build_image([], {"Cmd": ["/x"]})
+    assert "older version" in (await registry.get(f"/v2/web/referrers/{image.digest}")).text
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    registry.headers["content-type"] = image.media_type
+    for method, path, body, reason in (
+        ("PUT", f"web/manifests/{digest_of(b'other')}", image.manifest, "manifest has digest"),
+        ("PUT", "web/manifests/-v1", image.manifest, "neither a tag nor a digest"),
+        ("PUT", "web/manifests/v1", bytes((4 << 20) + 1), "exceeds the limit of 4 MiB"),
+        ("PUT", "Web/manifests/v1", image.manifest, "invalid repository name"),
+        ("DELETE", "web/manifests/v1", b"", "image web:v1 not found"),
+        ("GET", "web/blobs/v1", b"", "DIGEST_INVALID"),
+        ("GET", "web/referrers/v1", b"", "DIGEST_INVALID"),
+        ("GET", "web", b"", "path /v2/web not found"),
+    ):
+        response = await registry.request(method, f"/v2/{path}", content=body)
+        assert response.is_client_error, response.text
+        assert reason in response.text
+    assert not cluster.nodes[0].state.images
+
+
+async def test_repeated_wrong_registry_passwords_are_limited(registry: httpx.AsyncClient) -> None:
+    responses = [await registry.get("/v2/", auth=("ada", "outdated")) for _ in range(31)]
+    assert [response.status_code for response in responses[:30]] == [401] * 30
+    assert "too many" in responses[30].text
+    assert (await registry.get("/v2/")).is_success
+
+
+async def test_malformed_deploy_request_starts_no_deploy(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    multipart = "multipart/form-data; boundary=b"
+    part = "--b\r\nContent-Disposition: form-data; name=%s\r\n\r\nservice web\r\n"
+    files = [part % f"file; filename={number}.mill" for number in range(1000)]
+    for query, content_type, body, reason in (
+        ("var=a=1&" * 1001, "text/plain", "service web", "has 1001 variables"),
+        ("", multipart, "--b\r\nA: b\r\n\r\nservice web\r\n--b--", "cannot parse the multipart"),
+        ("", multipart, "".join(files) + part % "last.mill" + "--b--", "has 1001 manifest files"),
+    ):
+        response = await api.post(
+            f"/v1/deploy?{query}detach=true", content=body, headers={"content-type": content_type}
+        )
+        assert reason in response.json()["detail"]
+    headers = {"content-type": "text/plain", "mill-checkout": "main"}
+    response = await api.post("/v1/deploy?detach=true", content="service web", headers=headers)
+    assert "invalid header mill-checkout" in response.json()["detail"]
+    response = await api.post("/v1/tokens", content="role: read", headers=headers)
+    assert "unsupported content type" in response.json()["detail"]
+    assert not cluster.nodes[0].state.deploys
+
+
+async def test_container_without_a_terminal_cannot_be_attached_to(cluster: ApiTestCluster) -> None:
+    node = cluster.nodes[0]
+    await complete_deploy(cluster)
+    (alloc,) = node.state.allocations
+    async with Client([node.url], TOKENS["admin"]) as client:
+        with pytest.raises(MillError, match="started without a terminal"):
+            await client.open_exec_session(alloc, [("attach", "true")]).__aenter__()
+    assert not cluster.exec_peers.requests
+
+
+async def test_client_refuses_a_backup_job_with_a_snapshot(cluster: ApiTestCluster) -> None:
+    async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
+        with pytest.raises(MillError, match="with these arguments"):
+            client.run_volume_backup_job(volume="db", work="backup", snapshot="abcd1234")

@@ -347,6 +347,20 @@ async def test_plan_says_that_a_renamed_source_gets_another_age_key(connect) -> 
         assert "source prod has an age key that no other source gets" in result.out
 
 
+async def test_block_that_cannot_take_effect_is_refused(connect) -> None:
+    labels = json.dumps([f"n{number}" for number in range(65)])
+    async with connect() as admin:
+        before = admin.state
+        for block, message in (
+            ('ui { admin = ["ops"] }', "`ui` has no `issuer`"),
+            ('source "a" { url = "https://git.test/a/b"; forge = "gitea" }', "no forge token"),
+            ('node "absent" { labels = ["big disk"] }', "invalid node name or label"),
+            (f'node "absent" {{ labels = {labels} }}', "limit of 64 labels"),
+        ):
+            assert message in (await admin.apply("cluster { }\n" + block)).err
+        assert admin.state == before
+
+
 async def test_stale_plan_is_refused(connect) -> None:
     async with connect() as admin:
         api = admin.cluster.client(1)
