@@ -112,6 +112,8 @@ def run_query(
                     return _read_build_context(query, cache, send)
     except MemoryError:
         raise
+    except TreeRejectedError as error:  # a plain directory is read before it has a commit id
+        return RepositoryUnreachable(str(error))
     # an untrusted server can make dulwich raise anything
     except Exception as error:  # noqa: BLE001
         return unreachable_result_from_error(error, query)
