@@ -290,3 +290,13 @@ async def test_message_has_its_whole_headline_once(
             assert (text.count("a long text"), text.count("with an end")) == (15, 1)
         elif message.release:
             assert (body["level"], body["release"]["author"]) == ("info", "Ada")
+
+
+async def test_missing_secret_or_topic_is_explained(relay: FakeSmtpServer) -> None:
+    spec = msgspec.structs.replace(MAIL_SPEC, ntfy="topic")
+    for url, reason in (
+        (None, "secret topic not found"),
+        (f"http://127.0.0.1:{relay.port}", "secret topic names no topic"),
+    ):
+        with pytest.raises(NotificationDeliveryError, match=reason):
+            await send_notification("ntfy", spec, make_notification(), {"topic": url}.get)

@@ -16,6 +16,7 @@ import pytest
 
 from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm
+from reconciler.errors import NotFound
 from reconciler.fsm import commands as c
 from reconciler.language.spec import AlarmSpec
 from tests.alarms.notifier_harness import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
@@ -271,6 +272,8 @@ async def test_mail_requires_trusted_tls_and_prevents_header_injection(
             assert not server.logins, "whom nobody trusts gets no password"
             monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
             assert (await alarm_notifier.send_test_notifications("post")) == {"smtp": ""}
+            with pytest.raises(NotFound, match="alarm other not found"):
+                await alarm_notifier.send_test_notifications("other")
         async with harness.run_notifier():
             async with asyncio.timeout(30):
                 await server.messages.get()

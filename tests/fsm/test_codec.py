@@ -11,12 +11,19 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from reconciler.errors import MillError
 from reconciler.fsm import codec, commands
 from reconciler.fsm.apply import CommandRejectedError
+from reconciler.fsm.backup_contents import (
+    decode_backup_contents,
+    encode_backup_contents,
+    extract_backup_contents,
+)
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import StateMachine
-from reconciler.versioned_structs import UndecodableDataError
+from reconciler.versioned_structs import FORMAT, UndecodableDataError
 from tests.fsm.golden_entries import GOLDEN_DIR, GOLDEN_ENTRY_FILES, RENAMED_COMMANDS
 from tests.fsm.machine import make_cluster, make_service
 
@@ -116,3 +123,15 @@ def test_state_round_trips_through_snapshot() -> None:
 def test_snapshot_in_unknown_format_is_rejected(data: bytes) -> None:
     with pytest.raises(codec.UndecodableDataError):
         codec.decode_state_snapshot(data)
+
+
+def test_snapshot_of_a_newer_format_is_not_loaded() -> None:
+    data = codec.encode_state_snapshot(replace(make_cluster().state, format=FORMAT + 1))
+    with pytest.raises(MillError, match=f"requires a data format newer than {FORMAT}"):
+        codec.decode_state_snapshot(data)
+
+
+def test_truncated_backup_contents_are_rejected() -> None:
+    data = encode_backup_contents(extract_backup_contents(make_cluster().state))
+    with pytest.raises(MillError, match="cannot read the backup"):
+        decode_backup_contents(data[:-1])

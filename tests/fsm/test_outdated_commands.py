@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_alarms import MAX_SILENCES
+from reconciler.fsm.apply_placement import MAX_FOLDERS, MAX_LABELS_PER_NODE
+from reconciler.fsm.apply_registries import MAX_REGISTRIES
 from reconciler.fsm.apply_sources import MAX_REFS, MAX_REPOSITORIES
 from reconciler.fsm.backup_contents import encode_backup_contents, extract_backup_contents
 from reconciler.fsm.state_records import (
     DeployFailure,
     DeployTrigger,
+    HostFolder,
     Preview,
     ReplicaSlot,
     SecretChange,
@@ -17,11 +24,18 @@ from reconciler.fsm.state_records import (
     Source,
     SourceDeployHold,
     TaskChange,
+    VolumeBackups,
 )
 from reconciler.plan.rollout_strategy import plan_deploy_revert
 from tests.fsm.helpers import make_restore_chunks
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
-from tests.fsm.task_specs import deploy_tasks, make_task, store_task_spec
+from tests.fsm.task_specs import (
+    deploy_tasks,
+    make_task,
+    start_run,
+    start_task_deploy,
+    store_task_spec,
+)
 
 COMMIT = "a" * 40
 START = c.StartDeploy(changes=(), origin=DeployTrigger(), budget_ms=60_000)
@@ -225,6 +239,8 @@ def test_node_gets_no_more_containers_than_it_has_addresses() -> None:
     for command in fitting:
         assert not machine.submit(command)
     assert_rejected(machine, extra, "node-1 has no free container IP address")
+    store_task_spec(machine, make_task())
+    assert "node-1 has no free container IP address" in start_run(machine, make_task(), "run-1")
 
 
 def test_hold_of_a_removed_source_is_not_announced() -> None:
@@ -232,3 +248,52 @@ def test_hold_of_a_removed_source_is_not_announced() -> None:
     before = machine.state
     assert not machine.submit(c.HoldSource(SourceDeployHold(source="gone", services=("web",))))
     assert replace(machine.state, index=before.index, time_ms=before.time_ms) == before
+
+
+def test_task_does_not_run_before_its_stage_of_the_deploy() -> None:
+    machine = make_cluster()
+    spec = make_task(run="after")
+    deploy = start_task_deploy(machine, spec)
+    assert "at this stage" in start_run(machine, spec, "run-1", cause="deploy", deploy=deploy)
+    assert not machine.state.runs
+
+
+def test_result_of_a_run_is_not_overwritten() -> None:
+    machine = make_cluster()
+    deploy_tasks(machine, make_task())
+    assert not start_run(machine, make_task(), "run-1")
+    outdated = c.SetRunStatus(run="run-1", status="failed", was="running")
+    assert_rejected(machine, outdated, "not allowed while it is pending")
+    assert not machine.submit(replace(outdated, was="pending"))
+    success = c.SetRunStatus(run="run-1", status="stopped", was="failed", exit_code=0)
+    assert_rejected(machine, success, "not allowed while it is failed")
+
+
+def test_verification_of_a_deleted_backup_is_not_recorded() -> None:
+    machine = make_cluster()
+    machine.state = replace(machine.state, backups={"data": VolumeBackups()})
+    verification = c.RecordBackupVerification(volume="data", snapshot="gone")
+    assert_rejected(machine, verification, "backup gone not found")
+
+
+@pytest.mark.parametrize(
+    ("limit", "make_command"),
+    [
+        (MAX_SILENCES, lambda name: c.SilenceAlarm(name, 3_600_000)),
+        (MAX_LABELS_PER_NODE, lambda name: c.LabelNode("node-1", name)),
+        (MAX_REGISTRIES, lambda name: c.SetRegistryMirrors(name, ("https://mirror.test",))),
+        (
+            MAX_FOLDERS,
+            lambda name: c.RegisterHostFolder(
+                HostFolder(name=name, path="/srv", nodes=(), workloads=())
+            ),
+        ),
+    ],
+    ids=["silences", "labels", "registries", "folders"],
+)
+def test_settings_are_limited(limit: int, make_command: Callable[[str], c.AnyCommand]) -> None:
+    machine = make_cluster(1)
+    for number in range(limit):
+        assert not machine.submit(make_command(f"item-{number}"))
+    assert_rejected(machine, make_command("extra"), f"has reached the limit of {limit}")
+    assert not machine.submit(make_command("item-0"))

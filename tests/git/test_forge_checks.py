@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from reconciler.fsm.state_records import GitTag, Source
+from reconciler.git.forges import gitlab_checks
 from reconciler.git.forges.forge_api import MAX_PAGES, PageCache
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, read_checks
+from reconciler.git.forges.github_checks import MAX_WORKFLOWS_WITH_JOBS
 from tests.git.check_histories import FLAVOURS, check_history
 from tests.support.fake_forge import FakeForge, running_forge
 from tests.support.simulated_ci import JobSpec, SimulatedCi, Workflow
@@ -353,3 +355,24 @@ async def test_gitlab_without_bridges_is_read_by_the_new_route_or_not_at_all(
     assert await read(forge, "test") == {"test": "failed"}
     forge.read_error_path = "/pipelines/5/"
     assert "404" in (await read_failure(forge, "test")).reason
+
+
+async def test_jobs_of_too_many_workflows_are_unavailable(forge: FakeForge) -> None:
+    forge.workflow_runs[SHA] = [
+        actions_record(number, f"CI{number}", "success")
+        for number in range(1, MAX_WORKFLOWS_WITH_JOBS + 2)
+    ]
+    assert "require workflows instead of jobs" in (await read_failure(forge, "unit")).reason
+
+
+async def test_endless_child_pipelines_are_unavailable(
+    forge: FakeForge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gitlab_checks, "MAX_CHILD_PIPELINES", 2)
+    forge.kind = "gitlab"
+    pipeline = {"id": 1, "ref": "main", "status": "success"}
+    forge.resources["/pipelines"] = [pipeline]
+    forge.resources["/bridges"] = [
+        {"name": "test", "status": "success", "downstream_pipeline": pipeline}
+    ]
+    assert "more than 2 child pipelines" in (await read_failure(forge, "test")).reason

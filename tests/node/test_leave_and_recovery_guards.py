@@ -160,3 +160,16 @@ async def test_join_gives_up_after_its_wait_and_writes_nothing(
                 installation, address, token, "node-2", HOST, print, pytest.fail, wait_s=0.01
             )
     assert not list(installation.data_dir.iterdir())
+
+
+async def test_node_is_not_cleaned_up_while_its_cluster_does_not_respond(
+    installation: NodeInstallation,
+) -> None:
+    bootstrap_cluster(installation, "node-1", HOST, lambda _cluster: None)
+    config = installation.load_config()
+    with socket.socket() as closed:
+        closed.bind((HOST, 0))
+        peer = replace(config.local_peer, api_port=closed.getsockname()[1])
+        with pytest.raises(MillError, match="the cluster is not responding"):
+            await leave(installation, replace(config, peers=(peer,), members=()))
+    assert installation.load_config() == config

@@ -14,6 +14,9 @@ from pathlib import Path
 import grpc
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.nodes.ca import (
@@ -37,9 +40,11 @@ from reconciler.executor.rpc.peer_client import LOGS_RPC
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import (
     create_ca,
+    create_csr,
     create_key_and_csr,
     issue_tls_identity,
     public_key_sha256,
+    sign_csr,
 )
 from tests.pki.cluster import HOST, TEST_CLUSTER_KEY, PkiCluster, credentials_for, running_cluster
 from tests.support.wait import wait_until
@@ -303,3 +308,23 @@ async def test_stopped_server_removes_its_socket_directory(tmp_path: Path) -> No
         assert directory is not None
         assert directory.exists()
     await wait_until(lambda: not directory.exists(), "the folder is gone")
+
+
+def test_node_key_of_another_type_is_rejected() -> None:
+    pem = Ed25519PrivateKey.generate().private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    with pytest.raises(MillError, match="not a P-256 key"):
+        create_csr(pem, "node-1")
+
+
+def test_request_with_unreadable_names_is_not_signed() -> None:
+    names = x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, b"damaged")
+    request = (
+        x509.CertificateSigningRequestBuilder()
+        .subject_name(x509.Name.from_rfc4514_string("CN=node-2"))
+        .add_extension(names, critical=False)
+        .sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+    )
+    with pytest.raises(MillError, match="cannot parse the certificate request"):
+        sign_csr(create_ca(), request.public_bytes(serialization.Encoding.PEM), "node-2", ())

@@ -89,6 +89,7 @@ def _encrypted_key() -> str:
         (APP.chain + _encrypted_key(), "the private key has a passphrase"),
         (APP.chain + APP.key[:-30], "the PEM data is truncated"),
         (APP.cert.replace("M", "N", 3) + APP.key, "cannot parse the certificate"),
+        (APP.chain + APP.key.replace("\nM", "\nN", 1), "cannot parse the private key"),
     ],
 )
 def test_invalid_pem_error_names_the_cause(text: str, message: str) -> None:

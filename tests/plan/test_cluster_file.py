@@ -82,6 +82,7 @@ def test_any_text_survives_an_export_which_is_formatted(variables, approvers) ->
         ('source "a" { url = "https://u:hunter2@h/r" }', "must not contain a password", "secret"),
         ('source "a" { variables { x = "${var.y}" } }', "cannot contain references", "$${"),
         ('source "a" { poll = 10 }', "must be a duration", "10s"),
+        ('source "a" { variables { x = "1"; "x" = "2" } }', "is already set", "remove one"),
         ('source "a" { gate { checks = "test" } }', "must be a list", '["test"]'),
         ('source "a" { gate { window = ["9-15"] } }', "", ""),
         ('source "a" { previews { max = 3 } }', "requires `host`", ""),
@@ -130,3 +131,8 @@ def test_manifest_named_like_a_cluster_file_still_deploys() -> None:
 )
 def test_cluster_file_never_passes_for_a_manifest_without_services(files) -> None:
     assert read_manifest(files).problems
+
+
+def test_invalid_backup_store_is_an_error() -> None:
+    (problem,) = read_cluster_file("c", b'cluster { store = "backups" }').problems
+    assert "invalid backup location" in problem.message

@@ -155,3 +155,16 @@ def test_truncated_archive_is_rejected_and_leaves_no_partial_file(tmp_path: Path
     assert not list(tmp_path.iterdir())
     with pytest.raises(TarStreamError, match="incomplete or invalid"):
         extract_tar_stream(io.BytesIO(b"no tar at all" * 100), str(tmp_path))
+
+
+def test_file_does_not_replace_a_directory(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    with pytest.raises(TarStreamError, match="cannot copy a file over a directory"):
+        extract_tar_stream(make_tar(("file", "data", "text")), str(tmp_path))
+    assert (tmp_path / "data").is_dir()
+
+
+def test_second_entry_does_not_overwrite_the_first(tmp_path: Path) -> None:
+    with pytest.raises(TarStreamError, match="cannot copy multiple entries"):
+        extract_tar_stream(make_tar(("file", "a", "1"), ("file", "b", "2")), str(tmp_path / "copy"))
+    assert (tmp_path / "copy").read_text() == "1"

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, Unprocessable
+from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.container_start_request import image_pull_request_for
@@ -480,6 +480,9 @@ async def test_push_is_decrypted_only_if_no_gate_holds_its_commit(
     assert ("cannot decrypt" in repr(result)) == (gates is None)
     invalid = await validate_push(shop.name, shop.request(FROM_FILE + WEB).files)
     assert "secrets.yaml" in repr(invalid)
+    leader.is_leader = False
+    with pytest.raises(Unavailable, match="this node is not the leader"):
+        await validate_push(shop.name, {})
 
 
 async def test_alarm_address_changes_and_rolls_back_with_its_commit(
