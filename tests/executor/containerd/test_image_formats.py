@@ -310,3 +310,14 @@ async def test_setuid_program_gains_root_unless_no_new_privileges_is_set(
     assert f"Uid:\t1000\t{effective}\t" in read_file(f"/proc/{pid}/status")
     shm = os.statvfs(f"/proc/{pid}/root/dev/shm")
     assert shm.f_blocks * shm.f_frsize == 123 << 20
+
+
+async def test_image_with_more_layers_than_its_config_is_rejected(client: ContainerdClient) -> None:
+    image = image_with_layer(LAYER_MEDIA_TYPE, *build_layer([LayerFile("x", b"x")]), docker=False)
+    manifest = json.loads(image.manifest)
+    manifest["layers"] *= 2
+    broken = BuiltTestImage(MANIFEST_MEDIA_TYPE, json.dumps(manifest).encode(), image.blobs)
+    with serve_fake_registry() as registry:
+        registry.add_image("v1", broken)
+        with pytest.raises(ImagePullError, match="different numbers of layers"):
+            await pull.pull_image(client, f"{registry.host}/web:v1", None, None, ignore_progress)

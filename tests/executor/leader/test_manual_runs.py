@@ -16,7 +16,14 @@ from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
 from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Secret, TaskRun
-from reconciler.language.spec import EnvVar, LiteralTextPart, SecretRef, TaskSpec, Volume
+from reconciler.language.spec import (
+    EnvVar,
+    LiteralTextPart,
+    SecretRef,
+    ServiceAddressRef,
+    TaskSpec,
+    Volume,
+)
 from tests.executor.world import ExecutorCluster, slow_start_service, task, world
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -217,3 +224,21 @@ async def test_unknown_run_cannot_be_stopped(
     _, tasks = task_cluster
     with pytest.raises(MillError, match="run nothing not found"):
         await tasks.stop("nothing", "alice")
+
+
+async def test_repeated_request_starts_no_second_run(task_cluster) -> None:
+    w, tasks = task_cluster
+    body = StartTaskRunRequest(task="report")
+    run = await tasks.start_on_demand_run(body, "t-1", "first", "request")
+    with pytest.raises(Conflict, match="this request has already started a run"):
+        await tasks.start_on_demand_run(body, "t-1", "second", "request")
+    assert list(w.ledger.state.runs) == [run.id]
+
+
+async def test_task_that_needs_the_address_of_a_missing_service_does_not_run(task_cluster) -> None:
+    w, tasks = task_cluster
+    orphan = task("orphan", env=(EnvVar("DB", (ServiceAddressRef("db"),)),))
+    await w.has_ended(await w.deploy(tasks=(orphan,)))
+    with pytest.raises(MillError, match=r"orphan.*\bdb\b"):
+        await _spawn_run(w, tasks, task="orphan")
+    assert not w.ledger.state.runs
