@@ -244,7 +244,7 @@ async def test_malformed_deploy_request_starts_no_deploy(
     assert not cluster.nodes[0].state.deploys
 
 
-async def test_container_without_a_terminal_cannot_be_attached_to(cluster: ApiTestCluster) -> None:
+async def test_attach_is_refused_if_the_container_has_no_terminal(cluster: ApiTestCluster) -> None:
     node = cluster.nodes[0]
     await complete_deploy(cluster)
     (alloc,) = node.state.allocations

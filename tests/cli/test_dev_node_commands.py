@@ -1,4 +1,4 @@
-"""`mill dev start` and `mill dev kill` refuse a node that is unknown or running."""
+"""When `mill dev start` and `mill dev kill` refuse to act on a node."""
 
 from __future__ import annotations
 

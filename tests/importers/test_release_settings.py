@@ -133,7 +133,7 @@ def test_plug_n_play_does_not_affect_a_command_without_yarn() -> None:
     assert pass_signal_on(files, "node a.js", has_bash=True) == ("exec node a.js", True)
 
 
-def test_web_service_that_also_runs_a_scheduler_is_no_singleton() -> None:
+def test_web_service_that_also_runs_a_scheduler_is_not_a_singleton() -> None:
     text = stack("web: {image: a, ports: ['80:80'], command: [sh, -c, 'celery beat & serve']}")
     assert not import_service(text).singleton
 

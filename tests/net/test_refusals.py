@@ -1,4 +1,4 @@
-"""Isolation fails closed, and invalid headers, responses and records are rejected."""
+"""Errors in network isolation, outgoing HTTP requests and the record of opened ports."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_image_with_unusable_layers_is_rejected(count: int, suffix: str, reason:
         parse_image_manifest(json.dumps(manifest | {"layers": [layer] * count}).encode())
 
 
-async def test_response_that_is_no_manifest_fails_the_pull_for_good() -> None:
+async def test_pull_is_not_retried_if_the_response_is_not_a_manifest() -> None:
     with serve_fake_registry() as registry:
         async with RegistryClient(f"{registry.host}/web:v1", None) as client:
             for media_type, body, reason in (

@@ -161,7 +161,7 @@ def test_cancel_of_a_new_commit_advises_a_revert():
 
 
 @pytest.mark.parametrize(("head", "has_run"), [(NEW, True), (NEXT, False)])
-def test_refused_head_counts_as_rolled_back_only_if_it_has_run(head, has_run):
+def test_refused_commit_counts_as_rolled_back_only_if_it_has_run(head, has_run):
     refused = {"source.quarantined": (head,), "source.obstacles": (Obstacle("repeat", ""),)}
     state = edit_release({"source.hold": HOLD, "source.head": head} | refused)
     source = state.sources["prod"]

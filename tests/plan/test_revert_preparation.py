@@ -187,7 +187,7 @@ def test_unwatched_server_without_a_node_does_not_block_the_revert():
     assert preparation.describe_obstacle_to_revert(*release.plan(), "web") == ""
 
 
-def test_second_old_replica_starts_on_another_node_than_the_first():
+def test_revert_starts_two_replicas_on_different_nodes():
     release = Release({}, replicas=2, nodes=("node-1", "node-3"))
     release.start_old_web(0)
     state, deploy, changes = release.plan()

@@ -130,7 +130,7 @@ def test_replicas_move_during_a_build_and_its_deploy_succeeds(tmp_path: Path, em
         assert counts == [4, 1, 2]
 
 
-def test_drain_of_the_only_node_of_a_per_node_service_fails_no_build(tmp_path: Path) -> None:
+def test_build_deploys_although_a_per_node_service_was_drained(tmp_path: Path) -> None:
     pinned = SMALL_SERVICES.replace("singleton = true", 'per_node = true\n  nodes = ["node-2"]')
     with running_stack(tmp_path, files={"small.mill": pinned}) as stack:
         (stack.checkout / "small.mill").write_text(pinned.replace("old.", "new."))

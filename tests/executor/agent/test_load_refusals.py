@@ -96,7 +96,7 @@ def database(tmp_path: Path) -> FakeDatabase:
     return FakeDatabase(tmp_path)
 
 
-async def test_dump_without_a_service_is_not_loaded(database: FakeDatabase) -> None:
+async def test_dump_is_not_loaded_without_a_database_service(database: FakeDatabase) -> None:
     with pytest.raises(MillError, match="no service defines a restore command"):
         await database.load(trial=None)
     assert not database.started

@@ -56,7 +56,9 @@ async def test_exit_of_a_young_program_ends_the_wait(tmp_path, monkeypatch, pid_
         assert (await stop_container(client, "web", 3600)).code == 3
 
 
-async def test_young_program_is_killed_at_its_timeout(tmp_path, monkeypatch, pid_without_handler):
+async def test_newly_started_program_is_killed_at_its_stop_timeout(
+    tmp_path, monkeypatch, pid_without_handler
+):
     monkeypatch.setattr(time, "clock_gettime", lambda _: 0.0)
     async with OneTaskContainerd(tmp_path, pid_without_handler) as client, asyncio.timeout(5):
         assert (await stop_container(client, "web", 0.01)).code == 137

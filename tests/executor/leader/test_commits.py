@@ -203,7 +203,7 @@ async def test_revert_ends_a_hold_even_if_it_changes_other_workloads(harness: Ad
 
 
 @pytest.mark.parametrize(("old", "new"), [("service", "task"), ("task", "service")])
-async def test_hotfix_is_not_lost_to_another_kind_of_workload_with_its_name(harness, old, new):
+async def test_hotfix_blocks_a_change_between_service_and_task(harness, old, new):
     await harness.deploy(web(1) + report(1).replace("task", old), **GIT_FIELDS)
     replacement = web(1) + report(1).replace("task", new)
     await harness.admit(replacement, **GIT_FIELDS)
@@ -212,7 +212,7 @@ async def test_hotfix_is_not_lost_to_another_kind_of_workload_with_its_name(harn
         await harness.admit(replacement, **GIT_FIELDS)
 
 
-async def test_migration_that_replaces_a_held_service_ends_no_hold(harness: AdmissionHarness):
+async def test_hold_stays_if_a_migration_replaces_the_held_service(harness: AdmissionHarness):
     shop = SourceUnderTest(harness)
     for user in (1, 2):
         await shop.push(web(1) + service_manifest("migrate", extra=f'user = "{user}"'))
