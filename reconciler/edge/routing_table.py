@@ -30,6 +30,8 @@ WEB_UI_SERVICE = "api:pages"
 
 UNDECLARED_PORTS_FORMAT = 6
 
+DEFAULT_MAINTENANCE_PAGE = "This site is down for maintenance. Please try again later.\n"
+
 
 UpstreamProtocol = Literal["http", "h2c"]
 """The protocol of a service behind a route: HTTP/1.1, or HTTP/2 with prior knowledge."""
@@ -242,7 +244,7 @@ def build_service_routing(
                 port=route.port,
             ),
         )
-        for route in (spec.routes if preview_auth is not None else ())
+        for route in (_list_served_routes(service, spec) if preview_auth is not None else ())
     )
     ports = tuple(
         PublishedTcpUdpPort(
@@ -256,6 +258,17 @@ def build_service_routing(
         for entry in spec.listens
     )
     return ServiceRouting(address, routes, ports)
+
+
+def _list_served_routes(service: Service, spec: ServiceSpec) -> tuple[Route, ...]:
+    """Return a service's routes, with the maintenance page while that mode is on."""
+    if service.maintenance is None:
+        return spec.routes
+    message = service.maintenance.message
+    return tuple(
+        replace(route, maintenance=message or route.maintenance or DEFAULT_MAINTENANCE_PAGE)
+        for route in spec.routes
+    )
 
 
 def merge_routes(state: State, routings: Iterable[ServiceRouting]) -> tuple[HostRoutes, ...]:

@@ -242,6 +242,8 @@ NOTES: dict[str, str] = {
     "image_restored": "an image that no node had was restored from a backup; `message`: its digest",
     "run_failed": "a task run failed; `message`: the reason",
     "run_stopped": "a task run was stopped by a user, or together with its deploy",
+    "maintenance_on": "a user turned on a service's maintenance mode, or changed its message",
+    "maintenance_off": "a user turned off a service's maintenance mode",
     "task_paused": "a user paused its schedule; `message`: the reason",
     "task_resumed": "a user resumed its schedule",
     "task_missed": "a scheduled task run was missed; `message`: the reason",

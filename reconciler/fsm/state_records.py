@@ -225,6 +225,17 @@ class StackRecord(ImmutableRecord, frozen=True, kw_only=True, since=8):
     volumes: tuple[str, ...] = ()
 
 
+class MaintenanceMode(ImmutableRecord, frozen=True, since=17):
+    """A user's order to answer a service's routes with a maintenance page.
+
+    `message`: the page, or "" for the default.
+    """
+
+    by: str
+    at_ms: int
+    message: str = ""
+
+
 class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
     """A service and its retained revisions, oldest first.
 
@@ -240,6 +251,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
     owner: str = "manual"
     diverged: bool = False
     source_spec_hash: str = added_in_format(3, "")
+    maintenance: MaintenanceMode | None = added_in_format(17, None)
+    """It is part of no revision, so it lasts through deploys and rollbacks."""
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
