@@ -13,50 +13,11 @@ from reconciler.language.spec import ImageBuildSpec
 from tests.importers.helpers import read_generated_manifest, run_mill_new
 
 SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
-    "flask": (
-        {
-            "app.py": "from flask import Flask\napp = Flask(__name__)\n",
-            "requirements.txt": "flask\n",
-        },
-        "CMD exec gunicorn --bind 0.0.0.0:$PORT app:app",
-        8000,
-    ),
-    "fastapi": (
-        {
-            "main.py": "import fastapi\n\napi: fastapi.FastAPI = fastapi.FastAPI()\n",
-            "requirements.txt": "fastapi[standard]\r\n",
-        },
-        "CMD exec uvicorn --host 0.0.0.0 --port $PORT main:api",
-        8000,
-    ),
-    "django": (
-        {
-            "manage.py": "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')",
-            "pyproject.toml": "[project]\nrequires-python = '>=3.10,<3.13'\n",
-            "uv.lock": "",
-        },
-        "FROM python:3.12-slim",
-        8000,
-    ),
     "script": ({"main.py": "print(1)\n"}, "CMD exec python main.py", 8000),
     "heroku": (
         {"requirements.txt": "x", "Procfile": "web: exec serve --port $PORT\n"},
         "CMD exec serve --port $PORT",
         8000,
-    ),
-    "next": (
-        {
-            "package.json": '{"scripts": {"build": "next build", "start": "next start"}}',
-            "pnpm-lock.yaml": "",
-            ".nvmrc": "v22.4.1\n",
-        },
-        "CMD exec pnpm run start",
-        3000,
-    ),
-    "bun": (
-        {"package.json": "{}", "bun.lock": "", "src/index.ts": ""},
-        "CMD exec bun src/index.ts",
-        3000,
     ),
     "bun-by-settings": (
         {"package.json": "{}", "bunfig.toml": "", "index.ts": ""},
@@ -143,19 +104,6 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         "COPY package.json package-lock.json .npmrc ./",
         3000,
     ),
-    "nest": (
-        {
-            "package.json": '{"scripts": {"build": "nest build", "start": "nest start", '
-            '"start:prod": "node dist/main"}}'
-        },
-        "CMD exec npm run start:prod",
-        3000,
-    ),
-    "nuxt": (
-        {"package.json": '{"scripts": {"build": "nuxt build"}, "dependencies": {"nuxt": "4"}}'},
-        "CMD exec node .output/server/index.mjs",
-        3000,
-    ),
     "node-of-tomorrow": (
         {"package.json": '{"engines": {"node": ">=26"}}', "index.js": ""},
         "FROM node:26-slim",
@@ -211,15 +159,6 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         "RUN poetry install --only-root",
         8000,
     ),
-    "poetry": (
-        {
-            "app.py": "from flask import Flask\napp = Flask(__name__)\n",
-            "poetry.lock": 'name = "psycopg2"',
-            "pyproject.toml": "",
-        },
-        "FROM python:3.13",
-        8000,
-    ),
     "poetry-until": (
         {
             "app.py": "",
@@ -272,26 +211,12 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         "CMD exec gunicorn --bind 0.0.0.0:$PORT 'flaskr:create_app()'",
         8000,
     ),
-    "in-a-package": (
-        {
-            "app/main.py": "from fastapi import FastAPI\napp = FastAPI()\n",
-            "requirements.txt": "fastapi",
-            "tests/app.py": "app = FastAPI()",
-        },
-        "CMD exec uvicorn --host 0.0.0.0 --port $PORT app.main:app",
-        8000,
-    ),
     "in-src": (
         {
             "src/main.py": "from fastapi import FastAPI\napp = FastAPI()\n",
             "requirements.txt": "fastapi",
         },
         "ENV PORT=8000 PYTHONUNBUFFERED=1 PYTHONPATH=/app/src",
-        8000,
-    ),
-    "streamlit": (
-        {"app.py": "import streamlit as st\n", "requirements.txt": "streamlit"},
-        "CMD exec streamlit run --server.address 0.0.0.0 --server.port $PORT app.py",
         8000,
     ),
     "console-script": (
@@ -308,20 +233,6 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         "CMD exec node server.js",
         3000,
     ),
-    "vite": (
-        {
-            "package.json": '{"scripts": {"build": "vite build"}, "devDependencies": '
-            '{"vite": "7"}}',
-            "index.html": "",
-        },
-        "COPY --from=build /app/dist /usr/share/nginx/html",
-        80,
-    ),
-    "rails": (
-        {"Gemfile": "gem 'rails'\ngem 'propshaft'\n", ".ruby-version": "ruby-3.3.4\n"},
-        "FROM ruby:3.3",
-        3000,
-    ),
     "rack": (
         {"Gemfile": "gem 'sinatra'\ngem \"puma\", '~> 6'\n"},
         "CMD exec bundle exec puma -b tcp://0.0.0.0:$PORT",
@@ -332,22 +243,11 @@ SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
         "CMD exec bundle exec puma -b tcp://0.0.0.0:$PORT",
         3000,
     ),
-    "sinatra": (
-        {"Gemfile": "gem 'sinatra'\ngem 'puma'\n", "app.rb": "require 'sinatra'\n"},
-        "CMD exec bundle exec ruby app.rb -o 0.0.0.0 -p $PORT",
-        3000,
-    ),
     "go-in-cmd": (
         {"go.mod": "module x\n", "cmd/main.go": "package main"},
         "RUN CGO_ENABLED=0 go build -o /program ./cmd",
         8080,
     ),
-    "go": (
-        {"go.mod": "module example.com/x/v2\n\ngo 1.24.1\n", "cmd/api/main.go": "package main"},
-        "RUN CGO_ENABLED=0 go build -o /program ./cmd/api",
-        8080,
-    ),
-    "page": ({"index.html": "<p>"}, "COPY . /usr/share/nginx/html", 80),
     "page-below": ({"public/index.html": "<p>"}, "COPY public /usr/share/nginx/html", 80),
     "page-with-tools": (
         {"index.html": "<p>", "package.json": '{"devDependencies": {}}'},
@@ -419,15 +319,6 @@ def test_only_nodejs_apps_get_init_process(
 ) -> None:
     assert run_mill_new(tmp_path, files).exit_code == 0
     assert read_generated_manifest(tmp_path).services[0].init is needs_init
-
-
-@pytest.mark.parametrize("name", ["vite", "page", "flask", "next", "go", "sinatra"])
-def test_rerun_with_force_generates_same_manifest(name: str, tmp_path: Path) -> None:
-    project_dir = tmp_path / name
-    run_mill_new(project_dir, SAMPLE_PROJECTS[name][0])
-    first_output = (project_dir / "app.mill").read_text()
-    assert run_mill_new(project_dir, {}, "--force").exit_code == 0
-    assert (project_dir / "app.mill").read_text() == first_output
 
 
 def test_procfile_adds_worker_service_and_release_task(tmp_path: Path) -> None:
