@@ -24,6 +24,7 @@ from reconciler.language.spec import (
     Route,
     ServiceSpec,
     TaskSpec,
+    UpgradeSpec,
     Workload,
     referenced_resources,
     referenced_service_names,
@@ -233,13 +234,14 @@ class _PreviewSpecRewriter(SpecRewriter):
         self._own_secrets = own_secrets
 
     def rewrite_service(self, spec: ServiceSpec) -> ServiceSpec:
-        """Rewrite a service to have at most one replica and no watch period."""
+        """Rewrite a service to have at most one replica, no watch period and no backups."""
         return replace(
             super().rewrite_service(spec),
             replicas=1 if spec.per_node else min(spec.replicas, 1),
             per_node=False,
             watch_ms=0,
             watch_errors=0,
+            upgrade=UpgradeSpec(backup=()) if spec.upgrade else None,
         )
 
     def rewrite_task(self, spec: TaskSpec) -> TaskSpec:

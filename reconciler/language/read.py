@@ -58,6 +58,7 @@ from reconciler.language.top_level_blocks import (
     find_referenced_files,
     parse_manifest_files,
 )
+from reconciler.language.upgrade_block import check_upgrade_volumes
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 MAX_SERVICES = 1_000
@@ -332,6 +333,7 @@ def check_cross_references(symbols: SymbolTable) -> None:
     _check_duplicate_claims(symbols, symbols.routes, "the route {0}{1}")
     _check_duplicate_claims(symbols, symbols.listens, "the edge port {0} {1}")
     _check_volumes(symbols)
+    check_upgrade_volumes(symbols)
     _check_certificates(symbols)
 
 

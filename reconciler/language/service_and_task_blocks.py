@@ -53,6 +53,7 @@ from reconciler.language.spec import (
 from reconciler.language.symbol_table import ManifestReadCursor
 from reconciler.language.syntax_tree import Block, SyntaxValue
 from reconciler.language.sysctls import read_sysctls_block, render_sysctls
+from reconciler.language.upgrade_block import read_upgrade_block, render_upgrade_block
 from reconciler.language.value_parsers import (
     InvalidValueError,
     make_choice_parser,
@@ -266,6 +267,7 @@ SERVICE_SCHEMA = BlockSchema(
         "listen": NestedBlockSchema(
             "listens", routes.read_listen_block, routes.render_listen_blocks, 1, repeatable=True
         ),
+        "upgrade": NestedBlockSchema("upgrade", read_upgrade_block, render_upgrade_block),
     },
 )
 TASK_SCHEMA = BlockSchema(
@@ -304,6 +306,7 @@ _MANIFEST_NAME_BY_FIELD = {
 }
 _MANIFEST_NAME_BY_FIELD |= {row.spec_field: name for name, row in SERVICE_SCHEMA.blocks.items()}
 _MANIFEST_NAME_BY_FIELD["needs_backup"] = "backup = false"
+_MANIFEST_NAME_BY_FIELD["UpgradeSpec"] = "upgrade"
 
 
 def render_spec_fields(spec: ServiceSpec | TaskSpec) -> dict[str, str]:

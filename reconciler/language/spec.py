@@ -515,6 +515,15 @@ class Workload(
         return "memory_max" if self.memory_max_bytes >= self.memory_bytes else "memory"
 
 
+class UpgradeSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=17):
+    """The spec of an `upgrade` block: a new image may migrate the service's data.
+
+    `backup` names the volumes that are backed up first, or is None for the default.
+    """
+
+    backup: tuple[str, ...] | None = None
+
+
 class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The spec of a `service` block, with all defaults filled in."""
 
@@ -534,6 +543,16 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     watch_errors: int = added_in_format(6, 0)
     aliases: tuple[str, ...] = added_in_format(8, ())
     standby: bool = added_in_format(16, True)
+    upgrade: UpgradeSpec | None = added_in_format(17, None)
+
+    @property
+    def upgrade_volume_names(self) -> tuple[str, ...]:
+        """The volumes that are backed up before the service gets another image."""
+        if self.upgrade is None:
+            return ()
+        if self.upgrade.backup is None:
+            return tuple(sorted(volume.name for volume in self.volumes if volume.backup))
+        return self.upgrade.backup
 
     @property
     def dns_names(self) -> tuple[str, ...]:
@@ -832,6 +851,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         watch_ms=0,
         watch_errors=0,
         standby=True,
+        upgrade=None,
         follow="",
         aliases=(),
         # The size is a warning threshold, not a quota.

@@ -31,6 +31,7 @@ from reconciler.language.spec import (
     TaskSpec,
     Template,
     TemplatePart,
+    UpgradeSpec,
     Volume,
 )
 from reconciler.language.suffixed_names import suffixed_name
@@ -122,6 +123,7 @@ class SpecRewriter(ABC):
             self._rewrite_workload(spec),
             routes=tuple(routes[key] for key in sorted(routes)),
             listens=(),
+            upgrade=self._rewrite_upgrade(spec.upgrade),
             health=replace(
                 spec.health,
                 path=self._host_replacer.replace(spec.health.path, is_command=True),
@@ -204,6 +206,11 @@ class SpecRewriter(ABC):
             build,
             args=tuple(replace(arg, value=self.replace_hosts(arg.value)) for arg in build.args),
         )
+
+    def _rewrite_upgrade(self, upgrade: UpgradeSpec | None) -> UpgradeSpec | None:
+        if upgrade is None or upgrade.backup is None:
+            return upgrade
+        return replace(upgrade, backup=tuple(sorted(map(self.rename_volume, upgrade.backup))))
 
     def _rewrite_volume(self, volume: Volume) -> Volume:
         """Rename a persistent volume. A backup repository is named after its volume, so the new

@@ -91,6 +91,7 @@ class SymbolTable:
         self.certificates: list[ExclusiveResourceUse] = []
         self.listens: list[ExclusiveResourceUse] = []
         self.volumes: list[ExclusiveResourceUse] = []
+        self.upgrade_volumes: list[NameReference] = []
         self.expanded_chars = 0
         self.submitted_files: Mapping[str, bytes] = {}  # files that the manifests may refer to
         self.missing_files: Mapping[str, tuple[str, str]] = {}  # path -> (message, hint)

@@ -17,6 +17,7 @@ from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.schema import BlockSchema
 from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA, TASK_SCHEMA
 from reconciler.language.spec import spec_hash
+from reconciler.language.upgrade_block import UPGRADE_SCHEMA
 from reconciler.plan.cluster_file.read import read_cluster_file
 from tests.docs.pages import ROOT, FencedBlock, find_fenced_blocks, read_table, relative_name
 
@@ -64,6 +65,12 @@ _TABLES: dict[str, tuple[str, BlockSchema, str]] = {
         BACKUP_SCHEMA,
         'service "a" {{ image = "a"; volume "v" {{ path = "/a"; size = "1G"; '
         'backup {{ to = "/b"; schedule = "0 3 * * *"; command = ["pg_dump"]; {} }} }} }}',
+    ),
+    "upgrade": (
+        "### upgrade",
+        UPGRADE_SCHEMA,
+        'service "a" {{ image = "a"; volume "data" {{ path = "/a"; size = "1G" }}; '
+        "upgrade {{ {} }} }}",
     ),
     "file": (
         "### file",

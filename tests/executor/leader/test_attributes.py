@@ -209,7 +209,7 @@ def test_manual_lists_all_attributes_that_change_without_restart() -> None:
         .partition("\n6. A change of")[2]
         .partition("\n7. ")[0]
     )
-    documented = set(find_inline_code(rule)) - {"route", "listen", "size", "backup"}
+    documented = set(find_inline_code(rule)) - {"route", "listen", "upgrade", "size", "backup"}
     assert documented == {
         name
         for kind, name in ALL_ATTRIBUTES
