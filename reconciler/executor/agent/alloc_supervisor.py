@@ -825,7 +825,7 @@ class AllocRunner(msgspec.Struct):
         probe, target = request.probe, self.runtime.get_health_probe_target(request)
         tracker = HealthTracker(probe)
         detail, reported_ms = "", 0
-        awaits_port = target.can_poll_port and probe.kind in ("http", "tcp")
+        awaits_port = target.can_poll_port and target.port is not None and probe.kind != "running"
         if probe.kind == "command" and self.dependencies is not None:
             await self.dependencies.wait_for_own_names(self.alloc)
         while True:
@@ -837,7 +837,7 @@ class AllocRunner(msgspec.Struct):
             else:
                 await sleep_sharing_ticks(shorten_to_any_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
-            result = await self._probe_once(request, target, first=tracker.healthy is None)
+            result = await self._probe_once(request, target, tracker)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
                 continue  # it was paused during the probe and could not respond
             since_ms = round((self.now() - self.started_at) * 1000)
@@ -861,18 +861,26 @@ class AllocRunner(msgspec.Struct):
         if request is None or self.report.phase != "running" or pause_count % 2:
             return None
         target = self.runtime.get_health_probe_target(request)
-        result = await self._probe_once(request, target, first=False)
+        result = await self._probe_once(
+            request, target, HealthTracker(request.probe, healthy=self.report.healthy)
+        )
         was_paused = pause_count != self.pause_counts[self.alloc]
         return None if was_paused or result.is_node_fault else result.passed
 
     async def _probe_once(
-        self, request: StartRequest, target: ProbeTarget, *, first: bool
+        self, request: StartRequest, target: ProbeTarget, tracker: HealthTracker
     ) -> ProbeResult:
         """Run one probe. An exception counts as a failed probe, since nothing would restart the
         loop.
         """
+        needs_open_port = tracker.needs_open_port(round((self.now() - self.started_at) * 1000))
         try:
-            return await run_probe(request.probe, target, first=first)
+            return await run_probe(
+                request.probe,
+                target,
+                first=tracker.healthy is None,
+                needs_open_port=needs_open_port,
+            )
         except Exception as error:
             log.exception("probe_failed", alloc=self.alloc)
             return ProbeResult(False, f"cannot run the health check: {error}")

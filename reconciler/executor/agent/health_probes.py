@@ -33,8 +33,9 @@ EAGER_INTERVAL_MS = 500
 """The longest interval between probes while a deploy is watching."""
 READ_BYTES = 64 * 1024
 PORT_OPEN_WAIT_MS = 15_000
-"""For this long after a start, a passing command also needs an open port. Database images
-initialize new data with a temporary server that is reachable only inside the container.
+"""For this long after a start, a command runs only if the port is open. Database images initialize
+new data with a temporary server that is reachable only inside the container. RabbitMQ's tools would
+create the server's cookie file as root.
 """
 
 MAX_LISTENERS = 5
@@ -92,7 +93,7 @@ class ProbeUnavailableError(Exception):
 class ProbeResult(msgspec.Struct, frozen=True):
     """The outcome of one probe, with a short explanation in `detail`.
 
-    `port_closed`: the command passed, but the port accepts no connections. `output`: the command's
+    `port_closed`: the command did not run, because the port is closed. `output`: the command's
     output, which may differ each time. `oom_killed`: the kernel has killed one of the container's
     processes since it started. `is_node_fault`: the node lacked the resources to probe.
     """
@@ -155,10 +156,16 @@ def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) ->
     return min(probe.interval_ms, EAGER_INTERVAL_MS) if eager else probe.interval_ms
 
 
-async def run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool = False) -> ProbeResult:
+async def run_probe(
+    probe: ProbeConfig, target: ProbeTarget, *, first: bool = False, needs_open_port: bool = False
+) -> ProbeResult:
     """Run one health check against a container, within the probe's timeout. `first` means that no
-    probe has passed yet.
+    probe has passed yet. With `needs_open_port`, a command does not run while the port is closed.
     """
+    if needs_open_port and probe.kind == "command" and target.port is not None:
+        result = await _run_probe(replace(probe, kind="tcp"), target, first=first)
+        if not result.passed:
+            return replace(result, port_closed=True, connection_refused=False)
     result = await _run_probe(probe, target, first=first)
     return (
         result if result.passed or not target.was_oom_killed() else replace(result, oom_killed=True)
@@ -181,8 +188,6 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
                     return await _probe_http(target, probe.path, probe.host, first=first)
                 case "command":
                     code, output = await target.run(probe.command, timeout_s)
-                    if first and not code and target.port is not None:
-                        return await _probe_port_after_command(target)
                     return ProbeResult(
                         code == 0,
                         f"{_describe_command(probe)} exited with code {code}",
@@ -270,14 +275,6 @@ async def _connect_local(sock: socket.socket, address: tuple[str, int | None]) -
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
     (await _connect(target)).close()
     return ProbeResult(True, f"port {target.port} accepts connections")
-
-
-async def _probe_port_after_command(target: ProbeTarget) -> ProbeResult:
-    try:
-        return await _probe_tcp(target)
-    except OSError as error:
-        reason = os.strerror(error.errno or 0).lower()
-        return ProbeResult(True, f"port {target.port} is not open yet: {reason}", port_closed=True)
 
 
 def describe_listening_ports(listeners: ListenAddresses | None, port: int | None) -> str:
@@ -448,14 +445,15 @@ class HealthTracker(msgspec.Struct):
     passes: int = 0
     failures: int = 0
 
+    def needs_open_port(self, since_start_ms: int) -> bool:
+        """Return True if it is too early to run a command while the port is closed."""
+        limit_ms = min(self.port_open_wait_ms, self.probe.deadline_ms // 2)
+        return self.healthy is None and since_start_ms < limit_ms
+
     def record_probe_result(self, result: ProbeResult, since_start_ms: int) -> bool:
         """Record a probe result, and return True if the health changed."""
         before = self.healthy
-        if result.is_node_fault:
-            return False
-        if result.port_closed and since_start_ms < min(
-            self.port_open_wait_ms, self.probe.deadline_ms // 2
-        ):
+        if result.is_node_fault or result.port_closed:
             return False
         if result.passed:
             self.passes, self.failures = self.passes + 1, 0

@@ -305,16 +305,17 @@ async def test_missing_health_command_is_reported_without_port() -> None:
     )
 
 
-async def test_passing_command_counts_once_port_opens_or_wait_expires() -> None:
+async def test_command_needs_an_open_port_only_until_the_wait_expires() -> None:
     probe = ProbeConfig(kind="command", command=("check",), deadline_ms=20_000)
-    closed = await run_probe(probe, make_target(free_port()), first=True)
+    closed = await run_probe(probe, make_target(free_port()), needs_open_port=True)
     tracker = HealthTracker(probe)
     assert not tracker.record_probe_result(closed, 9_999)
-    assert tracker.record_probe_result(closed, 10_000)  # the service may not use TCP at all
+    assert tracker.needs_open_port(9_999)
+    assert not tracker.needs_open_port(10_000)  # the service may not use TCP at all
     with socket.create_server(("127.0.0.1", 0)) as server:
-        open_ = await run_probe(probe, make_target(server.getsockname()[1]), first=True)
-    assert HealthTracker(probe).record_probe_result(open_, 0)
-    assert (await run_probe(probe, make_target(1))).port_closed is False
+        open_ = await run_probe(probe, make_target(server.getsockname()[1]), needs_open_port=True)
+    assert tracker.record_probe_result(open_, 0)
+    assert not tracker.needs_open_port(0)
 
 
 def test_first_probes_run_at_50_100_200_and_400_ms() -> None:

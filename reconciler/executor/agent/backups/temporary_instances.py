@@ -129,7 +129,8 @@ async def _probe_until_decided(runtime: ContainerRuntime, request: StartRequest)
     while True:
         since_ms = round((loop.time() - started_at) * 1000)
         await asyncio.sleep(next_probe_delay_ms(request.probe, since_ms, eager=True) / 1000)
-        result = await run_probe(request.probe, target, first=True)
+        needs_open_port = tracker.needs_open_port(round((loop.time() - started_at) * 1000))
+        result = await run_probe(request.probe, target, first=True, needs_open_port=needs_open_port)
         tracker.record_probe_result(result, round((loop.time() - started_at) * 1000))
         if tracker.healthy is not None:
             detail = f" ({result.output.strip()})" if result.output.strip() else ""
