@@ -14,6 +14,7 @@ _SCHEDULER_COMMAND_RE = re.compile(
 )
 _SCHEDULER_NAME_RE = re.compile(r"(?i)(.*[-_]|celery)?(beat|clock|cron|scheduler)")
 """The conventional names of a process that fires a schedule."""
+_CELERY_BEAT_RE = re.compile(r"\bcelery\b[^;&|]*\s(beat|--beat|-B)(?![\w.-])")
 SCRIPT_RUNNER_RE = re.compile(r"(?<![\w./-])(npm|npx|pnpm|yarn)(?![\w./-])")
 SIGNAL_GUIDE = "docs/guides/workers.md"
 
@@ -25,6 +26,11 @@ def add_watch(block: ManifestOutputBlock) -> None:
     block.add_comment(
         "Stop the old version at the switch, so that it takes no more jobs.", "standby"
     )
+
+
+def keeps_schedule_in_file(command: str) -> bool:
+    """Return True if a command runs Celery beat, and names no other store for its last runs."""
+    return bool(_CELERY_BEAT_RE.search(command)) and not re.search(r"\s(-S|--scheduler)", command)
 
 
 def mark_scheduler(block: ManifestOutputBlock, name: str, command: str) -> None:

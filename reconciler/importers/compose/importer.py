@@ -16,10 +16,15 @@ from reconciler.importers.compose.container_settings import (
     parse_dotenv,
 )
 from reconciler.importers.compose.docker_assumptions import allow_slow_start
-from reconciler.importers.compose.dockerfiles import dockerfile_base_images
+from reconciler.importers.compose.dockerfiles import (
+    build_context,
+    dockerfile_base_images,
+    read_dockerfile,
+)
 from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.compose.projects import choose_project
 from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
+from reconciler.importers.gunicorn_workers import add_sync_workers_todo
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     image_base_name,
@@ -107,6 +112,7 @@ def import_compose(
     convert_services(selected)
     for service in selected:
         allow_slow_start(service)
+        add_sync_workers_todo(service, read_dockerfile(service), build_context(service))
     notes = [
         *loader.missing_file_comments(),
         *unconverted_keys.unconverted_file_key_comments(config, project, selected),

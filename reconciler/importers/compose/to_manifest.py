@@ -49,7 +49,12 @@ from reconciler.importers.manifest_writer import (
     secret_setup_comments,
 )
 from reconciler.importers.project.procfiles import split_last_command
-from reconciler.importers.release_settings import SCRIPT_RUNNER_RE, SIGNAL_GUIDE, mark_scheduler
+from reconciler.importers.release_settings import (
+    SCRIPT_RUNNER_RE,
+    SIGNAL_GUIDE,
+    keeps_schedule_in_file,
+    mark_scheduler,
+)
 from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
 from reconciler.language.docker_health_check import MAX_RETRIES, DockerHealthCheck
 from reconciler.language.formatter import format_manifest
@@ -299,6 +304,11 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
         (*service.get_setting_strings("entrypoint"), *service.get_setting_strings("command"))
     )
     mark_scheduler(block, service.name, command)
+    if keeps_schedule_in_file(command) and not mounts.persistent_volumes(service):
+        block.add_todo(
+            "each release restarts Celery beat's intervals, unless its settings keep them in a "
+            "database. Schedule with crontab()."
+        )
     if runner := SCRIPT_RUNNER_RE.search(split_last_command(command)[1]):
         block.add_comment(
             f"Under {runner[0]}, a program may get no stop signal: see {SIGNAL_GUIDE}"

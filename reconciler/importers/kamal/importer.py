@@ -28,6 +28,7 @@ from reconciler.importers.compose.unconverted_keys import (
     format_unconverted_key_comments,
     patterns_of_converted_keys,
 )
+from reconciler.importers.gunicorn_workers import add_sync_workers_todo
 from reconciler.importers.known_images import DATASTORE_PORTS, lookup_image_defaults
 from reconciler.importers.manifest_writer import (
     ImportedService,
@@ -175,6 +176,10 @@ def import_kamal(
     convert_services(services)
     for service in services:
         converter.finalize_service(service)
+    builder = scalar_entries(as_mapping(config.entries.get("builder")))
+    dockerfile = project_files.read_text(builder.get("dockerfile") or "Dockerfile") or ""
+    for service in roles:
+        add_sync_workers_todo(service, dockerfile, builder.get("context") or ".")
     return assemble_manifest(
         project,
         services,

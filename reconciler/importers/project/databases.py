@@ -183,6 +183,16 @@ def describe_service(
     )
     if server.name == "Redis":
         service.attributes["command"] = ("sh", "-c", _REDIS_COMMAND)
+    elif server.name == "PostgreSQL":
+        service.attributes["command"] = ("postgres", "-c", "client_connection_check_interval=2s")
+        service.add_comment(
+            "End the statement of a client that is gone, so that a cancelled migration frees "
+            "its locks.",
+            "command",
+        )
+    elif server.name == "MongoDB":
+        service.attributes["tmpfs"] = ("/data/configdb",)
+        service.add_comment("Only a sharded cluster stores data here.", "tmpfs")
     return [generated_secret_block(f"{name}.password", 32), service], login
 
 

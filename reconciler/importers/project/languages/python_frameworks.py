@@ -17,7 +17,9 @@ from reconciler.importers.project.languages.python_servers import (
     allows_version,
     check_python_server,
 )
+from reconciler.importers.project.procfiles import read_procfile
 from reconciler.importers.project.settings import list_read_variables
+from reconciler.importers.release_settings import keeps_schedule_in_file
 
 _ARGUMENTS_PATTERN = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
 _ASSIGNMENT_PATTERN = r"^[ \t]*(\w+)(?: *:[^=\n]+)? *= *(?:\w+\.)?"
@@ -34,6 +36,7 @@ def check_python(checklist: Checklist) -> None:
     _check_debug_mode(checklist)
     _check_alembic(checklist)
     _check_queues(checklist)
+    _check_beat_intervals(checklist)
 
 
 def _check_flask(checklist: Checklist) -> None:
@@ -179,3 +182,24 @@ def _check_queues(checklist: Checklist) -> None:
         code = "\n".join(checklist.project.sources.values())
         queues = dict.fromkeys((*re.findall(r"""\bQueue\(["']([\w-]+)["']""", code), "default"))
         checklist.workers.setdefault("worker", f'rq worker --url "$REDIS_URL" {" ".join(queues)}')
+
+
+def _check_beat_intervals(checklist: Checklist) -> None:
+    """Advise `crontab()`, because beat keeps its last runs in a file that a release loses."""
+    processes = read_procfile(checklist.project.directory)
+    has_own_workers = processes.keys() - {"web", "release"}
+    commands = (checklist.start, *(processes if has_own_workers else checklist.workers).values())
+    if not any(map(keeps_schedule_in_file, commands)) or checklist.find_code("(?i)beat_scheduler"):
+        return
+    interval = checklist.find_code(
+        r"""(\bschedule(["']: *|=)|add_periodic_task\(\s*)(?![\w.]*crontab\(|schedule=)\w"""
+    )
+    if interval or not checklist.find_code(r"\bcrontab\(|(?i:schedule) = \{\}"):
+        checklist.add_todo(
+            "each release restarts Celery beat's intervals, so a long one may never end. "
+            "Schedule with crontab().",
+            format_step(
+                "For example, import crontab from celery.schedules, and replace one day with",
+                "crontab(hour=3, minute=0)",
+            ),
+        )

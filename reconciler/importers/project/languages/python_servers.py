@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from reconciler.importers.gunicorn_workers import SYNC_WORKERS_TODO, has_sync_workers
 from reconciler.importers.project.checklist import INGRESS_NETWORKS, NETWORKS_ADVICE, Checklist
 from reconciler.importers.project.directory import read_code
 from reconciler.net.addresses import ClusterAddressPlan
@@ -31,6 +32,7 @@ def check_python_server(checklist: Checklist, requirements: str) -> None:
                 "With threads, a slow request delays no other. The code must be thread-safe.\n"
                 "To opt out, set --threads=1. This overrides `threads` in a configuration file.",
             )
+        _check_sync_workers(checklist)
     elif not re.search(r"uvicorn|fastapi run|\bpython", start):
         return
     if not _may_run_uvicorn(checklist, requirements):
@@ -61,6 +63,16 @@ def check_python_server(checklist: Checklist, requirements: str) -> None:
         advice = NETWORKS_ADVICE
     reason = f"Trust the ingress to report HTTPS and the client's address.\n{advice}"
     checklist.set_default("FORWARDED_ALLOW_IPS", trusted, reason)
+
+
+def _check_sync_workers(checklist: Checklist) -> None:
+    project = checklist.project
+    if "GUNICORN_CMD_ARGS" in project.variables:  # the user has yet to give its value
+        return
+    settings = [project.dockerfile]
+    settings += [f"{name}={value}" for name, value, _ in checklist.defaults]
+    if has_sync_workers(checklist.start, "\n".join(settings), project.directory):
+        checklist.add_todo(SYNC_WORKERS_TODO)
 
 
 def _may_run_uvicorn(checklist: Checklist, requirements: str) -> bool:
