@@ -349,7 +349,7 @@ def build_deb(staging_dir: Path, options: PackageOptions, deb_path: Path) -> Non
     control.mkdir()
     (control / "control").write_text(CONTROL_TEMPLATE.format(**fields))
     (control / "conffiles").write_text(f"/{NEEDRESTART_PATH}\n")
-    for script in ("postinst", "prerm", "postrm"):
+    for script in ("preinst", "postinst", "prerm", "postrm"):
         shutil.copyfile(ROOT / "debian" / script, control / script)
         (control / script).chmod(0o755)
     deb_path.parent.mkdir(parents=True, exist_ok=True)

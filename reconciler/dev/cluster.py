@@ -409,7 +409,7 @@ class DevCluster(msgspec.Struct):
 
         async def stop() -> None:
             try:
-                await stop_in_waves(configs, load_stop_order(configs))
+                await stop_in_waves(configs, load_stop_order(configs), is_whole_cluster=True)
             except (MillError, OSError) as error:
                 self.print_message(f"warning: cannot stop the containers in order: {error}")
 

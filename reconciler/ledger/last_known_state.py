@@ -12,6 +12,7 @@ import os
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -102,6 +103,18 @@ def replay_log_files(read_file: ReadLogFile, index: int, time_ms: int) -> State:
         f"cannot rebuild the cluster state: this node's Raft log no longer has entry {index}",
         hint="start enough of the other nodes for a quorum",
     )
+
+
+def load_last_known_state(data_dir: Path) -> State:
+    """Return the last state that a stopped node applied. Raises MillError or OSError."""
+    try:
+        index, time_ms = _POSITION.unpack((data_dir / "applied").read_bytes())
+    except struct.error as error:
+        raise MillError(
+            "cannot rebuild the cluster state: the record of its position is damaged",
+            at=str(data_dir / "applied"),
+        ) from error
+    return replay_log_files(partial(read_log_file, data_dir / "log"), index, time_ms)
 
 
 def read_log_file(directory: Path, name: str) -> bytes | None:

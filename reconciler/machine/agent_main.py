@@ -7,7 +7,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 import subprocess
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -45,7 +47,6 @@ from reconciler.node.process_lifecycle import (
     run_node_until_stopped,
     set_up_node_process,
 )
-from reconciler.plan.alloc_stops import plan_alloc_stop_order
 from reconciler.plan.volumes import volumes_moving_together
 from reconciler.raft import disk_and_quorum_recovery
 from reconciler.raft.settings_and_members import RaftMember
@@ -58,6 +59,11 @@ log = structlog.get_logger()
 
 SYSTEMCTL_TIMEOUT_S = 5.0
 """systemd responds within milliseconds, even during a shutdown."""
+DEFAULT_SHUTDOWN_LIMIT_S = 1800.0
+"""The `JobTimeoutSec` with which systemd ships `reboot.target` and `poweroff.target`."""
+SHUTDOWN_LIMIT_SHARE = 0.9
+"""The rest of that limit is for the units that stop before and after the agent."""
+_SYSTEMD_UNITS_S = {"w": 604_800, "d": 86_400, "h": 3600, "min": 60, "s": 1}
 MIGRATION_TIMEOUT_S = 60.0
 """How long a machine that shuts down waits for its allocations to move to other nodes."""
 MIGRATION_STEP_TIMEOUT_S = 10.0
@@ -159,16 +165,34 @@ def _recover_as_single_voter(config: NodeConfig) -> None:
 
 def is_machine_shutting_down() -> bool:
     """Return True if systemd is shutting this machine down."""
+    return _query_systemd("is-system-running").strip() == "stopping"
+
+
+def read_shutdown_limit_s() -> float:
+    """Return how long systemd lets a shutdown take, before it turns the machine off by force."""
+    spans = _query_systemd(
+        "show", "--property=JobTimeoutUSec", "--value", "reboot.target", "poweroff.target"
+    )
+    limits_s = []
+    for span in spans.splitlines():
+        if span == "infinity":
+            limits_s.append(math.inf)
+        elif parts := re.findall(rf"(\d+)({'|'.join(_SYSTEMD_UNITS_S)})\b", span):
+            limits_s.append(sum(int(count) * _SYSTEMD_UNITS_S[unit] for count, unit in parts))
+    return min(limits_s, default=DEFAULT_SHUTDOWN_LIMIT_S)
+
+
+def _query_systemd(*arguments: str) -> str:
+    """Return the output of `systemctl`, or "" if it is missing or does not respond."""
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        result = subprocess.run(
-            ["systemctl", "is-system-running"],
+        return subprocess.run(
+            ["systemctl", *arguments],
             capture_output=True,
             text=True,
             check=False,
             timeout=SYSTEMCTL_TIMEOUT_S,
-        )
-        return result.stdout.strip() == "stopping"
-    return False
+        ).stdout
+    return ""
 
 
 class MachineShutdownHandler:
@@ -182,7 +206,9 @@ class MachineShutdownHandler:
     def __init__(self, config: NodeConfig) -> None:
         self.started = False
         self._config = config
-        self._waves: list[dict[str, float]] = []
+        self._get_state: Callable[[], State] = State
+        self._started_at = 0.0
+        self._was_leader = False
 
     @property
     def _drain_marker(self) -> Path:
@@ -211,6 +237,8 @@ class MachineShutdownHandler:
         if not self.started:
             return
         log.info("machine_goes_down", node=self._config.name)
+        self._get_state = lambda: ledger.state
+        self._started_at = time.monotonic()
         extend_systemd_timeout(
             MEASURE_TIMEOUT_S
             + MIGRATION_TIMEOUT_S
@@ -227,8 +255,8 @@ class MachineShutdownHandler:
                 max(0.0, deadline - ledger.clock.monotonic()),
                 lambda state: not _has_stopping_allocs(state, self._config.name),
             )
-        self._waves = plan_alloc_stop_order(ledger.state, self._config.name)
-        local_allocs = [ledger.state.allocations[alloc] for wave in self._waves for alloc in wave]
+        local_allocs = list(ledger.state.active_allocs_on_node(self._config.name))
+        self._was_leader = ledger.is_leader
         agent.begin_shutdown()
         await ledger.wait_until_or_timeout(
             ROUTE_REMOVAL_TIMEOUT_S, lambda state: not _receives_traffic(state, local_allocs)
@@ -240,10 +268,17 @@ class MachineShutdownHandler:
                     await asyncio.sleep(CONNECTION_POLL_INTERVAL_S)
 
     async def stop_remaining_containers(self) -> None:
-        """Stop the remaining containers after the agent has exited, dependents before their
-        dependencies.
-        """
-        await tear_down_node(self._config, self._waves, extend_systemd_timeout)
+        """Stop the remaining containers in order, after the agent has exited."""
+        extend_systemd_timeout(SYSTEMCTL_TIMEOUT_S + SHUTDOWN_MARGIN_S)
+        limit_s = await asyncio.to_thread(read_shutdown_limit_s)
+        await tear_down_node(
+            self._config,
+            self._get_state(),
+            extend_systemd_timeout,
+            # Any other node may still be replaying a log that began with one member.
+            is_state_current=self._was_leader,
+            deadline=self._started_at + SHUTDOWN_LIMIT_SHARE * limit_s,
+        )
 
     async def _migrate_allocations(self, volumes: Iterable[str]) -> None:
         """Drain this node like `mill drain`, but move only `volumes`, and do not wait for

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import starmap
 from pathlib import Path
 
 import structlog
@@ -20,7 +23,9 @@ import structlog
 from reconciler.edge.dns.process_control import DnsProcess
 from reconciler.edge.envoy.process import stop_all_envoys
 from reconciler.errors import MillError
+from reconciler.executor.agent.alloc_supervisor import lease_path_for
 from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
 from reconciler.executor.agent.start_request_store import load_start_requests
 from reconciler.executor.agent.volumes import DELETED_SUFFIX
 from reconciler.executor.containerd import containers
@@ -28,10 +33,14 @@ from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_di
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import find_daemon_pid, stop_daemon
 from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
+from reconciler.executor.rpc.messages import StartRequest
+from reconciler.fsm.state import State
+from reconciler.ledger.last_known_state import load_last_known_state
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.host_uplink_and_routes import stop_slirp
 from reconciler.node.config import NodeConfig
+from reconciler.plan.alloc_stops import plan_alloc_stop_order
 
 log = structlog.get_logger()
 
@@ -39,6 +48,10 @@ DEFAULT_STOP_TIMEOUT_S = 10.0
 """The stop timeout of a container whose start request is lost."""
 SHUTDOWN_MARGIN_S = 20.0
 """The time that stopping needs in addition to the stop timeouts."""
+FENCE_NOTICE_S = 3.0
+"""A singleton that is still waiting for its turn is signalled this long before its lease expires.
+It and its dependents then each have about half of the time until the log process kills it.
+"""
 
 StopWaves = Sequence[Mapping[str, float]]
 """Groups of allocations that stop together, each with its seconds from the stop signal to SIGKILL.
@@ -47,11 +60,20 @@ StopWaves = Sequence[Mapping[str, float]]
 
 async def tear_down_node(
     config: NodeConfig,
-    waves: StopWaves = (),
+    state: State,
     extend_timeout: Callable[[float], None] = lambda _seconds: None,
+    *,
+    is_state_current: bool = True,
+    deadline: float = math.inf,
 ) -> None:
-    """Stop all containers and helper processes of a node whose agent has exited."""
-    await stop_in_waves([config], waves, extend_timeout)
+    """Stop all containers and helper processes of a node whose agent has exited with `state`."""
+    await stop_in_waves(
+        [config],
+        plan_alloc_stop_order(state, config.name),
+        extend_timeout,
+        is_whole_cluster=is_state_current and state.nodes.keys() == {config.name},
+        deadline=deadline,
+    )
     await stop_companion_processes(config)
     await asyncio.to_thread(stop_daemon, config.containerd_dir)
 
@@ -138,47 +160,132 @@ async def stop_in_waves(
     configs: Sequence[NodeConfig],
     waves: StopWaves,
     extend_timeout: Callable[[float], None] = lambda _seconds: None,
+    *,
+    is_whole_cluster: bool = False,
+    deadline: float = math.inf,
 ) -> None:
     """Stop and remove the containers of nodes whose agents have exited, one wave after another.
 
     Containers in no wave stop first. Each gets the longer of its own and its wave's timeout.
-    `extend_timeout` is called with the seconds that the next step may take.
+    `extend_timeout` is called with the seconds that the next step may take. `is_whole_cluster`
+    means that no other member exists, which could start a singleton's replacement. `deadline` is
+    the monotonic time at which the machine is turned off by force.
     """
     clients: dict[str, ContainerdClient] = {}
-    own_timeouts_s: dict[str, float] = {}
+    requests: dict[str, StartRequest] = {}
+    leases: dict[str, Path] = {}
     async with contextlib.AsyncExitStack() as stack:
         for config in configs:
             if find_daemon_pid(config.containerd_dir) is None:
                 continue
+            allocs_dir = Path(config.data) / "allocs"
+            saved = load_start_requests(allocs_dir)
+            requests |= saved
+            leases |= {alloc: lease_path_for(allocs_dir) for alloc in saved if saved[alloc].leased}
+            if is_whole_cluster:
+                _extend_leases(leases.values(), SHUTDOWN_MARGIN_S)
             client = await stack.enter_async_context(create_containerd_client(config))
             clients |= {state.id: client for state in await containers.list_containers(client)}
-            for alloc, request in load_start_requests(Path(config.data) / "allocs").items():
-                own_timeouts_s[alloc] = request.stop_timeout_ms / 1000
-        for wave in (dict.fromkeys(set(clients).difference(*waves), 0.0), *waves):
-            remaining = {
-                alloc: max(timeout_s, own_timeouts_s.get(alloc, DEFAULT_STOP_TIMEOUT_S))
-                for alloc, timeout_s in wave.items()
-                if alloc in clients
-            }
-            if not remaining:
-                continue
-            extend_timeout(max(remaining.values()) + SHUTDOWN_MARGIN_S)
-            log.info("stopping", allocs=", ".join(sorted(remaining)))
-            results = await asyncio.gather(
-                *(
-                    containers.remove_container(clients[alloc], alloc, grace)
-                    for alloc, grace in remaining.items()
-                ),
-                return_exceptions=True,
-            )
-            for alloc, result in zip(remaining, results, strict=True):
-                if isinstance(result, BaseException):
-                    log.warning("not_stopped", alloc=alloc, reason=str(result))
+        pending = _resolve_stop_timeouts(waves, clients.keys(), requests)
+        databases = {alloc for alloc, request in requests.items() if _is_database(request)}
+        group = await stack.enter_async_context(asyncio.TaskGroup())
+        stops: dict[str, asyncio.Task[None]] = {}
+
+        def stop(alloc: str, timeout_s: float) -> asyncio.Task[None]:
+            if alloc not in stops:
+                stops[alloc] = group.create_task(_stop(clients[alloc], alloc, timeout_s))
+            return stops[alloc]
+
+        async def stop_before_fence(alloc: str, timeout_s: float) -> None:
+            signal_at = read_lease_expiry(leases[alloc]) - FENCE_NOTICE_S
+            await asyncio.sleep(max(0.0, signal_at - time.monotonic()))
+            stop(alloc, timeout_s)
+
+        fences = [
+            group.create_task(stop_before_fence(alloc, timeout_s))
+            for planned in pending
+            for alloc, timeout_s in planned.items()
+            if alloc in leases and not is_whole_cluster
+        ]
+        while pending:
+            wave = limit_first_wave(pending, databases, deadline - time.monotonic())
+            del pending[0]
+            step_s = max(wave.values()) + SHUTDOWN_MARGIN_S
+            extend_timeout(step_s)
+            if is_whole_cluster:
+                _extend_leases(leases.values(), step_s)
+            log.info("stopping", allocs=", ".join(sorted(wave)))
+            await asyncio.wait([stop(alloc, timeout_s) for alloc, timeout_s in wave.items()])
+        for fence in fences:
+            fence.cancel()
+
+
+def limit_first_wave(
+    waves: StopWaves, databases: Container[str], remaining_s: float
+) -> Mapping[str, float]:
+    """Return the first wave, with timeouts that leave the later waves enough of `remaining_s`.
+
+    A database always keeps its timeout, and any other container at least the default timeout.
+    """
+
+    def get_guaranteed_s(alloc: str, timeout_s: float) -> float:
+        return timeout_s if alloc in databases else min(timeout_s, DEFAULT_STOP_TIMEOUT_S)
+
+    first, *later = waves
+    if not later:
+        return first
+    for wave in later:
+        remaining_s -= max(starmap(get_guaranteed_s, wave.items())) + SHUTDOWN_MARGIN_S
+    return {
+        alloc: max(min(timeout_s, remaining_s), get_guaranteed_s(alloc, timeout_s))
+        for alloc, timeout_s in first.items()
+    }
+
+
+def _resolve_stop_timeouts(
+    waves: StopWaves, existing: Collection[str], requests: Mapping[str, StartRequest]
+) -> list[dict[str, float]]:
+    """Return the waves of the existing containers, starting with those that are in no wave."""
+    own_s = {alloc: request.stop_timeout_ms / 1000 for alloc, request in requests.items()}
+    resolved = (
+        {
+            alloc: max(timeout_s, own_s.get(alloc, DEFAULT_STOP_TIMEOUT_S))
+            for alloc, timeout_s in wave.items()
+            if alloc in existing
+        }
+        for wave in (dict.fromkeys(set(existing).difference(*waves), 0.0), *waves)
+    )
+    return [wave for wave in resolved if wave]
+
+
+def _is_database(request: StartRequest) -> bool:
+    return request.port is not None and bool(request.mounts)
+
+
+def _extend_leases(lease_paths: Iterable[Path], seconds: float) -> None:
+    """Keep the log process from killing singletons for this long, now that no agent renews."""
+    for path in set(lease_paths):
+        try:
+            write_lease_expiry(path.resolve(), time.monotonic() + seconds)
+        except OSError as error:
+            log.warning("lease_not_kept", path=str(path), reason=str(error))
+
+
+async def _stop(client: ContainerdClient, alloc: str, timeout_s: float) -> None:
+    try:
+        await containers.remove_container(client, alloc, timeout_s)
+    except Exception as error:  # noqa: BLE001  # the other containers must still get their time
+        log.warning("not_stopped", alloc=alloc, reason=str(error))
 
 
 async def _tear_down_installation(installation: NodeInstallation) -> None:
     config = installation.load_config()
-    await tear_down_node(config)
+    try:
+        state = load_last_known_state(installation.data_dir)
+    except (MillError, OSError) as error:
+        sys.stderr.write(f"warning: the containers stop together, and not in order: {error}\n")
+        state = State()
+    await tear_down_node(config, state)
     await network_namespace_setup.remove_node_network(config.network_layout)
     await network_namespace_setup.remove_all_namespaces(config.tag)
 

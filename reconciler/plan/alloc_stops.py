@@ -2,9 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import NamedTuple
+
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
-from reconciler.plan.dependency_order import find_spec_of_alloc, group_allocs_by_dependency_level
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.dependency_order import find_spec_of_alloc
+from reconciler.plan.deploy_plan import build_dependency_graph, group_by_dependency_level
+
+_WORKER, _SERVER, _DATABASE = range(3)
+"""The roles of services, in the order in which they stop if `depends_on` allows it."""
+
+
+class _Turn(NamedTuple):
+    """A service's place in a shutdown. `phase` is the latest role among it and its dependents, and
+    `depth` counts the dependency levels above it.
+    """
+
+    phase: int
+    depth: int
+    role: int
 
 
 def get_stop_timeout_ms(state: State, alloc: Allocation) -> int:
@@ -21,13 +39,47 @@ def get_stop_timeout_ms(state: State, alloc: Allocation) -> int:
 
 
 def plan_alloc_stop_order(state: State, *nodes: str) -> list[dict[str, float]]:
-    """Group the nodes' allocations into the order in which to stop them, with dependents before
-    dependencies.
+    """Group the nodes' allocations into the order in which a shutdown stops them.
 
     Each group maps an allocation id to its seconds from the stop signal to SIGKILL.
     """
-    allocs = (alloc for node in nodes for alloc in state.active_allocs_on_node(node))
-    return [
-        {alloc.id: get_stop_timeout_ms(state, alloc) / 1000 for alloc in level}
-        for level in reversed(group_allocs_by_dependency_level(state, allocs))
-    ]
+    allocs = [alloc for node in nodes for alloc in state.active_allocs_on_node(node)]
+    # A service has no live spec during its first deploy, or while it is removed.
+    own_specs = (find_spec_of_alloc(state, alloc) for alloc in allocs)
+    live_specs = map(state.live_spec, state.services)
+    turns = _assign_turns({spec.name: spec for spec in (*own_specs, *live_specs) if spec})
+    groups: dict[_Turn, dict[str, float]] = {}
+    for alloc in allocs:
+        turn = turns.get(alloc.service, _Turn(_WORKER, -len(turns), _WORKER))
+        groups.setdefault(turn, {})[alloc.id] = get_stop_timeout_ms(state, alloc) / 1000
+    return [groups[turn] for turn in sorted(groups)]
+
+
+def _assign_turns(specs: Mapping[str, ServiceSpec]) -> dict[str, _Turn]:
+    """Give each service a turn that is later than the turns of all its dependents.
+
+    Roles also count across levels, because many manifests declare only some dependencies: a worker
+    without `depends_on` still stops before a site that has it.
+    """
+    levels = group_by_dependency_level(build_dependency_graph(specs.values()))
+    phases = {name: _get_role(spec) for name, spec in specs.items()}
+    turns: dict[str, _Turn] = {}
+    latest_phase = _WORKER
+    for depth, level in enumerate(reversed(levels)):
+        latest_phase = max(latest_phase, *(phases[name] for name in level))
+        latest_role = max(_get_role(specs[name]) for name in level)
+        for name in level:
+            spec = specs[name]
+            if spec.per_node:  # It may collect the others' last log lines.
+                turns[name] = _Turn(latest_phase, depth, latest_role)
+            else:
+                turns[name] = _Turn(phases[name], depth, _get_role(spec))
+            for dependency in specs.keys() & spec.depends_on:
+                phases[dependency] = max(phases[dependency], turns[name].phase)
+    return turns
+
+
+def _get_role(spec: ServiceSpec) -> int:
+    if spec.port is None and not spec.listens:
+        return _SERVER if spec.per_node else _WORKER
+    return _DATABASE if spec.volumes and not spec.routes else _SERVER

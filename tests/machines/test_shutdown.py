@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -9,9 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.machine.agent_main import count_connections, is_machine_shutting_down
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, Volume
+from reconciler.machine.agent_main import (
+    count_connections,
+    is_machine_shutting_down,
+    read_shutdown_limit_s,
+)
+from reconciler.machine.teardown import limit_first_wave
 from reconciler.plan.alloc_stops import plan_alloc_stop_order
-from tests.plan.cluster import PlanningCluster, make_service
+from tests.plan.cluster import PlanningCluster, make_routes, make_service
 
 
 def test_service_stops_before_its_dependencies_with_own_grace_period() -> None:
@@ -28,6 +35,90 @@ def test_service_stops_before_its_dependencies_with_own_grace_period() -> None:
         for wave in plan_alloc_stop_order(cluster.state, "node-1")
     ]
     assert waves == [{"web": 10}, {"api": 10}, {"cache": 10, "db": 60}]
+
+
+def _worker(name: str, **fields: object) -> ServiceSpec:
+    return make_service(name, port=None, health=HealthCheckSpec(kind="running"), **fields)
+
+
+def _site(name: str, **fields: object) -> ServiceSpec:
+    return make_service(name, routes=make_routes(f"{name}.example.com"), **fields)
+
+
+def _data(name: str) -> dict[str, object]:
+    return {"volumes": (Volume(name=name, path="/data", size_bytes=1 << 20),)}
+
+
+DB = make_service("db", **_data("db"))
+ON_DB = {"depends_on": ("db",)}
+
+
+@pytest.mark.parametrize(
+    ("specs", "order"),
+    [
+        ([DB, _site("web"), _worker("jobs")], "jobs, web, db"),
+        ([DB, _site("web", **ON_DB), _worker("jobs", **ON_DB)], "jobs, web, db"),
+        ([DB, _site("web", **ON_DB), _worker("jobs")], "jobs, web, db"),
+        ([DB, _site("web"), _worker("jobs", **ON_DB)], "jobs, web, db"),
+        ([DB, _site("web", **_data("web")), _worker("jobs", **_data("jobs"))], "jobs, web, db"),
+        ([DB, _site("web", depends_on=("jobs",)), _worker("jobs")], "web, jobs, db"),
+        ([make_service("db", depends_on=("keys",), **_data("db")), _worker("keys")], "db, keys"),
+        ([DB, _site("web", **ON_DB), make_service("cache")], "web, cache, db"),
+        ([DB, _site("web"), _worker("jobs"), _worker("logs", per_node=True)], "jobs, web, db logs"),
+        ([_worker("jobs"), _worker("logs", per_node=True)], "jobs, logs"),
+        ([DB, _site("web", per_node=True, **ON_DB), _worker("jobs", **ON_DB)], "jobs, web, db"),
+        ([DB, _site("web", **ON_DB), _worker("logs", per_node=True, **ON_DB)], "logs web, db"),
+    ],
+)
+def test_workers_stop_first_and_databases_last_if_dependencies_allow_it(
+    specs: list[ServiceSpec], order: str
+) -> None:
+    cluster = PlanningCluster()
+    cluster.add_node("node-1", 1)
+    cluster.deploy(*specs)
+    waves = (
+        " ".join(sorted(cluster.state.allocations[alloc].service for alloc in wave))
+        for wave in plan_alloc_stop_order(cluster.state, "node-1")
+    )
+    assert ", ".join(waves) == order
+
+
+@pytest.mark.parametrize(
+    ("remaining_s", "expected"),
+    [
+        (math.inf, {"long": 3600, "short": 5, "queue": 900}),
+        (1600, {"long": 1250, "short": 5, "queue": 900}),
+        (100, {"long": 10, "short": 5, "queue": 900}),
+    ],
+)
+def test_long_job_is_cut_short_so_that_databases_keep_their_time(
+    remaining_s: float, expected: dict[str, float]
+) -> None:
+    waves = [{"long": 3600.0, "short": 5.0, "queue": 900.0}, {"web": 3600.0}, {"db": 300.0}]
+    assert limit_first_wave(waves, {"queue", "db"}, remaining_s) == expected
+
+
+def test_last_wave_is_never_cut_short() -> None:
+    assert limit_first_wave([{"jobs": 3600.0}], (), 100) == {"jobs": 3600}
+
+
+@pytest.mark.parametrize(
+    ("said", "limit_s"),
+    [
+        ("30min\\n\\n1min 30s 5ms", 90),
+        ("infinity\\n\\n2h", 7200),
+        ("infinity", math.inf),
+        ("", 1800),
+    ],
+)
+def test_shutdown_limit_is_the_shortest_that_systemd_reports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, said: str, limit_s: float
+) -> None:
+    program = tmp_path / "systemctl"
+    program.write_text(f'#!/bin/sh\nprintf "{said}"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert read_shutdown_limit_s() == limit_s
 
 
 @pytest.mark.parametrize(
