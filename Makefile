@@ -6,7 +6,9 @@
 # make release TARGETS=debian12-amd64  write a local trial with a temporary key, and only some packages
 # make format    format the code
 # make check     check the formatting, and run the linter and the type checker
-# make unit      run the fast tests that need no containers
+# make quick     run the linter, the cheap tests and those nearest to the changed files, in about two minutes
+# make quick BASE=HEAD~3  count the changes since another commit than the upstream branch or main
+# make unit      run the tests that need no containers, except the slowest
 # make test      run the checks and all tests; without root, those that need no privileges
 # make test LANES="edge git"  run only some lanes of the tests; an unknown name lists them
 # make coverage  run the tests with branch coverage, and list the refusals that never fired
@@ -46,7 +48,7 @@ CLIENT_PACKAGES := $(POSTGRES_PACKAGE) mariadb-server-core redis-tools python3-p
 SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client postgresql-postgis postgresql-postgis-scripts ruby-railties sqlite3 nodejs npm haproxy gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv docs zig envoy-module package release screenshots demo test coverage format check unit bench soak soak-mutants install clean
+.PHONY: help venv docs zig envoy-module package release screenshots demo test coverage format check quick unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
@@ -83,6 +85,11 @@ check: venv
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+
+quick: venv
+	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
+	$(BIN)/ruff check .
+	@$(BIN)/python -m tests.runner.quick --base "$(BASE)"
 
 unit:
 	@$(INSTALL) --optional $(UNIT_PACKAGES)
