@@ -1,4 +1,4 @@
-"""Alarms about routes that Envoy has rejected. Pure."""
+"""Alarms about routes that answer 503: rejected by Envoy, or left in maintenance mode. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,29 @@ from collections.abc import Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.executor.rpc.messages import ClosedRouteReport
+from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.maintenance import describe_maintenance_mode, list_maintenance_modes
+
+MAINTENANCE_REMINDER_MS = 3_600_000
+
+
+def evaluate_maintenance_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+    """Remind of each service whose maintenance mode may have been forgotten."""
+    for name, mode in list_maintenance_modes(state):
+        if now_ms - mode.at_ms >= MAINTENANCE_REMINDER_MS:
+            yield Alarm(
+                kind=AlarmKind.MAINTENANCE,
+                subject=name,
+                severity="soon",
+                what=describe_maintenance_mode(name, mode),
+                told=(),  # `mill status` names the mode from its start
+                since_ms=mode.at_ms,
+                who=f"visitors of {name} get the maintenance page",
+                hint="if the work is done, turn maintenance mode off",
+                line=f"mill maintenance off {name}",
+                headline=f"{name} is still in maintenance mode",
+            )
 
 
 def evaluate_closed_route_alarms(observed: AlarmEvaluationInputs) -> Iterator[Alarm]:

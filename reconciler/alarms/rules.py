@@ -28,7 +28,7 @@ from reconciler.alarms.lower_causes import link_to_lower_causes
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
 from reconciler.alarms.resource_rules import evaluate_address_alarms
 from reconciler.alarms.restore_rules import evaluate_restore_alarms, evaluate_rival_alarms
-from reconciler.alarms.route_rules import evaluate_closed_route_alarms
+from reconciler.alarms.route_rules import evaluate_closed_route_alarms, evaluate_maintenance_alarms
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
@@ -79,6 +79,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "data": lambda c: evaluate_ephemeral_data_alarms(c.state, c.observed),
     "certificates": lambda c: evaluate_certificate_alarms(c.state, c.observed, c.now_ms),
     "routes": lambda c: evaluate_closed_route_alarms(c.observed),
+    "maintenance": lambda c: evaluate_maintenance_alarms(c.state, c.now_ms),
     "expiry": lambda c: evaluate_expiry_alarms(c.state, c.observed, c.now_ms),
     "exports": lambda c: evaluate_log_export_alarms(c.state, c.observed),
 }

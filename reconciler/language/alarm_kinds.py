@@ -210,6 +210,12 @@ class AlarmKind(StrEnum):
         names_change=True,
         command_intro="Suggested command:",
     )
+    MAINTENANCE = "maintenance", AlarmTraits(
+        "a service has been in maintenance mode for an hour",
+        _SERVICE,
+        is_intentional=True,
+        names_change=True,
+    )
     SECRET = "secret", AlarmTraits(
         "a service is running with an outdated version of a secret",
         _SERVICE,

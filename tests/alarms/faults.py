@@ -32,6 +32,7 @@ from reconciler.fsm.state_records import (
     GateState,
     GateVerdict,
     LogExport,
+    MaintenanceMode,
     PinnedSecretVersion,
     ReleaseGates,
     RivalCluster,
@@ -52,6 +53,10 @@ def put(state: State, table: str, name: str, value: object) -> State:
 
 def update(state: State, table: str, name: str, **fields: Any) -> State:
     return put(state, table, name, replace(getattr(state, table)[name], **fields))
+
+
+def forget_maintenance_mode(state: State, since_ms: int) -> State:
+    return update(state, "services", "shop", maintenance=MaintenanceMode("ada", since_ms - DAY_MS))
 
 
 def make_usage(disk_free: int = 50 * GIB, memory_free: int = 4 * GIB) -> MachineUsage:
@@ -258,6 +263,7 @@ FAULTS: dict[AlarmKind, tuple[Fault, ...]] = {
             "hotfix:blog", patch=lambda state, _: update(state, "services", "blog", diverged=True)
         ),
     ),
+    AlarmKind.MAINTENANCE: (Fault("maintenance:shop", "soon", patch=forget_maintenance_mode),),
     AlarmKind.SECRET: (
         Fault(
             "secret:shop", start=lambda world: world.cluster.set_secret("key"), patch=outdate_secret

@@ -34,6 +34,7 @@ class Row(NamedTuple):
 
 STATUS = in_history("none")
 RESTARTED = "web:container.alloc web:services.revision"
+CLOSED = "web:edge.routes web:services.maintenance"
 SCALED = "worker:container.{alloc,hostname} worker:services.replicas"
 RESTORED = "db:container.{alloc,mounts} data:volumes.*"
 ALL_RESTORED = "db{,-staging}:container.{alloc,mounts} data{,-staging}:volumes.*"
@@ -47,6 +48,8 @@ ROWS = (
     Row("POST /v1/services/none/rehearse", error="not found"),
     Row("mill restart web", RESTARTED, again=RESTARTED),
     Row("POST /v1/restart/web", RESTARTED, again=RESTARTED),
+    Row("mill maintenance on web", CLOSED),
+    Row("mill maintenance off web", CLOSED),
     Row("mill scale worker=2", SCALED, in_history("worker")),
     Row("mill hotfix resolve worker", error="scaling"),
     Row("mill hotfix resolve worker --dry-run", error="scaling"),

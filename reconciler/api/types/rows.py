@@ -13,6 +13,7 @@ from reconciler.api.types import forward_moved_names
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.api.types.answers import ApiResponse, Problem
 from reconciler.api.types.changes import ChangeRow
+from reconciler.api.types.maintenance import MaintenanceRow
 from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.fsm.statuses import (
@@ -255,6 +256,8 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The release of that commit, which introduced the version that runs."""
     environment: str | UnsetType = UNSET
     """Its environment, such as `staging`; absent in production."""
+    maintenance: MaintenanceRow | UnsetType = UNSET
+    """Present while `mill maintenance on` is in effect."""
 
 
 class RevisionRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -35,6 +35,7 @@ from reconciler.api.types.rows import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
+from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
 from reconciler.plan.replica_spread import unspread_service_warnings
@@ -101,6 +102,7 @@ def _build_status(
         beside=tuple(deploys[1:]),
         warnings=(
             *format_alarm_lines(active_alarms),
+            *(format_maintenance_warning(*item) for item in list_maintenance_modes(state)),
             *list_contained("section", "placement", lambda: misplaced_service_warnings(state)),
             *list_contained("section", "store", lambda: same_disk_backup_warnings(state)),
         ),

@@ -79,7 +79,7 @@ def build_route_rows(
             else UNSET,
             certificate_error=format_last_order_error(route.host.lower(), acme_record) or UNSET,
             redirect=route.redirect or UNSET,
-            maintenance=bool(route.maintenance) or UNSET,
+            maintenance=bool(route.maintenance or state.services[name].maintenance) or UNSET,
             split={share.service: share.percent for share in route.split} or UNSET,
         )
 

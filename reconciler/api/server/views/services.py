@@ -9,10 +9,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.api.server import responses
+from reconciler.api.types.maintenance import MaintenanceRow
 from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State, sort_allocations_by_id
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, MaintenanceMode, Service
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 from reconciler.util.containment import map_contained
@@ -73,11 +74,16 @@ def build_service_row(
         commit=origin.commit if origin else UNSET,
         subject=origin.subject if origin else UNSET,
         release=release.id if release else UNSET,
+        maintenance=build_maintenance_row(service.maintenance) if service.maintenance else UNSET,
         allocations=tuple(
             build_allocation_row(state, alloc, unhealthy_reasons.get(alloc.id, ""))
             for alloc in allocations
         ),
     )
+
+
+def build_maintenance_row(mode: MaintenanceMode) -> MaintenanceRow:
+    return MaintenanceRow(by=mode.by, at=responses.format_rfc3339(mode.at_ms))
 
 
 def build_allocation_row(

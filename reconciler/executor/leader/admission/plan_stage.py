@@ -26,6 +26,7 @@ from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import Strategy
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
+from reconciler.plan.maintenance import list_maintenance_warnings
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
@@ -54,6 +55,7 @@ def plan(
     planned = announce_changed_digests(deploy, planned)
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
     warnings = merge_warnings(planned.warnings, {*names, *state.services, *state.tasks})
+    warnings += tuple(list_maintenance_warnings(state, planned))
     planned = replace(planned, warnings=warnings, view=replace(planned.view, warnings=warnings))
     if hold := intent.hold:
         names = [diff.service for diff in changed if diff.owner == hold.source]

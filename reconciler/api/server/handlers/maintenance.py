@@ -1,0 +1,128 @@
+"""Handlers that turn a service's maintenance mode on and off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.api.calls import maintenance as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.scope import require_accessible_service
+from reconciler.api.server.views.services import build_maintenance_row
+from reconciler.api.types.maintenance import MaintenanceResponse
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.fsm.commands import SetMaintenanceMode
+from reconciler.fsm.state import State
+from reconciler.language.routes import MAX_PAGE_BYTES
+
+EDGE_CONFIRM_TIMEOUT_S = 2.0
+"""A script starts its migration as soon as the call returns, so the call confirms the page. A
+healthy edge needs milliseconds."""
+
+
+async def start_maintenance(
+    ctx: RequestContext, call: calls.StartMaintenance
+) -> MaintenanceResponse:
+    """Answer a service's routes with the maintenance page. No deploy, gate or hold delays that."""
+    name = require_accessible_service(ctx, call.name)
+    state = ctx.local_cluster_state
+    message = call.body.message if call.body.message.strip() else ""
+    if len(message.encode()) > MAX_PAGE_BYTES:
+        raise Unprocessable(
+            f"cannot turn on maintenance mode for {name}: the message exceeds the limit of "
+            f"{MAX_PAGE_BYTES // 1000} KB",
+            hint="link to images and styles instead of embedding them",
+        )
+    spec = state.live_spec(name)
+    # A first deploy may be about to publish routes.
+    if spec is not None and all(route.redirect for route in spec.routes):
+        raise Conflict(
+            f"cannot turn on maintenance mode for {name}: no route leads to it",
+            hint=f"choose a service from `mill routes`, or stop this one: mill scale {name}=0",
+        )
+    return await _set_mode(ctx, SetMaintenanceMode(name, True, ctx.caller_name, message))
+
+
+async def end_maintenance(ctx: RequestContext, call: calls.EndMaintenance) -> MaintenanceResponse:
+    """Send a service's requests to its containers again."""
+    name = require_accessible_service(ctx, call.name)
+    state = await ctx.read_cluster_state()
+    if name in state.services and state.services[name].maintenance is None:
+        # Without a log entry, the cluster can still go back to a version that lacks this mode.
+        return _build_response(state, name, [])
+    return await _set_mode(ctx, SetMaintenanceMode(name, False, ctx.caller_name))
+
+
+async def _set_mode(ctx: RequestContext, command: SetMaintenanceMode) -> MaintenanceResponse:
+    await ctx.server_dependencies.ledger.propose_command(command)
+    state = ctx.local_cluster_state
+    return _build_response(state, command.service, await _wait_for_edges(ctx, state.index))
+
+
+async def _wait_for_edges(ctx: RequestContext, index: int) -> list[str]:
+    """Return the nodes whose edge proxy has not confirmed the log up to `index` in time."""
+    agents = ctx.server_dependencies.deploys.agents()
+    if agents is None:  # this node is no longer the leader, so it cannot tell
+        return sorted(ctx.local_cluster_state.nodes)
+
+    def list_lagging_nodes() -> list[str]:
+        return [
+            agent.node
+            for agent in agents.agents_serving_traffic()
+            if agent.edge_index < index or agent.heartbeat.edge_error
+        ]
+
+    await agents.wait_until_or_timeout(EDGE_CONFIRM_TIMEOUT_S, lambda: not list_lagging_nodes())
+    return list_lagging_nodes()
+
+
+def _build_response(state: State, name: str, lagging_nodes: list[str]) -> MaintenanceResponse:
+    service = state.services.get(name)
+    mode = service.maintenance if service else None
+    warnings = list(_list_open_routes(state, name) if mode else _list_closed_routes(state, name))
+    if lagging_nodes:
+        warnings.append(
+            f"the ingress of {', '.join(lagging_nodes)} has not confirmed the change yet; "
+            "see: mill status"
+        )
+    notes = (
+        "workers and scheduled tasks keep running",
+        f"`watch_errors` sees no requests to {name} meanwhile, so it cannot roll a release back",
+        f"`mill forward {name}` still reaches the app",
+    )
+    return MaintenanceResponse(
+        index=state.index,
+        service=name,
+        maintenance=build_maintenance_row(mode) if mode else None,
+        notes=notes if mode else (),
+        warnings=tuple(warnings),
+    )
+
+
+def _list_open_routes(state: State, name: str) -> Iterator[str]:
+    """Describe the routes of other services that still send visitors to a service."""
+    for other, service in sorted(state.services.items()):
+        spec = state.live_spec(other)
+        for route in spec.routes if spec and not service.maintenance else ():
+            if not route.maintenance and any(share.service == name for share in route.split):
+                yield (
+                    f"the `split` of {route.host}{route.path} still sends visitors to {name}; "
+                    f"to close that route too, run: mill maintenance on {other}"
+                )
+
+
+def _list_closed_routes(state: State, name: str) -> Iterator[str]:
+    """Describe the routes of a service whose manifest has a maintenance page."""
+    spec = state.live_spec(name)
+    for route in spec.routes if spec else ():
+        if route.maintenance:
+            yield (
+                f"{route.host}{route.path} still shows the page of its `maintenance` attribute; "
+                "deploy without that attribute"
+            )
+
+
+CALLS = bind(
+    calls.StartMaintenance.handled_by(start_maintenance),
+    calls.EndMaintenance.handled_by(end_maintenance),
+)
