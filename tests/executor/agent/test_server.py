@@ -213,6 +213,37 @@ async def test_requests_of_superseded_session_are_ignored(tmp_path: Path) -> Non
         assert "late-000001" not in node.runtime.started
 
 
+async def test_open_session_ends_at_its_first_request_after_raft_has_seen_a_newer_term(
+    tmp_path: Path,
+) -> None:
+    """The new leader has not connected yet, so only the node's Raft replica knows of it."""
+    async with world(tmp_path, 1) as w:
+        await w.unlead()
+        node = w.nodes["node-1"]
+        node.raft_term = 8
+        async with _credentials(w).create_channel(node.address, "node-1") as channel:
+            session = _open_session(channel)
+            await session.write(SessionHello(8, "node-1"))
+            await session.write(_start_request("good-000001", 8))
+            await _wait_until_started(node, "good-000001")
+            node.raft_term = 9
+            await session.write(_start_request("late-000001", 8))
+            async with asyncio.timeout(30):
+                while await session.read() is not grpc.aio.EOF:
+                    assert "late-000001" not in node.runtime.started
+        assert [report.alloc for report in node.supervisor.list_alloc_reports()] == ["good-000001"]
+
+
+async def test_session_is_rejected_if_raft_has_seen_a_newer_term(tmp_path: Path) -> None:
+    async with world(tmp_path, 1) as w:
+        await w.unlead()
+        node = w.nodes["node-1"]
+        node.raft_term = 100
+        async with _credentials(w).create_channel(node.address, "node-1") as channel:
+            with pytest.raises(grpc.aio.AioRpcError, match="stale leader term 99"):
+                await _send_hello(channel)
+
+
 class _EchoRequest(msgspec.Struct, frozen=True):
     text: str
     term: int = 0
