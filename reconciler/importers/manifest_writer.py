@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple, assert_never
 import msgspec
 
 from reconciler.importers.known_images import ImageDefaults
+from reconciler.importers.third_party_images import ThirdPartyImage, find_third_party_image
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
     YamlMapping,
@@ -807,6 +808,15 @@ class ImportedService(msgspec.Struct):
     """The keys of the labels that were converted, in lower case."""
     routed_host_ports: list[int] = msgspec.field(default_factory=list)
     """The published ports that a route with a placeholder host replaces."""
+    is_own_image: bool = False
+    """Whether the team builds the image outside this file, as for a role of Kamal."""
+
+    @property
+    def third_party_image(self) -> ThirdPartyImage | None:
+        """The known app or database that the service runs, or None if it may be the team's own."""
+        if self.is_own_image or self.get_yaml_node("build") is not None:
+            return None
+        return find_third_party_image(self.base)
 
     @property
     def env(self) -> Mapping[str, OutputValue]:

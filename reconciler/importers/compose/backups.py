@@ -8,6 +8,7 @@ from reconciler.importers.compose.image_server import read_server_settings
 from reconciler.importers.compose.mounts import persistent_volumes
 from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock, OutputValue
+from reconciler.importers.third_party_images import REGISTRY_PREFIX_RE
 from reconciler.language.dump_obstacles import find_dump_obstacle
 
 NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
@@ -20,7 +21,6 @@ _PROVEN_IMAGES = {
     "mongo": "mongodb",
 }
 """The `dump` of each image that has a row in tests/proof/databases.py."""
-_REGISTRY_RE = re.compile(r"^(.*/)?library/|^([^/]*[.:][^/]*|localhost)/")
 _OLD_VERSION_RE = re.compile(r"(mariadb:(5|10\.[0-3])|mysql:5|mongo:[23]|postgres:[89])\b")
 _UNPROVEN_MODE_RE = re.compile(
     r"(?im)^[^#\n]*(wsrep|group[-_]replication|_MASTER_HOST=|pg_basebackup|primary_conninfo"
@@ -101,7 +101,7 @@ def _holds_database(service: ImportedService, volume: ManifestOutputBlock) -> bo
 
 def _choose_dump(service: ImportedService, volume: ManifestOutputBlock) -> dict[str, OutputValue]:
     """Return the attributes that dump a database, or add a TODO about the copy of its files."""
-    image = _REGISTRY_RE.sub("", service.base)
+    image = REGISTRY_PREFIX_RE.sub("", service.base)
     engine = _PROVEN_IMAGES.get(re.split("[:@]", image)[0], "")
     settings = read_server_settings(service)
     others = (

@@ -75,6 +75,8 @@ _STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdat
 """Files that a program writes, so their directory must stay writable."""
 _DIRECTORY_SUFFIXES = (".ms", ".git", ".data", ".io", ".com", ".org", ".net")
 """Endings that look like a file's extension, but usually name a directory."""
+_DRUPAL_ROOT_RE = re.compile(r"^/opt/drupal(/web|$)")
+"""In Drupal's image, /var/www/html is a link to this directory."""
 _MAX_DIRECTORY_DEPTH = 8
 _TRUE_VALUES = ("true", "yes", "on")
 
@@ -240,14 +242,29 @@ def read_mounted_files_by_target(service: ImportedService) -> dict[str, str | No
     return texts
 
 
+def _find_data_dir(service: ImportedService) -> str:
+    known = service.third_party_image
+    return (known.data_dir if known else "") or image_data_dir(service.base)
+
+
 def _add_implicit_data_volume(service: ImportedService, mounted_paths: set[str]) -> None:
     """Add a volume for an image's data directory if nothing is mounted there. Compose preserves
     that data in an anonymous volume.
     """
-    directory = image_data_dir(service.base)
-    covered = any(
-        f"{directory}/".startswith(f"{path}/") or path.startswith(f"{directory}/")
-        for path in mounted_paths
+    directory = _find_data_dir(service)
+    paths = [_DRUPAL_ROOT_RE.sub("/var/www/html", path) for path in mounted_paths]
+    inner_paths = paths
+    if service.third_party_image:  # a theme or a settings file in the directory keeps no data
+        inner_paths = [
+            str(block.attributes.get("path", block.label))
+            for block in service.block.blocks
+            if block.kind in ("volume", "folder")
+            and not block.attributes.keys() & {"ephemeral", "read_only"}
+        ]
+        inner_paths += _as_string_list(service.block.attributes.get("tmpfs"))
+    covered = any(f"{directory}/".startswith(f"{path}/") for path in paths) or any(
+        _DRUPAL_ROOT_RE.sub("/var/www/html", path).startswith(f"{directory}/")
+        for path in inner_paths
     )
     if (
         not directory
@@ -346,10 +363,14 @@ def _parse_short_mount(text: str, location: str) -> ComposeMount:
 
 def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target: str) -> None:
     project = service.project
-    if not mount.source and target == image_data_dir(service.base):
+    if not mount.source and target == _find_data_dir(service):
         _add_implicit_data_volume(service, set())
         return
-    if not mount.source and _is_data_directory(service, target) and not service.is_task:
+    known = service.third_party_image
+    holds_data = _is_data_directory(service, target) or (
+        known is not None and known.is_app and not _SCRATCH_DIR_RE.search(target)
+    )
+    if not mount.source and holds_data and not service.is_task:
         # Compose passes an anonymous volume on to the container that replaces its owner.
         name = project.volumes[f"{service.name}:{target}"] = to_valid_mill_name(
             f"{service.block.label}-{posixpath.basename(target)}", project.volumes.values()
@@ -408,7 +429,7 @@ def _add_persistent_volume(
     service: ImportedService, name: str, target: str, read_only: bool
 ) -> ManifestOutputBlock:
     block = ManifestOutputBlock("volume", name, {"path": target, "size": DEFAULT_VOLUME_SIZE})
-    directory = image_data_dir(service.base)
+    directory = _find_data_dir(service)
     if (
         directory
         and target == POSTGRES_PRE_18_DATA_DIR != directory
@@ -511,7 +532,7 @@ def _should_stay_on_host(service: ImportedService, mount: ComposeMount, target: 
 def _is_data_directory(service: ImportedService, path: str) -> bool:
     """Return True if a directory's name, or the service's image, says that it holds data."""
     return bool(_DATA_DIR_RE.match(posixpath.basename(path))) or path in (
-        image_data_dir(service.base),
+        _find_data_dir(service),
         POSTGRES_PRE_18_DATA_DIR,
     )
 

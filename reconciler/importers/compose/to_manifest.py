@@ -19,6 +19,7 @@ from reconciler.importers.compose import (
     ports,
     unconverted_keys,
     unreached_variables,
+    upgrades,
 )
 from reconciler.importers.compose.container_settings import move_secrets_to_env
 from reconciler.importers.compose.dockerfiles import read_dockerfile
@@ -94,6 +95,7 @@ def convert_services(services: list[ImportedService]) -> None:
         ports.convert_ingress(service)
         convert_lifecycle_settings(service, dependencies[service.block.label])
         add_comments_for_unsupported_keys(service)
+    upgrades.add_upgrade_blocks(services, dependencies)
     jobs.schedule_tasks(services, dependencies)
     addresses.add_renamed_host_todos(services)
     for service in services:

@@ -313,6 +313,7 @@ class _KamalConverter:
                 entries["deploy"] = _replicas_node(len(hosts.items), hosts.line)
             name = self.app if role == primary else f"{self.app}-{role}"
             service = self._create_service(name, entries, node)
+            service.is_own_image = True
             proxy, global_proxy = settings.get("proxy"), self.config.get("proxy")
             if isinstance(proxy, YamlMapping) or not (
                 _is_disabled(proxy)

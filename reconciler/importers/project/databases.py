@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.importers.compose.backups import BACKUP_RETENTION_COUNT, NIGHTLY_BACKUP_SCHEDULE
+from reconciler.importers.compose.upgrades import create_upgrade_block
 from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     OutputValue,
@@ -179,6 +180,7 @@ def describe_service(
             ManifestOutputBlock(
                 "volume", name, {"path": server.data_dir, "size": "10Gi"}, [backup]
             ),
+            create_upgrade_block(),
         ],
     )
     if server.name == "Redis":

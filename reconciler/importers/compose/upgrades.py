@@ -1,0 +1,96 @@
+"""Give an `upgrade` block to each imported third-party app and database."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from reconciler.importers.compose.mounts import persistent_volumes
+from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
+
+_DATABASE_PORTS = (5432, 3306, 27017, 1433, 8123)
+"""The servers whose schema an app migrates. Restoring a cache or a queue would repeat its jobs."""
+_POOLER_RE = re.compile(r"pgbouncer|pgpool|pgcat|proxysql")
+_DATABASE_TOOL_RE = re.compile(r"admin|backup|exporter")
+_DATABASE_VARIABLE_RE = re.compile(r"(?i)(^|_)(DB|DATABASE|POSTGRES|MYSQL)")
+
+
+def create_upgrade_block() -> ManifestOutputBlock:
+    block = ManifestOutputBlock("upgrade")
+    block.add_comment("A new image may migrate the data, so only an edit of `image` changes it.")
+    return block
+
+
+def add_upgrade_blocks(
+    services: list[ImportedService], dependencies: Mapping[str, set[str]]
+) -> None:
+    """Mark the services whose new image may migrate data. `dependencies` is keyed by label."""
+    for service in services:
+        known = service.third_party_image
+        if service.is_task or (service.runs_image_server == "no" and not (known and known.is_app)):
+            continue
+        if known is None:
+            if any("read_only" not in item.attributes for item in persistent_volumes(service)):
+                service.block.add_comment(
+                    "If a new image may migrate the data in a volume, add `upgrade { }`."
+                )
+            continue
+        # An automatic rollback would start the old image on migrated data.
+        for name in ("watch", "watch_errors", "standby"):
+            service.block.attributes.pop(name, None)
+        upgrade = create_upgrade_block()
+        service.block.blocks.append(upgrade)
+        if known.is_app:
+            _list_backups(service, upgrade, _find_databases(service, services, dependencies))
+
+
+def _find_databases(
+    app: ImportedService, services: list[ImportedService], dependencies: Mapping[str, set[str]]
+) -> list[ImportedService]:
+    """Return the databases of an app, also those of its workers and those behind a pooler."""
+    labels = {
+        label
+        for service in services
+        if service.base == app.base
+        for label in dependencies[service.block.label]
+    }
+    for service in services:
+        if service.block.label in labels and _POOLER_RE.search(service.base):
+            labels |= dependencies[service.block.label]
+    databases = [
+        service
+        for service in services
+        if service.known.port in _DATABASE_PORTS and service.runs_image_server != "no"
+    ]
+    used = [service for service in databases if service.block.label in labels]
+    # Drupal and others get the address in their installer, so the file shows no connection.
+    claimed = {
+        label
+        for service in services
+        if not _DATABASE_TOOL_RE.search(service.base) and service.runs_image_server != "no"
+        for label in dependencies[service.block.label]
+    }
+    return used or [service for service in databases if service.block.label not in claimed]
+
+
+def _list_backups(
+    app: ImportedService, upgrade: ManifestOutputBlock, databases: list[ImportedService]
+) -> None:
+    """Name the volumes of an app and its databases, unless the default covers them."""
+    if names := {name for database in databases for name in _list_data_volumes(database)}:
+        upgrade.attributes["backup"] = sorted({*names, *_list_data_volumes(app)})
+    elif not databases and any(map(_DATABASE_VARIABLE_RE.search, app.variables)):
+        upgrade.add_comment("Back up a database outside this manifest yourself.")
+    elif not databases and not any(item.kind in ("volume", "folder") for item in app.block.blocks):
+        app.block.add_todo(
+            "this app has neither a volume nor a database, so each deploy loses its data. Add a "
+            "`volume` for its data directory."
+        )
+
+
+def _list_data_volumes(service: ImportedService) -> list[str]:
+    return [
+        volume.label
+        for volume in persistent_volumes(service)
+        if not volume.attributes.keys() & {"read_only", "backup"}  # `backup = false` is a cache
+    ]
