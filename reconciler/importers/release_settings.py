@@ -20,9 +20,10 @@ SIGNAL_GUIDE = "docs/guides/workers.md"
 
 
 def add_watch(block: ManifestOutputBlock) -> None:
-    """Make a service roll back automatically, without keeping its old version running."""
-    block.attributes |= {"watch": "1m", "standby": False}
+    """Make a routed service roll back automatically, without keeping its old version running."""
+    block.attributes |= {"watch": "1m", "watch_errors": 20, "standby": False}
     block.add_comment("Roll back if a new version fails within its first minute.", "watch")
+    block.add_comment("It also fails if over 20 % of its requests do.", "watch_errors")
     block.add_comment(
         "Stop the old version at the switch, so that it takes no more jobs.", "standby"
     )

@@ -154,6 +154,7 @@ def serve_site(directory: Path, pages: list[str]) -> Iterator[httpx.Client]:
         (directory / "site" / page).write_text(page)
     command = re.search(r"(?s)RUN (printf.*) > /etc", (directory / "Dockerfile").read_text())[1]
     config = subprocess.check_output(["sh", "-c", command], text=True)
+    config = f"include /etc/nginx/mime.types; {config}"
     address = f"127.0.0.1:{free_port()}"
     config = config.replace("listen 80", f"listen {address}")
     config = config.replace("/usr/share/nginx/html", "site")
@@ -209,6 +210,29 @@ def test_site_serves_each_page_and_only_hashed_files_stay_cached(
             response = client.get(path)
             assert (response.status_code, response.headers["cache-control"]) == (status, "no-cache")
             assert fallback in response.text
+
+
+def test_site_serves_only_its_own_files_with_types_that_browsers_accept(tmp_path: Path) -> None:
+    generate(tmp_path, {"index.html": "", ".dockerignore": ""})
+    hidden = [".git/config", "a/.env", "app.mill", "Dockerfile"]
+    types = {
+        "a.mjs": "text/javascript",
+        "a.css": "text/css",
+        "a.wasm": "application/wasm",
+        "a.webmanifest": "application/manifest+json",
+        ".well-known/security.txt": "text/plain",
+        "Dockerfile-tips.html": "text/html",
+    }
+    with serve_site(tmp_path, [*hidden, *types]) as client:
+        assert {client.get(path).status_code for path in hidden} == {404}
+        assert {path: client.get(path).headers["content-type"] for path in types} == types
+
+
+def test_site_without_an_index_shows_its_fallback_page_at_the_root(tmp_path: Path) -> None:
+    generate(tmp_path, javascript("nuxt", build="nuxt generate"))
+    assert "RUN rm -rf /usr/share/nginx/html\n" in (tmp_path / "Dockerfile").read_text()
+    with serve_site(tmp_path, ["200.html"]) as client:
+        assert client.get("/").raise_for_status().text == "200.html"
 
 
 @pytest.mark.parametrize(

@@ -313,6 +313,7 @@ def generate_project_manifest(
     """
     from reconciler.importers.project.beside_compose import complete_import
     from reconciler.importers.project.detection import describe_undetected_project
+    from reconciler.importers.project.repeated_runs import generate_repeatably
     from reconciler.importers.project.scaffold import (
         MANIFEST_FILENAME,
         ScaffoldOptions,
@@ -324,7 +325,9 @@ def generate_project_manifest(
     compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
     imported = None if compose is None else _import_for_new(folder / compose, options)
     result = (
-        generate_scaffold(files, folder.resolve().name, options)
+        generate_repeatably(
+            lambda d, o: generate_scaffold(d, folder.resolve().name, o), files, options
+        )
         if imported is None
         else complete_import(imported, files, folder.resolve().name, options)
     )
@@ -381,7 +384,7 @@ def _print_scaffold_summary(
         click.echo(f"  {TODO_PREFIX}{sanitize_line(todo)}")
     if result.new_databases:
         click.echo(f"  note: new databases start empty: {', '.join(result.new_databases)}")
-    elif options.databases:
+    elif options.databases and result.has_read_dependencies:
         click.echo("  note: --databases found no database to add")
     hints = [] if options.databases else ["--databases to add the app's databases"]
     hints += [] if options.tls else ["--tls for HTTPS"]

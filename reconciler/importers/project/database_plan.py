@@ -23,6 +23,7 @@ from reconciler.importers.project.databases import (
     read_login,
 )
 from reconciler.importers.project.languages.django import describe_unread_database
+from reconciler.importers.project.sqlite_fallback import find_sqlite_fallback
 from reconciler.importers.project.storage import (
     StorageProject,
     list_further_rails_databases,
@@ -151,4 +152,9 @@ class DatabasePlan(msgspec.Struct):
             self.todos.append(
                 f"the app can also use SQLite. If a variable selects {server.name}, set it in "
                 "`env`, or each deploy loses the data."
+            )
+        elif server.is_primary and (path := find_sqlite_fallback(self.project.sources, known)):
+            self.todos.append(
+                f"{path} can still fall back to SQLite. Make it choose {server.name} with the "
+                "variables in `env`, or each deploy loses the data."
             )

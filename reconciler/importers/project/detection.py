@@ -8,13 +8,18 @@ from collections.abc import Iterator
 import msgspec
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
+from reconciler.importers.project.blind_spots import (
+    detect_unsupported_language,
+    find_dockerfiles,
+    format_paths,
+    list_blind_spots,
+)
 from reconciler.importers.project.checklist import Checklist
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.directory import (
     SOURCE_SUFFIXES,
     ProjectDirectory,
     get_section,
-    list_project_root,
     read_code,
     read_json_object,
 )
@@ -32,19 +37,6 @@ from reconciler.importers.project.storage import StorageProject
 
 _LOOPBACK_SERVER_RE = re.compile(r"(?<![\w.])(uvicorn|hypercorn|daphne|runserver|flask run)(\s|$)")
 """Servers that listen only on 127.0.0.1 by default."""
-
-
-_UNSUPPORTED_LANGUAGE_BY_FILE = {
-    "composer.json": "PHP",
-    "index.php": "PHP",
-    "Cargo.toml": "Rust",
-    "pom.xml": "Java",
-    "build.gradle": "Java",
-    "build.gradle.kts": "Kotlin",
-    "mix.exs": "Elixir",
-    "deno.json": "Deno",
-    "Package.swift": "Swift",
-}
 
 
 def detect_app(directory: ProjectDirectory) -> DetectedApp | None:
@@ -65,9 +57,12 @@ def detect_app(directory: ProjectDirectory) -> DetectedApp | None:
         )
     )
     app = next(filter(None, (detect(directory) for detect in detectors)), None)
-    if app is None or not app.dockerfile or app.is_static:
-        return app
-    return msgspec.structs.replace(app, notes=(*app.notes, *_list_start_todos(directory, app)))
+    if app is None:
+        return None
+    notes = [*app.notes, *(TODO_PREFIX + todo for todo in list_blind_spots(directory, app))]
+    if app.dockerfile and not app.is_static:
+        notes += _list_start_todos(directory, app)
+    return msgspec.structs.replace(app, notes=tuple(notes))
 
 
 def fill_checklist(
@@ -108,21 +103,11 @@ def _list_start_todos(directory: ProjectDirectory, app: DetectedApp) -> Iterator
         )
 
 
-def detect_unsupported_language(directory: ProjectDirectory) -> tuple[str, str] | None:
-    """Return a language for which no Dockerfile can be generated, and the file that reveals it."""
-    name = next(
-        (
-            candidate
-            for candidate in _UNSUPPORTED_LANGUAGE_BY_FILE
-            if candidate in list_project_root(directory)
-        ),
-        "",
-    )
-    return (_UNSUPPORTED_LANGUAGE_BY_FILE[name], name) if name else None
-
-
 def describe_undetected_project(directory: ProjectDirectory) -> tuple[str, bool]:
     """Return why no app is detected in a directory, and whether it evidently holds one."""
+    reason = "project type not recognized"
     if unsupported := detect_unsupported_language(directory):
-        return f"{unsupported[0]} projects are not supported (found {unsupported[1]})", True
-    return "project type not recognized", False
+        reason = f"{unsupported[0]} projects are not supported (found {unsupported[1]})"
+    if dockerfiles := list(find_dockerfiles(directory)):
+        reason += f"; only ./Dockerfile is read, and not {format_paths(dockerfiles)}"
+    return reason, bool(unsupported)

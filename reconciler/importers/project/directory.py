@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import json
+import posixpath
 import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from itertools import islice
 from typing import Protocol
 
 _MAX_SOURCE_FILES, _MAX_DIRECTORIES, _MAX_SOURCE_CHARS = 1_000, 2_000, 200_000
-"""These keep `mill new` quick in a large repository. It reads the top levels first."""
+"""These keep `mill new` quick in a large repository. It reads the settings first, and then the
+top levels.
+"""
+_SETTINGS_PATH_RE = re.compile(
+    r"(?i)settings|(^|/)(conf\w*|manage\.py|[aw]sgi\.py|celery\.py)(\b|$)"
+)
+_MAX_REQUIREMENTS_FILES = 20
+ODD_SPACE_RE = re.compile(r"[^\S \t\n]|[\u200b-\u200d\u2060\ufeff]")
+"""Spaces that come with text from a web page or a word processor."""
 SOURCE_SUFFIXES = (".py", ".rb", ".go", ".js", ".mjs", ".cjs", ".ts", ".mts", ".prisma")
 _NON_APP_NAME_RE = re.compile(
     r"\..*|node_modules|vendor|venv|site-packages|dist|build|static|public|assets|docs?|examples?"
@@ -33,6 +43,31 @@ class ProjectDirectory(Protocol):
         ...
 
 
+class NormalizedDirectory:
+    """A project whose lines all end with LF, and that lacks the files named in `hidden`.
+
+    Names with control characters are not listed, because no Dockerfile can hold them.
+    """
+
+    def __init__(self, directory: ProjectDirectory, hidden: Collection[str] = ()) -> None:
+        self._directory = directory
+        self._hidden = hidden
+
+    def read_text(self, path: str) -> str | None:
+        text = None if path in self._hidden else self._directory.read_text(path)
+        return text and re.sub(r"\r\n?|[\x85\u2028\u2029]", "\n", text)
+
+    def list_directory(self, path: str) -> tuple[str, ...] | None:
+        names = self._directory.list_directory(path)
+        return names and tuple(
+            name
+            for name in names
+            if ODD_SPACE_RE.sub(" ", name).isprintable()
+            and name.splitlines() == [name]
+            and posixpath.join(path, name) not in self._hidden
+        )
+
+
 def list_project_root(directory: ProjectDirectory) -> tuple[str, ...]:
     """Return the names at the top level of a project directory."""
     return directory.list_directory("") or ()
@@ -40,7 +75,7 @@ def list_project_root(directory: ProjectDirectory) -> tuple[str, ...]:
 
 def read_code(directory: ProjectDirectory, path: str) -> str:
     """Return a file's text with comment lines and docstrings left blank, or "" if it is missing."""
-    text = (directory.read_text(path) or "").replace("\r\n", "\n")
+    text = re.sub(r"\r\n?", "\n", directory.read_text(path) or "")
     if path.endswith(".py"):
         text = _TRIPLE_QUOTED_RE.sub(
             lambda match: match[0] if match[1] is None else "\n" * match[0].count("\n"), text
@@ -50,30 +85,65 @@ def read_code(directory: ProjectDirectory, path: str) -> str:
 
 def walk_app_directories(directory: ProjectDirectory) -> Iterator[tuple[str, list[str]]]:
     """Yield each directory of the application and its paths, without tests and third-party code."""
+    return islice(_walk(directory), _MAX_DIRECTORIES)
+
+
+def _walk(directory: ProjectDirectory) -> Iterator[tuple[str, list[str]]]:
     pending = deque([""])
-    for _ in range(_MAX_DIRECTORIES):
-        if not pending:
-            break
+    while pending:
         parent = pending.popleft()
-        names = directory.list_directory(parent) or ()
-        if "pyvenv.cfg" not in names:
-            paths = [
-                f"{parent}/{n}".lstrip("/") for n in names if not _NON_APP_NAME_RE.fullmatch(n)
-            ]
-            pending.extend(path for path in paths if "." not in path)
-            yield parent, paths
+        names = directory.list_directory(parent)
+        if names is None or "pyvenv.cfg" in names:
+            continue
+        paths = [f"{parent}/{n}".lstrip("/") for n in names if not _NON_APP_NAME_RE.fullmatch(n)]
+        for path in paths:
+            if "." in path:
+                continue
+            if _SETTINGS_PATH_RE.search(posixpath.basename(path)):
+                pending.appendleft(path)
+            else:
+                pending.append(path)
+        yield parent, paths
+
+
+def _list_sources(directory: ProjectDirectory, suffixes: tuple[str, ...]) -> list[str]:
+    paths = [path for _, paths in walk_app_directories(directory) for path in paths]
+    return sorted((path for path in paths if path.endswith(suffixes)), key=_count_depth)
+
+
+def _count_depth(path: str) -> int:
+    return path.count("/")
 
 
 def read_sources(
     directory: ProjectDirectory, suffixes: tuple[str, ...] = SOURCE_SUFFIXES
 ) -> dict[str, str]:
     """Return the code of the application by path, without tests and third-party code."""
-    sources: dict[str, str] = {}
-    for _, paths in walk_app_directories(directory):
-        for path in paths:
-            if path.endswith(suffixes) and len(sources) < _MAX_SOURCE_FILES:
-                sources[path] = read_code(directory, path)[:_MAX_SOURCE_CHARS]
-    return sources
+    paths = _list_sources(directory, suffixes)
+    by_priority = sorted(paths, key=lambda path: not _SETTINGS_PATH_RE.search(path))
+    chosen = set(by_priority[:_MAX_SOURCE_FILES])
+    return {
+        path: read_code(directory, path)[:_MAX_SOURCE_CHARS] for path in paths if path in chosen
+    }
+
+
+def is_read_completely(directory: ProjectDirectory) -> bool:
+    """Return False if the project has more files or directories than `read_sources` reads."""
+    has_more_directories = any(islice(_walk(directory), _MAX_DIRECTORIES, None))
+    source_count = len(_list_sources(directory, SOURCE_SUFFIXES))
+    return not has_more_directories and source_count <= _MAX_SOURCE_FILES
+
+
+def read_requirements_file(directory: ProjectDirectory, path: str) -> str:
+    """Return the stripped lines of a requirements file, and of those that it includes."""
+    paths = [path]
+    lines = []
+    for current in islice(paths, _MAX_REQUIREMENTS_FILES):  # `paths` grows meanwhile
+        for line in read_code(directory, current).splitlines():
+            lines.append(ODD_SPACE_RE.sub(" ", line).strip())
+            if included := re.match(r"(?:-r|--requirement)[ =]*(\S+)", lines[-1]):
+                paths.append(posixpath.normpath(posixpath.join(current, "..", included[1])))
+    return "\n".join(lines)
 
 
 def read_json_object(directory: ProjectDirectory, path: str) -> dict[str, object]:
@@ -107,7 +177,7 @@ def list_dependencies(directory: ProjectDirectory) -> set[str]:
         "Pipfile",
         *(f"requirements/{name}" for name in directory.list_directory("requirements") or ()),
     )
-    python = "\n".join(read_code(directory, path) for path in python_files).lower()
+    python = "\n".join(read_requirements_file(directory, path) for path in python_files).lower()
     go_modules = re.findall(
         r"(?m)^(?:require)?\s+(\S+?)(?:/v\d+)?\s+v\S+\s*$", read_code(directory, "go.mod")
     )

@@ -8,13 +8,16 @@ import shlex
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project.copied_sources import find_missing_sources
-from reconciler.importers.project.detected_app import DetectedApp
+from reconciler.importers.project.detected_app import DOCKERFILE_HEADER, DetectedApp
 from reconciler.importers.project.directory import ProjectDirectory, list_project_root, read_code
+from reconciler.importers.project.exposed_ports import choose_port
 from reconciler.importers.project.languages.ruby import read_rails_settings
 from reconciler.importers.project.procfiles import add_exec, read_procfile
 
 _NO_SHELL_RE = re.compile(r"(?is)\bFROM\s+(scratch\s|\S*distroless)(?!.*\n\s*FROM\s)")
 _PORT_80_IMAGES = ("caddy", "httpd", "nginx")
+_INTERPRETER_IMAGES = ("alpine", "bun", "debian", "golang", "node", "python", "ruby", "ubuntu")
+"""The default command of these images is a prompt, which exits at once."""
 
 
 def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | None:
@@ -29,19 +32,27 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
     )
     if not name:
         return None
-    text = re.sub(r"\\[ \t]*\n", " ", read_code(directory, name))
+    text = _expand_variables(re.sub(r"\\[ \t]*\n", " ", read_code(directory, name)))
     instructions = _final_stage_instructions(text)
     base, (secret, assumption, health) = _final_base_image(text), read_rails_settings(directory)
-    port = _dockerfile_port(text) or (80 if base in _PORT_80_IMAGES else 0)
+    port, port_todo = _find_port(text, instructions)
+    port = port or (80 if base in _PORT_80_IMAGES else 0)
+    command = _read_start_command(instructions)
+    lacks_command = base in _INTERPRETER_IMAGES and not (
+        command or "web" in read_procfile(directory)
+    )
+    # The PORT of a generated Dockerfile is only a default, which the code may ignore.
+    is_generated = (directory.read_text(name) or "").startswith(DOCKERFILE_HEADER)
+    is_port_default = is_generated and "EXPOSE" not in instructions and base not in _PORT_80_IMAGES
     return DetectedApp(
         description=f"uses the existing {name}",
         dockerfile_name=name,
         port=port or 8080,
-        is_port_known=bool(port),
+        is_port_known=bool(port) and not is_port_default,
         is_static=base in _PORT_80_IMAGES,
         workdir="" if "$" in instructions.get("WORKDIR", "$") else instructions["WORKDIR"],
         entrypoint=instructions.get("ENTRYPOINT", ""),
-        command=_read_start_command(instructions),
+        command=command,
         needs_init=base == "node",
         health_path=health,
         secrets=(secret,) if secret else (),
@@ -53,6 +64,10 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
                     if port
                     else f"the app listens on port 8080 or $PORT (the {name} has no EXPOSE)",
                     assumption,
+                    port_todo and TODO_PREFIX + port_todo,
+                    f"{TODO_PREFIX}the {name} has no CMD. Add one, or set the service's `command`."
+                    if lacks_command
+                    else "",
                     f"{TODO_PREFIX}the {name} copies {', '.join(missing)}, which is missing or "
                     "ignored by git, and so is not uploaded. Create it in a stage of the build."
                     if (missing := find_missing_sources(directory, text))
@@ -65,6 +80,26 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
             )
         ),
     )
+
+
+def _expand_variables(text: str) -> str:
+    """Replace the variables that have a literal value, in the instructions that Docker expands."""
+    values: dict[str, str] = {}
+
+    def look_up(match: re.Match[str]) -> str:
+        return values.get(match[1] or match[3]) or match[2] or match[0]
+
+    lines = []
+    for line in text.split("\n"):
+        keyword, rest = (*line.split(None, 1), "", "")[:2]
+        if keyword.upper() not in ("ARG", "ENV", "FROM", "EXPOSE", "WORKDIR", "COPY", "ADD"):
+            lines.append(line)
+            continue
+        rest = re.sub(r"\$\{(\w+)(?::-([^}]*))?\}|\$(\w+)", look_up, rest)
+        lines.append(f"{keyword} {rest}")
+        if keyword.upper() in ("ARG", "ENV"):
+            values |= re.findall(r"""(\w+)(?:=| +(?=[^=]*$))["']?([^\s"']{1,200})""", rest)
+    return "\n".join(lines)
 
 
 def _read_start_command(instructions: dict[str, str]) -> str:
@@ -81,13 +116,19 @@ def _read_start_command(instructions: dict[str, str]) -> str:
 
 
 def _final_stage_instructions(text: str) -> dict[str, str]:
-    """Return the WORKDIR, ENTRYPOINT and CMD of a Dockerfile's last stage, also inherited ones."""
+    """Return some instructions of a Dockerfile's last stage, also inherited ones.
+
+    EXPOSE holds the arguments of all such instructions, and FROM the image below all stages.
+    """
     stages: dict[str, dict[str, str]] = {}
     stage: dict[str, str] = {}
-    for word, rest in re.findall(r"(?mi)^[ \t]*(FROM|WORKDIR|ENTRYPOINT|CMD)[ \t]+(.*\S)", text):
+    pattern = r"(?mi)^[ \t]*(FROM|WORKDIR|EXPOSE|ENTRYPOINT|CMD)[ \t]+(.*\S)"
+    for word, rest in re.findall(pattern, text):
         match word.upper(), [part for part in rest.lower().split() if not part.startswith("--")]:
             case "FROM", [base, *alias]:
-                stage = stages["".join(alias[1:])] = dict(stages.get(base, {}))
+                stage = stages["".join(alias[1:])] = dict(stages.get(base, {"FROM": base}))
+            case "EXPOSE", ports:
+                stage["EXPOSE"] = " ".join((stage.get("EXPOSE", ""), *ports))
             case "WORKDIR", _:
                 path = posixpath.join(stage.get("WORKDIR", "/"), rest.strip("\"'"))
                 stage["WORKDIR"] = posixpath.normpath(path)
@@ -108,9 +149,9 @@ def _final_base_image(text: str) -> str:
     return base
 
 
-def _dockerfile_port(text: str) -> int:
-    """Return the port from a Dockerfile's EXPOSE or ENV PORT, or 0."""
-    ports = re.findall(r"(?mi)^\s*EXPOSE\s+(\d+)", text) or re.findall(
-        r"(?mi)^\s*ENV\s+(?:.*\s)?PORT[= ](\d+)", text
-    )
-    return int(ports[-1]) if ports else 0
+def _find_port(text: str, instructions: dict[str, str]) -> tuple[int, str]:
+    """Return the port from a Dockerfile's EXPOSE or ENV PORT, or 0, and a TODO or ""."""
+    exposed = instructions.get("EXPOSE", "").partition("#")[0].replace('"', "").split()
+    variables = re.findall(r"""(?mi)^\s*ENV\s+(?:.*\s)?PORT[= ]["']?(\d+)""", text)
+    is_php_fpm = "fpm" in instructions.get("FROM", "")
+    return choose_port(exposed, variables[-1] if variables else "", is_php_fpm=is_php_fpm)

@@ -5,19 +5,34 @@ from __future__ import annotations
 import posixpath
 import re
 
-from reconciler.importers.project.directory import ProjectDirectory, read_code
+from reconciler.importers.project.directory import ODD_SPACE_RE, ProjectDirectory, read_code
 
 _QUOTED_RE = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`|\$\([^()]*\)|\$\{[^}]*\}""")
 _SEPARATOR_RE = re.compile(r"&&|\|\||;|(?<![<>])&(?!>)")
 _NO_EXEC_RE = re.compile(r"[|(){}]|^\s*(#|$|(exec|fi|done|esac|wait|eval|exit|source|\.|!)(\s|$))")
 """Pipelines, compound commands and shell built-ins, which `exec` cannot run."""
 _PASS_THROUGH_PROGRAMS = ("tini", "dumb-init", "env", "gosu", "su-exec")
+_PROCESS_RE = re.compile(r"([\w-]+)[ \t]*:[ \t]*(\S.*)")
 
 
 def read_procfile(directory: ProjectDirectory) -> dict[str, str]:
     """Return the command of each process in the Procfile."""
-    line_re = r"(?m)^[ \t]*([\w-]+)[ \t]*:[ \t]*(\S.*?)\s*$"
-    return dict(re.findall(line_re, read_code(directory, "Procfile")))
+    matches = map(_PROCESS_RE.fullmatch, _read_procfile_lines(directory))
+    return {match[1]: match[2] for match in matches if match}
+
+
+def list_unread_procfile_lines(directory: ProjectDirectory) -> list[str]:
+    return [line for line in _read_procfile_lines(directory) if not _PROCESS_RE.fullmatch(line)]
+
+
+def _read_procfile_lines(directory: ProjectDirectory) -> list[str]:
+    """Return the Procfile's lines without comments, and with plain spaces outside quotes."""
+    pattern = re.compile(f"({_QUOTED_RE.pattern})|{ODD_SPACE_RE.pattern}")
+    lines = [
+        pattern.sub(lambda match: match[1] or " ", line).strip()
+        for line in read_code(directory, "Procfile").splitlines()
+    ]
+    return [line for line in lines if line and not line.startswith("#")]
 
 
 def mask_quotes(command: str) -> str:

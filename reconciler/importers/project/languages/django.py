@@ -78,6 +78,14 @@ def describe_unread_database(sources: Mapping[str, str], variables: Iterable[str
     )
 
 
+def find_debug_settings(sources: Mapping[str, str]) -> str:
+    """Return the path of Django's settings if they always turn DEBUG on, or else ""."""
+    if "manage.py" not in sources:
+        return ""
+    settings = _DjangoSettings(sources)
+    return settings.path if settings.read("DEBUG").partition("#")[0].strip() == "True" else ""
+
+
 class _DjangoSettings:
     """The settings files that may apply in production. `path` is the one that applies last."""
 
@@ -123,7 +131,14 @@ def _check_host(checklist: Checklist, settings: _DjangoSettings) -> None:
     host = checklist.host
     variable = settings.find_variable("ALLOWED_HOSTS")
     values = settings.list_values("ALLOWED_HOSTS")
-    if not values or not all(_accepts_host(value, host) for value in values):
+    # The variable may be read in the condition, as in `if hosts := os.getenv("HOSTS"):`.
+    condition = re.search(
+        rf"(?m)^if (\w+) := [\w.]*{VARIABLE_READ_PATTERN}.*\n\s+ALLOWED_HOSTS = \1\b",
+        settings.code,
+    )
+    if condition:
+        variable = condition[2]
+    elif not values or not all(_accepts_host(value, host) for value in values):
         variable = variable or "ALLOWED_HOSTS"
         hosts = f'os.environ.get("{variable}", "localhost,127.0.0.1").split(",")'
         checklist.add_todo(

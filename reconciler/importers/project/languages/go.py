@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import shlex
 
 from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project import versions
@@ -41,10 +42,11 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
     main_package = programs[0] if programs else ""
     alternatives = f" (one of {', '.join(programs)})" if len(programs) > 1 else ""
     processes = read_procfile(directory)
-    build, copy = f"-o /program ./{main_package}", "/program /program"
+    build, copy = f"-o /program {shlex.quote(f'./{main_package}')}", "/program /program"
     if processes:  # it names programs by their packages, with or without `bin/`
         build, copy = "-o /programs/ ./...", "/programs /app/bin"
-    start = processes.get("web") or (posixpath.basename(main_package) if processes else "/program")
+    program_name = posixpath.basename(main_package) if processes else "/program"
+    start = processes.get("web") or (program_name and shlex.quote(program_name))
     if any(re.search(r"\bgo run\b", command) for command in processes.values()):
         note = f"{TODO_PREFIX}the image has no `go run`: start the programs in /app/bin instead."
     elif not programs or not start:

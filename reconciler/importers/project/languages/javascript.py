@@ -191,7 +191,7 @@ def _read_package(directory: ProjectDirectory) -> dict[str, object]:
         raise NotFound(
             "cannot generate a Dockerfile: SvelteKit builds nothing that runs in a container with "
             f"{', '.join(sorted(used)) or 'no adapter'}",
-            hint="in svelte.config.js, use @sveltejs/adapter-node for a server, or "
+            hint="in SvelteKit's configuration, use @sveltejs/adapter-node for a server, or "
             "@sveltejs/adapter-static for a static site",
         )
     names = (dependencies - installed) | used

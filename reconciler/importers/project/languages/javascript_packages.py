@@ -39,6 +39,7 @@ _JS_PACKAGE_MANAGERS = (
     ("package-lock.json", "npm", "npm ci"),
 )
 """Rows of (lock file, package manager, command that installs the locked packages)."""
+_FIRST_NODEJS_WITHOUT_YARN = 26
 _BUN_COMMAND_RE = re.compile(r"(?:^|[;&|(])\s*(?:\w+=\S*\s+)*bunx?(?:\s|$)")
 _INSTALL_NEEDS_SOURCES_RE = re.compile(
     r'"((pre|post)?install|prepare|patchedDependencies)":'
@@ -113,6 +114,9 @@ def _nodejs_install_steps(
         install = "yarn install --immutable" if lock else install
     elif manager == "yarn" and "." in version:
         setup = f"npm install -g --force yarn@{version}"
+    elif manager == "yarn":
+        major = versions.find_nodejs_version(directory, package).partition(".")[0]
+        setup = "npm install -g yarn@1" if int(major[:6]) >= _FIRST_NODEJS_WITHOUT_YARN else ""
     npmrc = ".npmrc" if is_uploaded(directory, ".npmrc") else ".npmrc*"  # a pattern is optional
     return manager, [
         *([f"RUN {setup}"] if setup else []),

@@ -19,6 +19,7 @@ from reconciler.importers.project.directory import (
     read_code,
     read_sources,
 )
+from reconciler.importers.project.languages.python_packages import list_installed_packages
 from reconciler.importers.project.procfiles import read_procfile
 from reconciler.importers.project.settings import find_django_settings
 
@@ -36,14 +37,11 @@ _PYTHON_PRODUCTION_FILES = tuple(
 )
 _PYTHON_ENTRY_POINTS = ("app.py", "main.py", "server.py", "wsgi.py", "asgi.py", "run.py")
 _PYTHON_DOCKERIGNORE = (".venv", "venv", "**/__pycache__", "**/*.pyc")
-_NATIVE_PYTHON_PACKAGE_RE = re.compile(
-    r"""(?m)(?:^|")(psycopg2|mysqlclient|uwsgi)(?=["=<>~!\[;]|\s*$)|git\+|\bgit = "|"git"$"""
+_NATIVE_PACKAGES = frozenset(
+    {"psycopg2", "psycopg[c]", "psycopg-c", "mysqlclient", "uwsgi", "git+"}
 )
 """Packages that need a compiler or git to install, which slim images lack."""
-_PSYCOPG_RE, _PSYCOPG_BINARY_RE = (
-    re.compile(r"""(?m)(?:^|")psycopg(?=["=<>~!\[;]|\s*$)"""),
-    re.compile(r"psycopg(-|\[[^\]]*)binary"),
-)
+_PSYCOPG_BINARY_PACKAGES = frozenset({"psycopg[binary]", "psycopg-binary"})
 """psycopg needs the system's libpq, unless its binary variant is installed."""
 _WSGI_FRAMEWORKS_PATTERN, _ASGI_FRAMEWORKS_PATTERN = "Flask", "FastAPI|Starlette|Litestar|Quart"
 _APP_INSTANCE_RE = re.compile(
@@ -69,18 +67,14 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
     version = versions.find_python_version(
         directory, str(project.get("requires-python") or project.get("python") or "")
     )
-    dependencies = read_requirements(directory)
+    dependencies = list_installed_packages(directory, dependency_file)
     kind, start, assumption, extra_steps = _python_start_command(directory, dependencies)
     settings = "".join(find_django_settings(read_sources(directory)).values())
     if "STATIC_ROOT" in settings and "collectstatic" not in start:
         # The settings often need the environment, which the build does not have.
         start = f"python manage.py collectstatic --noinput && {start}"
-    slim = (
-        ""
-        if _NATIVE_PYTHON_PACKAGE_RE.search(dependencies)
-        or (_PSYCOPG_RE.search(dependencies) and not _PSYCOPG_BINARY_RE.search(dependencies))
-        else "-slim"
-    )
+    needs_libpq = "psycopg" in dependencies and not dependencies & _PSYCOPG_BINARY_PACKAGES
+    slim = "" if needs_libpq or dependencies & _NATIVE_PACKAGES else "-slim"
     if dependency_file == "uv.lock":  # uv's virtual environment has no pip
         extra_steps = [
             step.replace("pip install --no-cache-dir", "uv pip install") for step in extra_steps
@@ -192,7 +186,7 @@ def _project_install_steps(directory: ProjectDirectory, dependency_file: str) ->
 
 
 def _python_start_command(
-    directory: ProjectDirectory, dependencies: str
+    directory: ProjectDirectory, dependencies: set[str]
 ) -> tuple[str, str, str, list[str]]:
     """Work out how to start a Python web app.
 
@@ -230,9 +224,10 @@ def _python_start_command(
         "",
     )
     scripts = _read_pyproject(directory).get("scripts")
-    if not name and isinstance(scripts, dict) and scripts and _is_package(directory):
-        name = next(iter(scripts))
-        return "", name, f"{name} is the entry point and listens on 0.0.0.0:$PORT", []
+    if not name and isinstance(scripts, dict) and _is_package(directory):
+        for script in filter(str.isprintable, scripts):
+            assumption = f"{script} is the entry point and listens on 0.0.0.0:$PORT"
+            return "", shlex.quote(script), assumption, []
     assumption = (
         f"{name} is the entry point and listens on 0.0.0.0:$PORT"
         if name
@@ -291,16 +286,18 @@ def _find_web_application(path: str, text: str) -> tuple[str, str]:
 def _python_server_command(kind: str, path: str, target: str) -> str:
     match kind:
         case "Streamlit":
-            return f"streamlit run --server.address 0.0.0.0 --server.port $PORT {path}"
+            script = shlex.quote(f"./{path}" if path.startswith("-") else path)
+            return f"streamlit run --server.address 0.0.0.0 --server.port $PORT {script}"
         case "Flask" | "WSGI":
             return f"gunicorn --bind 0.0.0.0:$PORT {shlex.quote(target)}"
         case _:
             factory_flag = "--factory " if target.endswith("()") else ""
-            return f"uvicorn --host 0.0.0.0 --port $PORT {factory_flag}{target.removesuffix('()')}"
+            application = shlex.quote(target.removesuffix("()"))
+            return f"uvicorn --host 0.0.0.0 --port $PORT {factory_flag}{application}"
 
 
 def _django_start_command(
-    directory: ProjectDirectory, dependencies: str
+    directory: ProjectDirectory, dependencies: set[str]
 ) -> tuple[str, str, str, list[str]]:
     settings = "".join(find_django_settings(read_sources(directory)).values())
     match = re.search(r"""WSGI_APPLICATION = ['"]([\w.]+)\.wsgi\.""", settings) or re.search(
@@ -315,6 +312,8 @@ def _django_start_command(
     )
 
 
-def _server_install_steps(server: str, dependencies: str) -> list[str]:
-    is_listed = server in dependencies or (server == "uvicorn" and "fastapi[" in dependencies)
+def _server_install_steps(server: str, dependencies: set[str]) -> list[str]:
+    is_listed = server in dependencies or (
+        server == "uvicorn" and any(name.startswith("fastapi[") for name in dependencies)
+    )
     return [] if is_listed else [f"RUN pip install --no-cache-dir {server}"]

@@ -148,8 +148,6 @@ def _check_debug_mode(checklist: Checklist) -> None:
         callers += r"|app\.run"
     if debug := checklist.find_code(rf"\b({callers})\([^)]*\bdebug=True"):
         checklist.add_todo(f"remove debug=True from {debug.path}, or error pages show the code.")
-    if server := re.search(r"\brunserver\b|\bflask run\b|\bfastapi dev\b", checklist.start):
-        checklist.add_todo(f"`{server[0]}` is a development server. Use gunicorn or uvicorn.")
 
 
 def _check_alembic(checklist: Checklist) -> None:

@@ -9,6 +9,12 @@ from reconciler.importers.project.directory import ProjectDirectory
 
 _STATIC_SITE_DIRS = ("public", "dist", "site", "www", "html", "docs")
 _ASSET_SUFFIXES = "m?js|css|map|json|wasm|png|jpe?g|gif|svg|webp|avif|ico|woff2?|ttf"
+_HIDE_PROJECT_FILES = (
+    "  # Hidden files, and those for the deploy, are not part of the site.",
+    r"  location ~ /\.(?!well-known(/|$))|^/([^/]+\.mill|Dockerfile(\.dockerignore)?)$ {",
+    "    return 404;",
+    "  }",
+)
 
 
 class SiteLayout(NamedTuple):
@@ -70,12 +76,19 @@ def _render_nginx_stage(site: SiteLayout, source: str) -> str:
         f'  "~^(20.|304){site.hashed}" "public, max-age=31536000, immutable";',
         "  default no-cache;",
         "}",
+        "# nginx does not know these types, and browsers reject the files without them.",
+        "types {",
+        "  text/javascript mjs cjs;",
+        "  application/manifest+json webmanifest;",
+        "  text/vtt vtt;",
+        "}",
         "server {",
         "  listen 80;",
         "  root /usr/share/nginx/html;",
         "  add_header Cache-Control $cache_control always;",
         "  # A relative redirect keeps HTTPS and the port.",
         "  absolute_redirect off;",
+        *(_HIDE_PROJECT_FILES if source == "." else ()),
         "  # /about is about.html or about/index.html. A directory without an index is no page.",
         "  location / {",
         "    try_files $uri $uri.html $uri/ =404;",
@@ -87,6 +100,8 @@ def _render_nginx_stage(site: SiteLayout, source: str) -> str:
     return "\n".join(
         (
             "FROM nginx:alpine",
+            "# Remove the welcome page of nginx.",
+            "RUN rm -rf /usr/share/nginx/html",
             "RUN printf '%s\\n' \\",
             *(f"  '{line}' \\" for line in config),
             "  > /etc/nginx/conf.d/default.conf",

@@ -1,0 +1,129 @@
+"""Name the parts of a project that `mill new` did not read, or cannot read."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterator
+
+from reconciler.importers.project.detected_app import DetectedApp
+from reconciler.importers.project.directory import (
+    ProjectDirectory,
+    is_read_completely,
+    list_project_root,
+    read_code,
+    read_json_object,
+    walk_app_directories,
+)
+from reconciler.importers.project.procfiles import list_unread_procfile_lines
+
+_UNSUPPORTED_LANGUAGE_BY_FILE = {
+    r"composer\.json|index\.php": "PHP",
+    r"Cargo\.toml": "Rust",
+    r"pom\.xml|build\.gradle": "Java",
+    r"build\.gradle\.kts": "Kotlin",
+    r"build\.sbt": "Scala",
+    r"mix\.exs": "Elixir",
+    r"deno\.jsonc?": "Deno",
+    r"Package\.swift": "Swift",
+    r".+\.([cf]sproj|slnx?)": ".NET",
+}
+_READABLE_FILE_RE = re.compile(
+    r"package\.json|requirements(\.txt)?|pyproject\.toml|Pipfile|Gemfile|go\.mod"
+)
+"""The files from which `list_dependencies` reads."""
+_OTHER_PYTHON_FILE_RE = re.compile(r"setup\.(py|cfg)|environment\.ya?ml|requirements.+\.(txt|in)")
+_DOCKERFILE_RE = re.compile(r"(.+\.)?(Docker|Container)file([.-](?!.*dockerignore).+)?")
+_NON_PRODUCTION_PATH_RE = re.compile(
+    r"(?i)(^|/)\.|\b(dev\w*|local|tests?|e2e|ci|docs?|examples?|gitpod|node_modules|vendor|venv)\b"
+)
+_MAX_DOCKERFILE_DEPTH = 3
+_MAX_NAMED_PATHS = 5
+_UNKNOWN_NEEDS = (
+    "Add the app's databases, secrets, volumes, migrations and workers to app.mill yourself."
+)
+
+
+def detect_unsupported_language(directory: ProjectDirectory) -> tuple[str, str] | None:
+    """Return a language for which no Dockerfile can be generated, and the file that reveals it."""
+    for pattern, language in _UNSUPPORTED_LANGUAGE_BY_FILE.items():
+        for name in list_project_root(directory):
+            if re.fullmatch(pattern, name):
+                return language, name
+    return None
+
+
+def list_blind_spots(directory: ProjectDirectory, app: DetectedApp) -> Iterator[str]:
+    """Yield a TODO for each reason why the result for an app may be incomplete."""
+    if unused := [path for path in find_dockerfiles(directory) if path != app.dockerfile_name]:
+        yield (
+            f"the build does not use {format_paths(unused)}. If the app needs steps or processes "
+            "from there, add them, or set `context` and `dockerfile` in `build`."
+        )
+    for line in list_unread_procfile_lines(directory):
+        yield f"this line of the Procfile is not `NAME: COMMAND`, and was skipped: {line}"
+    if unread := describe_unread_dependencies(directory, app):
+        yield unread
+    if not app.is_static and not is_read_completely(directory):
+        yield (
+            "the project is too large, so only its settings and a part of its code were read. "
+            "Check that app.mill has every variable, volume and worker that the app needs."
+        )
+
+
+def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) -> str:
+    """Return a TODO if the app may have dependencies that `list_dependencies` misses, or ""."""
+    if app.is_static:
+        return ""
+    if unsupported := detect_unsupported_language(directory):
+        language, name = unsupported
+        return f"the dependencies of {language} ({name}) cannot be read. {_UNKNOWN_NEEDS}"
+    root_files = list_project_root(directory)
+    has_readable_file = any(map(_READABLE_FILE_RE.fullmatch, root_files))
+    if not has_readable_file or _is_workspace(directory):
+        nested = [
+            path
+            for parent, paths in walk_app_directories(directory)
+            for path in paths
+            if parent and _READABLE_FILE_RE.fullmatch(posixpath.basename(path))
+        ]
+        if nested:
+            return f"the dependencies in {format_paths(nested)} were not read. {_UNKNOWN_NEEDS}"
+    if has_readable_file:
+        return ""
+    if not app.dockerfile:
+        dockerfile = read_code(directory, app.dockerfile_name)
+        if re.search(r"(?mi)^\s*(COPY|ADD)\s", dockerfile):
+            return f"no readable list of dependencies was found. {_UNKNOWN_NEEDS}"
+    elif names := list(filter(_OTHER_PYTHON_FILE_RE.fullmatch, root_files)):
+        return (
+            f"the dependencies in {format_paths(names)} cannot be read, so the image lacks them. "
+            "List them in requirements.txt, delete the Dockerfile, and run `mill new --force`."
+        )
+    return ""
+
+
+def _is_workspace(directory: ProjectDirectory) -> bool:
+    return (
+        "workspaces" in read_json_object(directory, "package.json")
+        or "packages:" in read_code(directory, "pnpm-workspace.yaml")
+        or "[tool.uv.workspace]" in read_code(directory, "pyproject.toml")
+        or "go.work" in list_project_root(directory)
+    )
+
+
+def find_dockerfiles(directory: ProjectDirectory, parent: str = "") -> Iterator[str]:
+    """Yield the Dockerfiles near the project's root whose paths do not suggest development."""
+    for name in directory.list_directory(parent) or ():
+        path = posixpath.join(parent, name)
+        if _NON_PRODUCTION_PATH_RE.search(path):
+            continue
+        if _DOCKERFILE_RE.fullmatch(name) and directory.read_text(path):
+            yield path
+        elif "." not in name and path.count("/") < _MAX_DOCKERFILE_DEPTH:
+            yield from find_dockerfiles(directory, path)
+
+
+def format_paths(paths: list[str]) -> str:
+    remaining = len(paths) - _MAX_NAMED_PATHS
+    return ", ".join(paths[:_MAX_NAMED_PATHS]) + f" and {remaining} more" * (remaining > 0)

@@ -1,0 +1,25 @@
+"""Find settings that may choose SQLite although the app has the address of a database server."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+_SQLITE_SETTING_RE = re.compile(r"""backends\.sqlite3|["'`]sqlite3?(\+\w+)?:""")
+_DEVELOPMENT_PATH_RE = re.compile(r"(^|[/._])(dev\w*|local|test\w*|ci)[/._]")
+
+
+def find_sqlite_fallback(sources: Mapping[str, str], variables: Iterable[str]) -> str:
+    """Return a file that names SQLite, unless one of `variables` evidently overrides that."""
+    reader = "|".join((*variables, r"dj_database_url\.config", r"\benv\.db\w*"))
+    condition_re = re.compile(rf"(?m)^[ \t]*if\b(?!.*(\band\b|&&)).*({reader})")
+    assignment_re = re.compile(rf"(?m)^DATABASES\b.*({reader})")
+    default_re = re.compile(rf"""({reader})["'\])]*\s*(,|\(|\|\||\?\?|or)\s*(default ?= ?)?f?$""")
+    for path, code in sources.items():
+        if _DEVELOPMENT_PATH_RE.search(path) or condition_re.search(code):
+            continue
+        for use in _SQLITE_SETTING_RE.finditer(code):
+            is_default = default_re.search(code[max(0, use.start() - 200) : use.start()])
+            if not is_default and not assignment_re.search(code, use.end()):
+                return path
+    return ""
