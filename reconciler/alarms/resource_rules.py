@@ -62,7 +62,7 @@ def evaluate_resource_alarms(state: State, node: str, usage: MachineUsage) -> It
         is_small = (
             names.HOLDS_NODE in file_system.holds and file_system.free_bytes < MIN_DISK_FREE_BYTES
         )
-        if (file_system.is_low or is_small) and not _belongs_to_preview(state, file_system):
+        if (file_system.needs_alarm or is_small) and not _belongs_to_preview(state, file_system):
             yield _disk_alarm(state, node, file_system)
     if is_memory_low(usage.memory_bytes, usage.memory_free_bytes):
         yield _memory_alarm(state, node, usage)
@@ -144,7 +144,7 @@ def _belongs_to_preview(state: State, file_system: FileSystemUsage) -> bool:
 
 def _disk_alarm(state: State, node: str, file_system: FileSystemUsage) -> Alarm:
     kind = file_system.holds[0].partition(":")[0]
-    level = "full" if file_system.is_full else "nearly full" if file_system.is_low else "small"
+    level = "full" if file_system.is_full else "nearly full" if file_system.needs_alarm else "small"
     format_amount: Callable[[int], str] = format_approximate_size
     if file_system.is_short_of_inodes:
         format_amount = "{:,} files".format

@@ -14,6 +14,7 @@ import structlog
 
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.replaced_logs import LOG_RECORDS_RPC, ReplacedLogs
 from reconciler.executor.builds.builder import ImageBuilder
 from reconciler.executor.containerd.pull import list_images, remove_image
 from reconciler.executor.rpc.peer_client import RpcHandlers
@@ -62,7 +63,9 @@ class DiskCleanup:
         self._logs = logs
         self._builder = builder
         self._is_current = is_current
+        self.replaced_logs = ReplacedLogs(logs, lambda: self._ledger.state)
         self._lock = asyncio.Lock()
+        self._cache_lock = asyncio.Lock()
         self._last_seen_images = self._ledger.state.images
         self._expired_images: dict[str, int] = {}
         """Images that were removed from the state and may still be on disk, with the time of their
@@ -71,10 +74,8 @@ class DiskCleanup:
 
     @property
     def rpc_handlers(self) -> RpcHandlers:
-        """The handler for the RPC with which another node asks this one to remove its unused
-        images.
-        """
-        return {PRUNE_NODE_RPC: self.prune}
+        """The handlers with which another node removes unused images, or finds old logs."""
+        return {PRUNE_NODE_RPC: self.prune, LOG_RECORDS_RPC: self.replaced_logs.find_records}
 
     async def run(self) -> None:
         """Periodically remove expired images, and free more space if the disk runs low, until
@@ -89,6 +90,8 @@ class DiskCleanup:
                 if not (state.cluster and self._is_current()):
                     continue
                 try:
+                    if cleaned is None or state.allocations is not cleaned.allocations:
+                        self.replaced_logs.record_allocations()
                     async with self._lock:
                         if state is not cleaned and self._disk_usage_matches(is_low_on_space):
                             await self._remove_unpacked_images(only_replaced=True)
@@ -116,6 +119,36 @@ class DiskCleanup:
         return PruneNodeImagesResponse(
             unpacked=unpacked, freed_bytes=max(free - free_before, 0), free_bytes=free
         )
+
+    async def make_room(self, missing_bytes: int, *, is_reserve_used: bool) -> None:
+        """Remove the oldest logs and an idle build cache, before a write is refused.
+
+        They stay if the disk's reserve is intact and the write would not fit even without them.
+        """
+        old_logs = self.replaced_logs.list_oldest_first()
+        sizes = {
+            record.alloc: await self.replaced_logs.measure(record.alloc) for record in old_logs
+        }
+        cache_bytes = self._builder.sandbox.disk.used_bytes
+        if is_reserve_used or missing_bytes <= sum(sizes.values()) + cache_bytes:
+            for alloc, size in sizes.items():
+                if missing_bytes > 0:
+                    await self._remove_old_log(alloc)
+                    missing_bytes -= size
+            if missing_bytes > 0:
+                await self._drop_build_cache()
+
+    async def _remove_old_log(self, alloc: str) -> None:
+        await self.replaced_logs.remove(alloc)
+        log.warning("logs_removed_early", container=alloc, reason="the disk is nearly full")
+
+    async def _drop_build_cache(self) -> None:
+        async with self._cache_lock:  # A second caller must also wait until the space is free.
+            cache_bytes = self._builder.sandbox.disk.used_bytes
+            if cache_bytes and await self._builder.delete_build_cache():
+                log.warning(
+                    "build_disk_dropped", reason="the disk is nearly full", bytes=cache_bytes
+                )
 
     async def _watch_images(self) -> None:
         """Track removed images in every state, because an uploaded build context may come and go
@@ -160,16 +193,20 @@ class DiskCleanup:
         return removed
 
     async def _relieve_full_disk(self) -> None:
-        """Delete the build cache, then the oldest logs, while the disk is nearly full."""
+        """While the disk is nearly full, delete the logs that the state no longer lists, then the
+        build cache, and then the other logs of ended containers.
+        """
         if not self._disk_usage_matches(is_nearly_full):
             return
+        for old_log in self.replaced_logs.list_oldest_first():
+            await self._remove_old_log(old_log.alloc)
+            await self._measure_free()  # so that the space counts
+            if not self._disk_usage_matches(is_nearly_full):
+                return
         cache_bytes = self._builder.sandbox.disk.used_bytes
         free_bytes = shutil.disk_usage(self._images.store.disk_guard.directory).free
-        if (
-            cache_bytes > free_bytes // CACHE_FREE_SPACE_DIVISOR
-            and await self._builder.delete_build_cache()
-        ):
-            log.warning("build_disk_dropped", reason="the disk is nearly full", bytes=cache_bytes)
+        if cache_bytes > free_bytes // CACHE_FREE_SPACE_DIVISOR:
+            await self._drop_build_cache()
         state = self._ledger.state
         ended = sorted(
             (record.ended_ms, name)
@@ -180,8 +217,7 @@ class DiskCleanup:
             await self._measure_free()  # so that the space of the last removal counts
             if not self._disk_usage_matches(is_nearly_full):
                 return
-            await self._logs.remove(name)
-            log.warning("logs_removed_early", container=name, reason="the disk is nearly full")
+            await self._remove_old_log(name)
 
     def _disk_usage_matches(self, condition: Callable[[int, int], bool]) -> bool:
         disk = shutil.disk_usage(self._images.store.disk_guard.directory)

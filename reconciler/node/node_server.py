@@ -232,7 +232,10 @@ class NodeServer:
         self.parser = ParserPool()
         self.repositories = HostedRepositories(
             config.name,
-            RepositoryStore(self.data / "git", DiskSpaceGuard(config.name, self.data, "this push")),
+            RepositoryStore(
+                self.data / "git",
+                DiskSpaceGuard(config.name, self.data, "this push", lambda: self.cleanup),
+            ),
             self.ledger,
             RepositoryRpcClient(self.ledger, self.credentials),
         )
@@ -285,7 +288,10 @@ class NodeServer:
             ),
         )
         self.resources = ResourceMonitor(
-            config, lambda: self.ledger.state, lambda: self.edge.envoy_pids() if self.edge else ()
+            config,
+            lambda: self.ledger.state,
+            lambda: self.edge.envoy_pids() if self.edge else (),
+            lambda: self.builder is not None and self.builder.is_building,
         )
         self.layout = config.network_layout
         self.logs = LogStore(self.data / "logs", self.layout.node_netns)
@@ -414,7 +420,12 @@ class NodeServer:
             secrets = ContainerSecrets(self.cluster_key, adopted)
             self.piped_commands = BackupCommandRunner(client, pipes_dir / "piped", secrets.get_mask)
             await self.piped_commands.kill_leftover_commands()
-            store = PushedImageStore(client, DiskSpaceGuard(config.name, config.containerd_dir))
+            store = PushedImageStore(
+                client,
+                DiskSpaceGuard(
+                    config.name, config.containerd_dir, get_cleanup=lambda: self.cleanup
+                ),
+            )
             self.images = ClusterImageRegistry(config.name, store, self.ledger, self.credentials)
             self.metrics = self._create_metrics()
             self.runtime = NodeContainerRuntime(
@@ -522,7 +533,13 @@ class NodeServer:
         assert self.images is not None, "created with the runtime"
         client = self.images.store.client
         pruner = UnusedDataPruner(
-            ledger, self.replica, runtime, self.images, self.repositories, self.log_exports
+            ledger,
+            self.replica,
+            runtime,
+            self.images,
+            self.repositories,
+            self.log_exports,
+            self.cleanup.replaced_logs,
         )
         watch_peers = partial(
             watch_peer_reachability, ledger, self.layout, edge, self._missed_pings, self.links

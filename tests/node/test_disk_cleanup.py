@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,7 +21,7 @@ from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.generated import images_pb2
 from reconciler.executor.containerd.pull import _CHAIN_LABEL, _IMAGE_LABEL
-from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard, PushRejectedError
 from reconciler.executor.storage.disk_usage import MAX_DISK_RESERVE_BYTES
 from reconciler.executor.storage.image_pruning import PruneNodeImagesRequest
 from reconciler.executor.storage.image_push import ClusterImageRegistry
@@ -68,11 +70,15 @@ class DiskCleanupHarness:
         replica.machine.state = replace(machine.state, allocations=allocations, nodes={}, index=0)
         self.containerd = FakeContainerd(self.running.digest, "replaced", "pulled")
         self.client = ContainerdClient(directory / "sock", "test", runc_root=directory)
-        store = PushedImageStore(self.client, DiskSpaceGuard("node-1", directory))
+        store = PushedImageStore(
+            self.client, DiskSpaceGuard("node-1", directory, get_cleanup=lambda: self.cleanup)
+        )
+        self.store = store
         images = ClusterImageRegistry("node-1", store, self.ledger, None)
         builder = ImageBuilder(
             images, None, NodeNetworkLayout("t", "node-1", 1), directory, "/t", b""
         )
+        self.builder = builder
         self.cache = builder.sandbox.disk.file
         self.cache.write_bytes(os.urandom(10_000))
         (directory / "logs").mkdir()
@@ -186,3 +192,48 @@ async def test_full_disk_loses_only_the_oldest_logs_of_ended_containers(
     node.free_bytes = node.bytes_per_log = 0
     await node.run_cleanup()
     assert names - set(node.logs.list_allocs()) == set(ENDED[:2])
+
+
+async def test_logs_that_the_state_no_longer_lists_go_before_the_build_cache(
+    node: DiskCleanupHarness, tmp_path: Path
+) -> None:
+    for name in ENDED[:2]:
+        (tmp_path / "logs" / name).mkdir()
+        (tmp_path / "logs" / name / "current").touch()
+    await node.run_cleanup()
+    await node.ledger.propose_command(c.Trim(2))
+    await node.logs.ensure_log_writer_running()
+    node.free_bytes, node.bytes_per_log = 2 * AMPLE_BYTES, AMPLE_BYTES
+    await node.run_cleanup()
+    assert (node.logs.list_allocs(), node.cache.exists()) == ([ENDED[1]], True)
+
+
+@pytest.mark.parametrize(
+    ("spare_bytes", "pushed_bytes", "is_building", "is_accepted", "keeps_cache"),
+    [
+        (10, 10, False, True, True),
+        (-1, 10, False, True, False),
+        (10, 5_000, False, True, False),
+        (10, 10**9, False, False, True),
+        (-(10**9), 10, False, False, False),
+        (-1, 10, True, False, True),
+    ],
+)
+async def test_idle_build_cache_is_dropped_before_a_push_is_refused(
+    node: DiskCleanupHarness,
+    spare_bytes: int,
+    pushed_bytes: int,
+    is_building: bool,
+    is_accepted: bool,
+    keeps_cache: bool,
+) -> None:
+    async def send() -> AsyncIterator[bytes]:
+        yield b"layer"
+
+    upload = node.store.start_upload()
+    node.free_bytes = 2 * AMPLE_BYTES // 10 + spare_bytes
+    if is_building:
+        node.builder._build_tasks.add(asyncio.current_task())
+    with contextlib.nullcontext() if is_accepted else pytest.raises(PushRejectedError):
+        await node.store.append_upload("web", upload, send(), length=pushed_bytes)
+    assert node.cache.exists() == keeps_cache

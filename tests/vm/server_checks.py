@@ -237,7 +237,8 @@ def check_traffic_returns_after_the_boot(guest: Guest) -> None:
     # Nothing else may be reported.
     guest.wait_until(
         "{ mill doctor --json >doctor || true; } && grep -q found doctor && "
-        "! grep '\"what\"' doctor | grep -vE 'disk is small|no DNS server|no known fix'"
+        "! grep '\"what\"' doctor | "
+        "grep -vE 'disk is (small|nearly full)|no DNS server|no known fix'"
     )
 
 

@@ -498,8 +498,22 @@ class BuildDisk:
         self._node = node
         self._size_bytes = size_bytes
         self._expected_free_bytes = 0
-        self.is_small = False
-        """Whether lack of space on the machine made the last disk smaller than `SMALL_BYTES`."""
+        self._last_size_bytes = size_bytes
+
+    @property
+    def is_small(self) -> bool:
+        """Whether lack of space on the machine made the last disk smaller than SMALL_DISK_BYTES."""
+        return self._last_size_bytes < min(SMALL_DISK_BYTES, self._size_bytes)
+
+    def describe_size(self) -> str:
+        """Say how much room the last build had, and how to get more."""
+        size = f"it had {format_approximate_size(self._last_size_bytes)} on {self._node}"
+        if self._last_size_bytes >= self._size_bytes:
+            return f"{size}, the most that builds get; make the build write less"
+        return (
+            f"{size}, half of the free space beyond the disk's reserve; enlarge the disk, or free "
+            "space with: mill images prune"
+        )
 
     async def ensure_exists(self) -> None:
         """Ensure that the disk exists, recreating it if it lacks the space or the inodes to grow.
@@ -513,7 +527,7 @@ class BuildDisk:
             )
             self.delete()
         await self._ensure_file()
-        self.is_small = self.file.stat().st_size < min(SMALL_DISK_BYTES, self._size_bytes)
+        self._last_size_bytes = self.file.stat().st_size
         write_private_file(self._in_use_marker, _read_boot_id().encode())
 
     def describe_host_problem(self) -> str:

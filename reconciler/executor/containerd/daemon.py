@@ -300,12 +300,29 @@ def _render_config(paths: DaemonPaths) -> str:
     return _CONFIG_TEMPLATE.format(root=paths.root, state=paths.state, socket=paths.socket)
 
 
+def _rotate_log(path: Path) -> None:
+    """Move the end of an oversized log to `.log.1`, and empty the log. Blocks.
+
+    containerd cannot reopen its log, but appends to it, so the file is truncated in place.
+    """
+    with contextlib.suppress(OSError), open(path, "r+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # The nodes of `mill dev` share a daemon.
+        size = file.seek(0, os.SEEK_END)
+        if size <= _MAX_LOG_BYTES:
+            return
+        file.seek(size - _MAX_LOG_BYTES)
+        try:
+            with open(path.with_suffix(".log.1"), "wb", opener=owner_only_file_opener) as older:
+                shutil.copyfileobj(file, older)
+        finally:  # also on a full disk
+            file.truncate(0)
+
+
 def _spawn_daemon(paths: DaemonPaths) -> int:
     """Write the configuration, start the daemon and return its pid. It may already have exited."""
     with open(paths.config, "w", opener=owner_only_file_opener) as file:
         file.write(_render_config(paths))
-    if paths.log.exists() and paths.log.stat().st_size > _MAX_LOG_BYTES:
-        paths.log.replace(paths.log.with_suffix(".log.1"))
+    _rotate_log(paths.log)
     with open(paths.log, "ab", opener=owner_only_file_opener) as log:
         # setsid --fork reparents the daemon to init, so that it neither dies with the terminal nor
         # becomes a zombie of a caller that does not wait for it.
@@ -509,6 +526,7 @@ class ContainerdSupervisor:
                     self._set_error("")
                 elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
                     self._set_error(f"it is not responding (process {pid})")
+                await asyncio.to_thread(_rotate_log, daemon_paths(self._directory).log)
                 has_failed = self.error or self.database_error
                 interval_s = UNHEALTHY_CHECK_INTERVAL_S if has_failed else HEALTH_CHECK_INTERVAL_S
                 await wait_for_first_completed(

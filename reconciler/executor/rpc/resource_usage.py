@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.versioned_structs import VersionedStruct
+from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES = 10, 10 << 30
 """A tenth of a disk must be free, or 10 GiB of a large disk. With less, the node accepts no images.
@@ -61,11 +61,17 @@ class FileSystemUsage(VersionedStruct, frozen=True, kw_only=True):
     inodes: int = 0
     free_inodes: int = 0
     users: tuple[ResourceUser, ...] = ()
+    stays_nearly_full: bool = added_in_format(1, False)
+    """It will soon block releases, and the node's cleanup does not end that."""
 
     @property
     def is_low(self) -> bool:
         """True if the file system is running out of bytes or inodes."""
         return self._is_low_on_bytes or self.is_short_of_inodes
+
+    @property
+    def needs_alarm(self) -> bool:
+        return self.is_low or self.stays_nearly_full
 
     @property
     def is_full(self) -> bool:

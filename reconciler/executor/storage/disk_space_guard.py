@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+from collections.abc import Callable
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
 from reconciler.errors import MillError
 from reconciler.executor.rpc.resource_usage import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.language.value_formatting import format_approximate_size
 
 
@@ -21,6 +25,12 @@ class PushRejectedError(MillError):
     status = 403
 
 
+class RoomMaker(Protocol):
+    """Deletes dispensable data, in order to free `missing_bytes`."""
+
+    async def make_room(self, missing_bytes: int, *, is_reserve_used: bool) -> None: ...
+
+
 class DiskSpaceGuard(msgspec.Struct, frozen=True):
     """Rejects writes that would use the reserved free space on the disk of `directory`.
 
@@ -30,19 +40,30 @@ class DiskSpaceGuard(msgspec.Struct, frozen=True):
     node: str
     directory: Path
     purpose: str = "this image"
+    get_cleanup: Callable[[], RoomMaker | None] = lambda: None
+
+    async def ensure_space(self, incoming_bytes: int = 0) -> None:
+        """Like `check_space_available`, but first delete dispensable data if space is short."""
+        spare_bytes = self._measure_spare_bytes()
+        if spare_bytes < incoming_bytes and (cleanup := self.get_cleanup()):
+            await cleanup.make_room(incoming_bytes - spare_bytes, is_reserve_used=spare_bytes < 0)
+            await asyncio.to_thread(measure_free_bytes, self.directory)
+        self.check_space_available(incoming_bytes)
 
     def check_space_available(self, incoming_bytes: int = 0) -> None:
         """Raise `PushRejectedError` if storing `incoming_bytes` more would use the
         disk's reserve.
         """
-        disk = shutil.disk_usage(self.directory)
-        reserve_bytes = min(disk.total // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
-        if disk.free - incoming_bytes < reserve_bytes:
-            raise self.disk_full_error(disk.free)
+        if self._measure_spare_bytes() < incoming_bytes:
+            raise self.disk_full_error()
 
-    def disk_full_error(self, free_bytes: int | None = None) -> PushRejectedError:
+    def _measure_spare_bytes(self) -> int:
+        disk = shutil.disk_usage(self.directory)
+        return disk.free - min(disk.total // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
+
+    def disk_full_error(self) -> PushRejectedError:
         """Return the error that reports a lack of disk space."""
-        free = shutil.disk_usage(self.directory).free if free_bytes is None else free_bytes
+        free = shutil.disk_usage(self.directory).free
         return PushRejectedError(
             f"not enough disk space on {self.node} for {self.purpose}: "
             f"{format_approximate_size(free)} free at {self.directory}",

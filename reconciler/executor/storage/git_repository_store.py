@@ -207,7 +207,7 @@ class RepositoryStore(msgspec.Struct):
         Raises `GitCommandError`, or `PushRejectedError` if the disk is full.
         """
         git_dir = self.git_dir(repository)
-        self.disk_guard.check_space_available()
+        await self.disk_guard.ensure_space()
         async with (
             spawn_git(
                 git_dir,

@@ -138,7 +138,7 @@ class PushedImageStore:
 
         An interrupted upload is deleted, because no client resumes one.
         """
-        self.disk_guard.check_space_available(length)
+        await self.disk_guard.ensure_space(length)
         async with self._upload_slots, self.client.get_named_lock(upload_id):
             try:
                 with self._translate_disk_full():
@@ -363,7 +363,7 @@ class PushedImageStore:
                 )
             if received_bytes > next_check_bytes:
                 next_check_bytes = received_bytes + DISK_CHECK_INTERVAL_BYTES
-                self.disk_guard.check_space_available()
+                await self.disk_guard.ensure_space()
                 self._last_activity[_hash_repository(repository)] = self._now()
             yield chunk
 
@@ -405,7 +405,7 @@ class PushedImageStore:
             await self._store_manifest(lease, child)
         if parts.blobs:
             first, *others = parts.blobs
-            self.disk_guard.check_space_available(
+            await self.disk_guard.ensure_space(
                 sum(
                     [
                         descriptor.size

@@ -32,6 +32,7 @@ from reconciler.executor.rpc.resource_usage import (
     ResourceUser,
     is_memory_low,
 )
+from reconciler.executor.storage.disk_usage import is_nearly_full
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
 from reconciler.node.config import NodeConfig
@@ -51,6 +52,10 @@ POLLS_PER_FULL_CHECK = 5
 """
 MEASURE_INTERVAL_S, MEASURE_BACKOFF_FACTOR = 15.0, 20
 """Finding the largest users reads every directory, so it waits this many times its duration."""
+EARLY_MEASURE_FACTOR = 10
+"""A disk may stay nearly full for months, so it waits this much longer until it is low."""
+CLEANUP_POLLS = 2
+"""A nearly full disk is reported once this many polls in a row have seen no space being freed."""
 SLOW_READ_WAIT_S = 3.0
 """How long an alarm is delayed for the names of the largest users, or for a network file system."""
 MAX_REPORTED_FILE_SYSTEMS = 20
@@ -59,13 +64,20 @@ SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 
 class _Measurement(NamedTuple):
     task: asyncio.Task[None]
-    counts_inodes: bool
+    mode: tuple[bool, bool]
+    """Whether it counts inodes, and whether the file system is already low."""
+
+
+class _NearlyFullDisk(NamedTuple):
+    free_bytes: int
+    polls_without_relief: int
 
 
 class ResourceMonitor:
     """Keeps a node's report of the resources that are running out.
 
-    `list_envoy_pids` returns the processes of the edge proxy.
+    `list_envoy_pids` returns the processes of the edge proxy. While `is_building` returns True, the
+    node's cleanup cannot delete the build cache.
     """
 
     def __init__(
@@ -73,7 +85,10 @@ class ResourceMonitor:
         config: NodeConfig,
         get_state: Callable[[], State],
         list_envoy_pids: Callable[[], Iterable[int]],
+        is_building: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_building = is_building
+        self._nearly_full: dict[int, _NearlyFullDisk] = {}
         self._config, self._get_state, self._list_envoy_pids = config, get_state, list_envoy_pids
         self._data, self._containerd = Path(config.data), daemon_paths(config.containerd_dir)
         self._file_systems: tuple[FileSystemUsage, ...] = ()
@@ -125,9 +140,12 @@ class ResourceMonitor:
                 by_device[device] = (
                     replace(known, holds=known.holds + usage.holds) if known else usage
                 )
-        low = {device: usage for device, usage in by_device.items() if usage.is_low}
-        for device, (task, counts_inodes) in list(self._measurements.items()):
-            if device not in low or counts_inodes != low[device].is_short_of_inodes:
+        by_device = {
+            device: self._mark_if_nearly_full(device, u) for device, u in by_device.items()
+        }
+        low = {device: usage for device, usage in by_device.items() if usage.needs_alarm}
+        for device, (task, mode) in list(self._measurements.items()):
+            if device not in low or mode != _get_measuring_mode(low[device]):
                 task.cancel()
                 self._users.pop(device, None)
             if device not in self._users and (task.done() or task.cancelling()):
@@ -137,11 +155,29 @@ class ResourceMonitor:
                 await self._start_measuring(client, state, device, usage)
         self._file_systems = tuple(
             replace(usage, users=self._users.get(device, ()))
-            if usage.is_low
+            if device in low
             else replace(usage, holds=usage.holds[:1])
             for device, usage in by_device.items()
-            if usage.is_low or names.HOLDS_NODE in usage.holds
+            if device in low or names.HOLDS_NODE in usage.holds
         )
+
+    def _mark_if_nearly_full(self, device: int, usage: FileSystemUsage) -> FileSystemUsage:
+        """Mark a file system that releases write to, if it is nearly full despite the cleanup."""
+        before = self._nearly_full.pop(device, None)
+        if not (
+            {names.HOLDS_NODE, names.HOLDS_CONTAINERS, names.HOLDS_BUILDS}.intersection(usage.holds)
+            and is_nearly_full(usage.total_bytes, usage.free_bytes)
+        ):
+            return usage
+        polls = 1
+        if before is not None and before.polls_without_relief >= CLEANUP_POLLS:
+            polls = CLEANUP_POLLS
+        elif self._is_building():
+            polls = 0
+        elif before is not None and usage.free_bytes <= before.free_bytes:
+            polls = before.polls_without_relief + 1
+        self._nearly_full[device] = _NearlyFullDisk(usage.free_bytes, polls)
+        return replace(usage, stays_nearly_full=polls >= CLEANUP_POLLS)
 
     def _list_own_directories(self) -> list[tuple[str, Path]]:
         return [
@@ -214,10 +250,11 @@ class ResourceMonitor:
                 self._users[device] = await measure_largest_users(device, usage, owners)
             measured.set()
             elapsed_s = loop.time() - started_at
-            await asyncio.sleep(max(MEASURE_INTERVAL_S, MEASURE_BACKOFF_FACTOR * elapsed_s))
+            delay_s = max(MEASURE_INTERVAL_S, MEASURE_BACKOFF_FACTOR * elapsed_s)
+            await asyncio.sleep(delay_s if usage.is_low else EARLY_MEASURE_FACTOR * delay_s)
 
         self._measurements[device] = _Measurement(
-            asyncio.create_task(measure()), usage.is_short_of_inodes
+            asyncio.create_task(measure()), _get_measuring_mode(usage)
         )
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(measured.wait(), SLOW_READ_WAIT_S)
@@ -294,6 +331,10 @@ class ResourceMonitor:
             for name in largest
             if amounts[name]
         )
+
+
+def _get_measuring_mode(usage: FileSystemUsage) -> tuple[bool, bool]:
+    return usage.is_short_of_inodes, usage.is_low
 
 
 def _read_into(result: Future[dict[int, FileSystemUsage]], directory: tuple[str, Path]) -> None:

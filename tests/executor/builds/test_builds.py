@@ -497,7 +497,7 @@ async def test_build_that_fills_disk_fails_and_next_build_succeeds(
 ) -> None:
     dockerfile = "FROM images.mill/base:v1\nRUN busybox dd if=/dev/zero of=/big bs=1M count=300\n"
     step, _ = await build_dockerfile(fresh_builder, tmp_path / "app", dockerfile)
-    assert "the build ran out of disk space" in step.error
+    assert "the build ran out of disk space: it had " in step.error
     step, output = await build_dockerfile(
         fresh_builder, tmp_path / "app", "FROM images.mill/base:v1\nRUN true\n"
     )

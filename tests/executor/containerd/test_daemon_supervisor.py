@@ -5,6 +5,7 @@ import contextlib
 import os
 import shutil
 import signal
+import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -34,6 +35,27 @@ async def test_killed_daemon_is_reported_down_and_restarted(tmp_path: Path) -> N
         supervisor_task.cancel()
         await asyncio.gather(supervisor_task, return_exceptions=True)
         daemon.purge_daemon(daemon_dir)
+
+
+async def test_log_is_rotated_while_the_daemon_runs(tmp_path: Path) -> None:
+    daemon_dir = tmp_path / "daemon"
+    log = daemon.daemon_paths(daemon_dir).log
+    pid = daemon.start_daemon(daemon_dir)
+    with log.open("ab") as file:
+        file.write(b"\n" * daemon._MAX_LOG_BYTES + b"last line\n")
+    supervisor_task = asyncio.create_task(ContainerdSupervisor(daemon_dir).run())
+    try:
+        await wait_until(lambda: log.stat().st_size < daemon._MAX_LOG_BYTES, "it is rotated")
+        assert b"last line" in log.with_suffix(".log.1").read_bytes()
+        assert daemon.find_daemon_pid(daemon_dir) == pid
+        os.kill(pid, signal.SIGUSR1)  # makes it log its stacks
+        await wait_until(lambda: b"goroutine" in log.read_bytes(), "it still logs there")
+        assert log.stat().st_size < daemon._MAX_LOG_BYTES
+    finally:
+        supervisor_task.cancel()
+        await asyncio.gather(supervisor_task, return_exceptions=True)
+        daemon.purge_daemon(daemon_dir)
+        Path(tempfile.gettempdir(), f"containerd.{pid}.stacks.log").unlink(missing_ok=True)
 
 
 async def test_daemon_start_failure_is_reported_until_it_recovers(tmp_path: Path) -> None:

@@ -172,7 +172,7 @@ class GitServer:
             )
         if kind == "receive":
             _check_may_push(token)
-            repositories.store.disk_guard.check_space_available()
+            await repositories.store.disk_guard.ensure_space()
         repo_dir = await repositories.ensure_up_to_date(name)
         env = _git_protocol_env(request)
         if operation == "info/refs":

@@ -497,6 +497,7 @@ async def _start_upload(ctx: _RegistryRequest) -> Response:
         return _created_response(
             f"{REGISTRY_PATH_PREFIX}/{repository}/blobs/{mount_digest}", mount_digest
         )
+    await images.store.disk_guard.ensure_space()
     upload = images.store.start_upload()
     if ctx.query_param("digest"):
         return await _finish_upload(msgspec.structs.replace(ctx, reference=upload))

@@ -6,7 +6,7 @@ import asyncio
 import heapq
 import re
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, closing, suppress
 
 import msgspec
@@ -20,6 +20,7 @@ from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import InvalidQueryError, RequestContext
 from reconciler.api.server.piped_output import list_runs_with_hidden_output
+from reconciler.api.server.replaced_allocations import find_replaced_allocations
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.time_params import format_log_timestamp, parse_time_param
 from reconciler.api.sse import encode_sse_event
@@ -34,6 +35,7 @@ from reconciler.executor.agent.logfile import (
 )
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.agent.request_outcomes import is_dropped_by_service
+from reconciler.executor.leader.control_loops import HISTORY_RETENTION_MS
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.project_membership import list_project_workloads
@@ -141,7 +143,18 @@ async def _stream_logs(
     current: dict[str, AllocOrRun] = {}
     history: dict[str, AllocOrRun] = {}
     crashed: list[LogBatches] = []
+    replaced = await find_replaced_allocations(
+        backend.peers, state, [name for name in names if _may_have_older_logs(state, name, query)]
+    )
     for name in names:
+        older = [
+            alloc
+            for alloc in replaced.allocs
+            if name == alloc.id or (name == alloc.service and (query.since or query.until))
+        ]
+        history |= {alloc.id: alloc for alloc in older if _has_run_in_period(alloc, query)}
+        if older and not _is_in_state(state, name):
+            continue
         runs = _select_task_runs(state, name, previous=query.previous)
         if query.previous and not runs and not is_following:
             crashed += [
@@ -181,7 +194,33 @@ async def _stream_logs(
         lines = merge_log_streams_by_time(readers, starts)
     if hidden_runs:
         lines = _chain_readers(_explain_hidden_output(state, hidden_runs), lines)
+    if replaced.errors:
+        lines = _chain_readers(_explain_missing_nodes(backend, replaced.errors), lines)
     return responses.event_stream_response(ctx, encode_log_events(lines))
+
+
+def _is_in_state(state: State, name: str) -> bool:
+    return (
+        name in state.services
+        or name in state.tasks
+        or state.find_alloc_or_run(name) is not None
+        or any(alloc.service == name for alloc in state.allocations.values())
+    )
+
+
+def _may_have_older_logs(state: State, name: str, query: LogQuery) -> bool:
+    """Return True if a query may select containers that the state no longer lists."""
+    if query.previous or state.find_alloc_or_run(name) is not None:
+        return False
+    listed_from = format_log_timestamp(state.time_ms - HISTORY_RETENTION_MS + CLOCK_SKEW_MS)
+    is_period_older = bool(query.since or query.until) and query.since < listed_from
+    return is_period_older or not _is_in_state(state, name)
+
+
+async def _explain_missing_nodes(
+    backend: ApiServerDependencies, errors: Mapping[str, MillError]
+) -> LogBatches:
+    yield [_unavailable_notice(backend, node, errors[node]) for node in sorted(errors)]
 
 
 def _list_project_log_names(state: State, project: str, *, previous: bool) -> list[str]:
@@ -222,9 +261,14 @@ def _containers_ended_in_period(state: State, name: str, query: LogQuery) -> lis
         container
         for container in ended
         if container.node in state.nodes  # the logs of a removed node are gone
-        and format_log_timestamp(container.ended_ms + CLOCK_SKEW_MS) >= query.since
-        and format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS) <= (query.until or "~")
+        and _has_run_in_period(container, query)
     ]
+
+
+def _has_run_in_period(container: AllocOrRun, query: LogQuery) -> bool:
+    first = format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS)
+    last = format_log_timestamp(container.ended_ms + CLOCK_SKEW_MS)
+    return last >= query.since and first <= (query.until or "~")
 
 
 async def _chain_readers(*readers: LogBatches) -> LogBatches:
@@ -353,7 +397,7 @@ async def merge_log_streams_by_time(
     """Merge several streams of log lines into one that is ordered by timestamp.
 
     `starts` has the earliest possible timestamp of each of the first readers. Such a reader is
-    opened only when the merge gets there, so a day of ended containers is not open all at once.
+    opened only when the merge gets there, so a week of ended containers is not open all at once.
     """
     heap: list[tuple[str, int, Iterator[LogRow], LogRow | None]] = [
         (start, number, iter(()), None) for number, start in enumerate(starts)

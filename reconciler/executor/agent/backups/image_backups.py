@@ -187,7 +187,7 @@ class ImageBackups:
             return BackupJobReport(
                 done=True, error="image not found in the backups", snapshots=available
             )
-        self._store.disk_guard.check_space_available(2 * request.size_bytes)
+        await self._store.disk_guard.ensure_space(2 * request.size_bytes)
         on_progress("restoring an image from the backups")
         directory = self._staging_dir / request.digest.partition(":")[2]
         try:
