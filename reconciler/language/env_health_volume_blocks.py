@@ -38,11 +38,20 @@ from reconciler.language.spec import (
     EnvVar,
     HealthCheckSpec,
     HealthKind,
+    StatusRanges,
     Volume,
     VolumeBackupSpec,
 )
 from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadCursor
-from reconciler.language.syntax_tree import Attribute, Block, BlockLabel, BoolLiteral, SyntaxValue
+from reconciler.language.syntax_tree import (
+    Attribute,
+    Block,
+    BlockLabel,
+    BoolLiteral,
+    ListLiteral,
+    NumberLiteral,
+    SyntaxValue,
+)
 from reconciler.language.value_parsers import (
     InvalidValueError,
     make_choice_parser,
@@ -135,10 +144,40 @@ def _read_tcp_flag(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
     return True
 
 
+_STATUS_RANGE_RE = re.compile(r"\s*([2-5][0-9]{2})\s*(?:-\s*([2-5][0-9]{2})\s*)?")
+
+
+def _read_status_ranges(cursor: ManifestReadCursor, value: SyntaxValue) -> StatusRanges:
+    """Read HTTP status codes and ranges of them, separated by commas or as a list."""
+    items = value.items if isinstance(value, ListLiteral) else (value,)
+    text = ",".join(
+        item.text if isinstance(item, NumberLiteral) else read_string(cursor, item)
+        for item in items
+    )
+    ranges = set()
+    for part in text.split(","):
+        match = _STATUS_RANGE_RE.fullmatch(part)
+        if match is None or (match[2] and match[2] < match[1]):
+            raise InvalidValueError(
+                value.start,
+                f"must be HTTP status codes from 200 to 599, not {quote_for_message(part)}",
+                'for example: status = "200-499", or status = "200,401"',
+            )
+        ranges.add((int(match[1]), int(match[2] or match[1])))
+    return tuple(sorted(ranges))
+
+
+def _format_status_ranges(ranges: StatusRanges) -> str:
+    return ",".join(str(low) if low == high else f"{low}-{high}" for low, high in ranges)
+
+
 HEALTH_SCHEMA = BlockSchema(
     "`health`",
     {
         "path": AttributeSchema("path", read_health_path, '"/health"'),
+        "status": AttributeSchema(
+            "status", _read_status_ranges, '"200-499"', _format_status_ranges
+        ),
         "tcp": AttributeSchema("tcp", _read_tcp_flag, "true"),
         "command": AttributeSchema(
             "command", read_argv, '["/bin/check"]', value_formatting.format_list
@@ -186,6 +225,14 @@ def read_health_block(cursor: ManifestReadCursor, block: Block) -> BlockContents
                 contents.offsets["command"],
                 "`command` in `health` must not be empty",
                 'for example: command = ["/bin/check"]',
+            )
+        )
+    if "status" in contents.offsets and kinds != ["http"]:
+        cursor.report_error(
+            DiagnosticError(
+                contents.offsets["status"],
+                "`status` in `health` requires `path`",
+                'add path = "/", or remove `status`',
             )
         )
     contents.values.pop("tcp", None)

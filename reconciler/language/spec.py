@@ -74,6 +74,8 @@ class FileBlock(VersionedStruct, frozen=True, forbid_unknown_fields=True):
 
 
 HealthKind = Literal["http", "tcp", "command", "running"]
+StatusRanges = tuple[tuple[int, int], ...]
+"""Ranges of HTTP status codes, each with its first and its last code."""
 
 
 class HealthCheckSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -89,6 +91,8 @@ class HealthCheckSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, 
     deadline_ms: int = 60_000
     healthy: int = 1
     unhealthy: int = 3
+    status: StatusRanges = added_in_format(17, ())
+    """The codes that pass an HTTP check. If it is empty, any 2xx passes."""
 
 
 Protocol = Literal["http", "h2c", "grpc"]

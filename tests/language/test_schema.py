@@ -71,9 +71,8 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
     prerequisites = {
         key: value for key, value in needed.items() if (name, key) != ("ephemeral", "size")
     }
-    prerequisites |= (
-        PREREQUISITE_ATTRIBUTES.get(name, {}) if kind in ("backup", "route", "service") else {}
-    )
+    if kind in ("backup", "health", "route", "service"):
+        prerequisites |= PREREQUISITE_ATTRIBUTES.get(name, {})
     rendered = rendered_plan_fields(kind, prerequisites | {name: example}) - rendered_plan_fields(
         kind, {}
     )

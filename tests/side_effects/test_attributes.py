@@ -100,6 +100,7 @@ ROWS = {
         **repeat_row("path tcp command", Row("probe", old='command = ["check"]')),
         **repeat_row("interval timeout healthy unhealthy", Row("probe", beside='command = ["a"]')),
         "deadline": Row("alloc", beside='command = ["a"]'),
+        "status": Row("probe", beside='path = "/"'),
     },
     "route": {
         **repeat_row(

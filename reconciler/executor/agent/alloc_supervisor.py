@@ -31,9 +31,11 @@ from reconciler.executor.agent.health_probes import (
     ProbeResult,
     ProbeTarget,
     ResourceLimitViolationCounts,
+    RunHttpProbe,
     next_probe_delay_ms,
     run_probe,
 )
+from reconciler.executor.agent.late_probes import LateProbeTracker
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
 from reconciler.executor.agent.start_permits import StartPermits
 from reconciler.executor.agent.start_request_store import (
@@ -822,6 +824,13 @@ class AllocRunner(msgspec.Struct):
             return ()
 
     async def _probe_loop(self, request: StartRequest) -> None:
+        late = LateProbeTracker(request.probe, self.now, lambda: self._report_responses(late))
+        try:
+            await self._probe_repeatedly(request, late)
+        finally:
+            late.reset()
+
+    async def _probe_repeatedly(self, request: StartRequest, late: LateProbeTracker) -> None:
         probe, target = request.probe, self.runtime.get_health_probe_target(request)
         tracker = HealthTracker(probe)
         detail, reported_ms = "", 0
@@ -837,20 +846,30 @@ class AllocRunner(msgspec.Struct):
             else:
                 await sleep_sharing_ticks(shorten_to_any_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
-            result = await self._probe_once(request, target, tracker)
+            result = await self._probe_once(request, target, tracker, late.run)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
                 continue  # it was paused during the probe and could not respond
             since_ms = round((self.now() - self.started_at) * 1000)
             if tracker.record_probe_result(result, since_ms) or result.detail != detail:
                 detail, reported_ms = result.detail, since_ms
-                await self._report_health(request, tracker, result, since_ms)
+                await self._report_health(request, tracker, result, since_ms, late)
             elif (
                 not tracker.healthy
                 and since_ms - reported_ms >= TAIL_REPORT_INTERVAL_MS
                 and self.reported_tail != await self._read_tail()
             ):
                 reported_ms = since_ms
-                await self._report_health(request, tracker, result, since_ms)
+                await self._report_health(request, tracker, result, since_ms, late)
+            else:
+                self._report_responses(late)
+
+    def _report_responses(self, late: LateProbeTracker) -> None:
+        """Report a change in how a container that is not healthy responds to its probes."""
+        if (
+            not self.report.healthy
+            and (report := _with_responses(self.report, late)) != self.report
+        ):
+            self._publish_report(report)
 
     async def probe_now(self) -> bool | None:
         """Run an extra probe, and return whether it passed, or None if that is unknown.
@@ -868,7 +887,11 @@ class AllocRunner(msgspec.Struct):
         return None if was_paused or result.is_node_fault else result.passed
 
     async def _probe_once(
-        self, request: StartRequest, target: ProbeTarget, tracker: HealthTracker
+        self,
+        request: StartRequest,
+        target: ProbeTarget,
+        tracker: HealthTracker,
+        run_http: RunHttpProbe | None = None,
     ) -> ProbeResult:
         """Run one probe. An exception counts as a failed probe, since nothing would restart the
         loop.
@@ -880,28 +903,33 @@ class AllocRunner(msgspec.Struct):
                 target,
                 first=tracker.healthy is None,
                 needs_open_port=needs_open_port,
+                run_http=run_http,
             )
         except Exception as error:
             log.exception("probe_failed", alloc=self.alloc)
             return ProbeResult(False, f"cannot run the health check: {error}")
 
     async def _report_health(
-        self, request: StartRequest, tracker: HealthTracker, result: ProbeResult, since_ms: int
+        self,
+        request: StartRequest,
+        tracker: HealthTracker,
+        result: ProbeResult,
+        since_ms: int,
+        late: LateProbeTracker,
     ) -> None:
         is_healthy = tracker.healthy is True
         tail = self.reported_tail = () if is_healthy else await self._read_tail()
-        self._publish_report(
-            AllocReport(
-                alloc=self.alloc,
-                phase="running",
-                restarts=request.restarts,
-                healthy=tracker.healthy,
-                detail=result.description,
-                since_start_s=since_ms / 1000,
-                tail=tail,
-                refuses=result.connection_refused,
-            )
+        report = AllocReport(
+            alloc=self.alloc,
+            phase="running",
+            restarts=request.restarts,
+            healthy=tracker.healthy,
+            detail=result.description,
+            since_start_s=since_ms / 1000,
+            tail=tail,
+            refuses=result.connection_refused,
         )
+        self._publish_report(report if is_healthy else _with_responses(report, late))
 
     async def _stop(self, grace_s: float) -> None:
         if self.sync_stop_mark is not None:
@@ -931,6 +959,10 @@ class AllocRunner(msgspec.Struct):
                 await asyncio.sleep(STOP_RETRY_DELAY_S)
         self.has_container = False
         return exit_status
+
+
+def _with_responses(report: AllocReport, late: LateProbeTracker) -> AllocReport:
+    return msgspec.structs.replace(report, responds=late.responds, is_busy=late.is_busy)
 
 
 def _has_exited_after_timeout(request: StartRequest, exit_status: ContainerExit) -> bool | None:

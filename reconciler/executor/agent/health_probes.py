@@ -1,7 +1,7 @@
 """Run health checks against an allocation.
 
 Probes use a socket in the node's network namespace, which routes to the allocations of all nodes.
-HTTP probes use h11, follow redirects, and pass on any 2xx status.
+HTTP probes use h11, follow redirects, and pass on any 2xx status unless `status` is set.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import html
 import os
 import re
 import socket
-from collections.abc import Awaitable, Callable
-from functools import lru_cache
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache, partial
 from typing import assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -96,6 +96,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     `port_closed`: the command did not run, because the port is closed. `output`: the command's
     output, which may differ each time. `oom_killed`: the kernel has killed one of the container's
     processes since it started. `is_node_fault`: the node lacked the resources to probe.
+    `has_response`: an HTTP probe got a response, with any status.
     """
 
     passed: bool
@@ -105,6 +106,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     connection_refused: bool = False
     oom_killed: bool = False
     is_node_fault: bool = False
+    has_response: bool = False
 
     @property
     def description(self) -> str:
@@ -113,6 +115,9 @@ class ProbeResult(msgspec.Struct, frozen=True):
         return (
             f"{message}; a process in it was killed: out of memory" if self.oom_killed else message
         )
+
+
+RunHttpProbe = Callable[[Coroutine[None, None, ProbeResult]], Awaitable[ProbeResult]]
 
 
 class ResourceLimitViolationCounts(msgspec.Struct, frozen=True):
@@ -157,22 +162,30 @@ def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) ->
 
 
 async def run_probe(
-    probe: ProbeConfig, target: ProbeTarget, *, first: bool = False, needs_open_port: bool = False
+    probe: ProbeConfig,
+    target: ProbeTarget,
+    *,
+    first: bool = False,
+    needs_open_port: bool = False,
+    run_http: RunHttpProbe | None = None,
 ) -> ProbeResult:
     """Run one health check against a container, within the probe's timeout. `first` means that no
     probe has passed yet. With `needs_open_port`, a command does not run while the port is closed.
+    `run_http` runs the requests of an HTTP check, and may continue them after the timeout.
     """
     if needs_open_port and probe.kind == "command" and target.port is not None:
         result = await _run_probe(replace(probe, kind="tcp"), target, first=first)
         if not result.passed:
             return replace(result, port_closed=True, connection_refused=False)
-    result = await _run_probe(probe, target, first=first)
+    result = await _run_probe(probe, target, first=first, run_http=run_http)
     return (
         result if result.passed or not target.was_oom_killed() else replace(result, oom_killed=True)
     )
 
 
-async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -> ProbeResult:
+async def _run_probe(
+    probe: ProbeConfig, target: ProbeTarget, *, first: bool, run_http: RunHttpProbe | None = None
+) -> ProbeResult:
     if probe.kind in ("running", "command") and await target.has_exited_unseen():
         return ProbeResult(False, "the container has exited")
     timeout_s = probe.timeout_ms / 1000
@@ -185,7 +198,8 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
                 case "tcp":
                     return await _probe_tcp(target)
                 case "http":
-                    return await _probe_http(target, probe.path, probe.host, first=first)
+                    probing = _probe_http(probe, target, first=first)
+                    return await (run_http(probing) if run_http else probing)
                 case "command":
                     code, output = await target.run(probe.command, timeout_s)
                     return ProbeResult(
@@ -320,9 +334,13 @@ class _ProbeResponse(msgspec.Struct, frozen=True):
     body: str = ""
 
 
-async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool) -> ProbeResult:
-    """Send a GET for `host` and follow its redirects. A redirect to another host passes."""
-    host = host or f"{target.address}:{target.port}"
+async def _probe_http(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -> ProbeResult:
+    """Send a GET, and follow the redirects that `status` does not accept. Without `status`, a
+    redirect to another host passes.
+    """
+    path = probe.path
+    host = probe.host or f"{target.address}:{target.port}"
+    make_result = partial(ProbeResult, has_response=True)
     address = f"http://{host}{path}"
     request_path = shown_path = path
     for _ in range(1 + MAX_REDIRECTS):
@@ -332,27 +350,29 @@ async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool)
         if response is None:
             return ProbeResult(False, f"GET {shown_path} received no response")
         message = f"GET {shown_path} returned {response.status}"
+        if any(low <= response.status <= high for low, high in probe.status or ((200, 299),)):
+            return make_result(True, message)
         if not 300 <= response.status < 400 or not response.location:
             break
         try:
             address = urljoin(address, response.location)
             parts = urlsplit(address)
         except ValueError:
-            return ProbeResult(False, f"{message}, a redirect to an invalid URL")
+            return make_result(False, f"{message}, a redirect to an invalid URL")
         if parts.hostname != urlsplit(f"//{host}").hostname:
-            return ProbeResult(True, f"{message}, a redirect to another host")
+            return make_result(not probe.status, f"{message}, a redirect to another host")
         location = f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}"
         request_path = quote(location, safe=_SAFE_PATH_CHARS)
         shown_path = quote(target.mask(location), safe=_SAFE_PATH_CHARS)
     else:
-        return ProbeResult(
+        return make_result(
             False,
             f"GET {path} has too many redirects, the last to "
             f"{printable(target.mask(address))[:MAX_DETAIL_CHARS]}",
         )
     rejected = _HOST_REJECTED_RE.search(target.mask(response.body))
     if rejected is not None:
-        return ProbeResult(
+        return make_result(
             False,
             f"{message}: the application rejects the host {host}",
             output=printable(rejected[0].strip())[:MAX_DETAIL_CHARS],
@@ -360,7 +380,7 @@ async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool)
     if response.status in _REJECTION_STATUSES:
         # Many servers do not mention the host that they reject.
         message += f" for the host {host}"
-    return ProbeResult(200 <= response.status < 300, message)
+    return make_result(False, message)
 
 
 def _start_request(path: str, host: str, https: bool) -> tuple[h11.Connection, bytes]:

@@ -79,6 +79,7 @@ class ProbeConfig(VersionedStruct, frozen=True, kw_only=True):
     deadline_ms: int = 60_000
     eager_ms: int = 3_000
     host: str = added_in_format(1, "")
+    status: tuple[tuple[int, int], ...] = added_in_format(17, ())
 
 
 class ContainerMount(VersionedStruct, frozen=True, kw_only=True):
@@ -301,6 +302,10 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     was_node_full: bool = added_in_format(1, False)
     """The OOM kills happened below the container's own memory limit."""
     stop_verdict: StopVerdict | None = added_in_format(1, None)
+    responds: bool = added_in_format(1, False)
+    """It is not healthy, but its HTTP probes get responses, with any status and even late."""
+    is_busy: bool = added_in_format(1, False)
+    """Its HTTP probes time out, but one of them has recently passed late."""
 
 
 class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):

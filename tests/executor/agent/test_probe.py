@@ -363,3 +363,21 @@ async def test_without_the_runtime_only_a_dead_container_fails_its_probes() -> N
         tracker = HealthTracker(probe, healthy=True)
         tracker.record_probe_result(await run_probe(probe, target), 0)
         assert tracker.healthy == (target is alive), kind
+
+
+@pytest.mark.parametrize(
+    ("status", "response", "passed"),
+    [
+        (((200, 499),), b"404 Not Found", True),
+        (((200, 499),), b"400 Bad Request\r\n\r\nInvalid host header", True),
+        (((200, 499),), b"302 Found\r\nlocation: /", True),  # following it would never end
+        (((200, 499),), b"500 Internal Server Error", False),
+        (((204, 204), (401, 401)), b"401 Unauthorized", True),
+        (((204, 204), (401, 401)), b"200 OK", False),
+        (((200, 299),), b"302 Found\r\nlocation: https://login.example.com/", False),
+    ],
+)
+async def test_status_lists_the_codes_that_pass(status, response: bytes, passed: bool) -> None:
+    async with serve_response(b"HTTP/1.1 " + response + b"\r\n\r\n") as target:
+        result = await run_probe(ProbeConfig(kind="http", path="/", status=status), target)
+    assert result.passed is passed

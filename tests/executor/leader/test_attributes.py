@@ -80,7 +80,7 @@ def specs_with_and_without(
     """Return two specs that differ only in one attribute."""
     schema, _, needed = BLOCKS[kind]
     base = {key: value for key, value in needed.items() if (name, key) != ("ephemeral", "size")}
-    base |= PREREQUISITE_ATTRIBUTES.get(name, {}) if kind in ("route", "service") else {}
+    base |= PREREQUISITE_ATTRIBUTES.get(name, {}) if kind in ("health", "route", "service") else {}
     base |= {"schedule": '"0 3 * * *"'} if name == "timezone" else {}
     without = {key: value for key, value in needed.items() if key != name} | base
     without.pop(name, None)

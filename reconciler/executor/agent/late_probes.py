@@ -1,0 +1,91 @@
+"""Tell a busy container from a frozen one, by waiting for its HTTP probes beyond their timeout.
+
+A probe waits in the same queue as the clients' requests. Several probes stay open at once, so their
+responses arrive about one interval apart, however long that queue is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+
+from reconciler.executor.agent.health_probes import ProbeResult
+from reconciler.executor.rpc.messages import ProbeConfig
+
+MAX_WAIT_S = 150.0
+"""No client waits for a longer queue."""
+MIN_SPACING_S = 5.0
+"""The least time between two probes that stay open. It limits them to about 30 per container."""
+RECENT_PROBES, MIN_RECENT_S = 4, 20.0
+"""A late response counts for this many probes. They arrive further apart while a queue grows."""
+
+
+class LateProbeTracker:
+    """Keeps one container's probes open after their timeout, and remembers their responses.
+
+    `on_late_response` is called after each response that arrives late.
+    """
+
+    def __init__(
+        self, probe: ProbeConfig, now: Callable[[], float], on_late_response: Callable[[], None]
+    ) -> None:
+        self._now = now
+        self._on_late_response = on_late_response
+        period_s = (probe.interval_ms + probe.timeout_ms) / 1000
+        self._recent_s = max(MIN_RECENT_S, RECENT_PROBES * period_s)
+        self._open_since: dict[asyncio.Task[ProbeResult], float] = {}
+        self._has_timely_response = False
+        self._late_response_at = -math.inf
+        self._has_passed_late = False
+
+    @property
+    def responds(self) -> bool:
+        """Whether the last probe got a response in time, or a recent one got a late response."""
+        return self._has_timely_response or self._now() - self._late_response_at < self._recent_s
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the probes time out, but the newest late response is recent and has passed."""
+        return self._has_passed_late and self.responds
+
+    async def run(self, probing: Coroutine[None, None, ProbeResult]) -> ProbeResult:
+        """Return the result of a probe. If the caller cancels this wait, the probe continues."""
+        task = asyncio.create_task(probing)
+        try:
+            await asyncio.wait((task,))
+        except asyncio.CancelledError:
+            self._has_timely_response = False
+            self._keep_open(task)
+            raise
+        self.reset()
+        result = task.result()
+        self._has_timely_response = result.has_response
+        return result
+
+    def reset(self) -> None:
+        """Close the open probes, and forget all responses."""
+        while self._open_since:
+            self._open_since.popitem()[0].cancel()
+        self._has_timely_response = self._has_passed_late = False
+        self._late_response_at = -math.inf
+
+    def _keep_open(self, task: asyncio.Task[ProbeResult]) -> None:
+        now = self._now()
+        task.add_done_callback(self._record_late_result)
+        for other, since in self._open_since.items():
+            if now - since > MAX_WAIT_S:
+                other.cancel()
+        if now - max(self._open_since.values(), default=-math.inf) < MIN_SPACING_S:
+            task.cancel()
+        else:
+            self._open_since[task] = now
+
+    def _record_late_result(self, task: asyncio.Task[ProbeResult]) -> None:
+        was_open = self._open_since.pop(task, None) is not None
+        if task.cancelled() or task.exception() or not was_open:
+            return
+        if task.result().has_response:
+            self._late_response_at = self._now()
+            self._has_passed_late = task.result().passed
+            self._on_late_response()
