@@ -42,7 +42,8 @@ class UpstreamEndpoint(msgspec.Struct, frozen=True, gc=False, order=True):
 
     `draining`: it finishes active requests but gets no new ones. `alloc`: its ID, for the access
     log. `unhealthy`: it was healthy before, but its probe now fails. `unknown`: its node is
-    down, so it is used only while that node answers pings.
+    down, so it is used only while that node answers pings. `busy`: it is unhealthy only because
+    it responds late.
     """
 
     ip: str
@@ -51,21 +52,21 @@ class UpstreamEndpoint(msgspec.Struct, frozen=True, gc=False, order=True):
     alloc: str = ""
     unhealthy: bool = False
     unknown: bool = False
+    busy: bool = False
 
 
 def routable_endpoints(endpoints: Iterable[UpstreamEndpoint]) -> tuple[UpstreamEndpoint, ...]:
-    """Return the endpoints of a service that should receive traffic: the healthy ones, or all of
-    them if none can serve.
+    """Return the endpoints of a service that should receive traffic: the healthy and the busy
+    ones, or all of them if none is healthy.
 
-    A slow response is better than none.
+    A slow response is better than none. Without the busy ones, the others would be overloaded next.
     """
     ordered = sorted(endpoints)
-    healthy = [endpoint for endpoint in ordered if not endpoint.unhealthy]
-    if any(not endpoint.draining for endpoint in healthy):
-        return tuple(healthy)
+    has_healthy = any(not (endpoint.unhealthy or endpoint.draining) for endpoint in ordered)
     return tuple(
-        replace(endpoint, unhealthy=False) if endpoint.unhealthy else endpoint
+        replace(endpoint, unhealthy=False, busy=False) if endpoint.unhealthy else endpoint
         for endpoint in ordered
+        if endpoint.busy or not (endpoint.unhealthy and has_healthy)
     )
 
 
@@ -481,8 +482,9 @@ def allocation_endpoint_on_port(
     if alloc.standby and alloc.routed:
         return make_endpoint(draining=True)  # let active requests finish
     # Log time stalls if a leader's clock is behind, so equal timestamps prove nothing.
-    if alloc.status == "running" and alloc.live and alloc.healthy_ms > alloc.started_ms > 0:
-        return make_endpoint(unhealthy=True)
+    was_routed = alloc.healthy_ms > alloc.started_ms > 0
+    if alloc.status == "running" and alloc.live and (was_routed or alloc.unhealthy_routing):
+        return make_endpoint(unhealthy=True, busy=alloc.is_busy)
     return None
 
 

@@ -269,6 +269,12 @@ MISSING_CONTAINER_REASON = "its container disappeared"
 """The reason of a restart after a reboot. Stored reasons are compared with this text."""
 
 
+UnhealthyRouting = Literal["", "busy", "last_resort"]
+"""Why a live replica gets traffic although it is not healthy. A `busy` one keeps its share. The
+`last_resort` is a restarted one that gets traffic only while no replica is healthy.
+"""
+
+
 class Allocation(
     ImmutableRecord,
     frozen=True,
@@ -327,11 +333,17 @@ class Allocation(
     """The deploy for whose revert this standby was started, with `standby_secrets`; or ""."""
     standby_secrets: tuple[PinnedSecretVersion, ...] = added_in_format(16, ())
     stop_verdict: StopVerdict | None = added_in_format(1, None)
+    unhealthy_routing: UnhealthyRouting = added_in_format(1, "")
 
     @property
     def is_unknown(self) -> bool:
         """Whether the allocation is `lost` only because its node is down, and is still routed."""
         return bool(self.volume_folders_while_unknown)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the replica is unhealthy only because it responds late."""
+        return self.unhealthy_routing == "busy" and self.status == "running" and self.live
 
     @property
     def is_restarting_after_planned_exit(self) -> bool:
@@ -916,6 +928,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
+    unhealthy_at_start: tuple[str, ...] = added_in_format(1, ())
+    """The watched services whose old version was failing its probes when the deploy began."""
     worker_excuses: WorkerExcuses | None = added_in_format(1, None)
     carried_watch: CarriedWatch | None = added_in_format(1, None)
     pending_revert: PendingRevert | None = added_in_format(16, None)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -23,6 +23,7 @@ from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.leader.agent_connections import LeaderTimings
 from reconciler.executor.leader.alloc_status import describe_alloc_failure, is_planned_exit
 from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.executor.leader.unhealthy_replicas import needs_restart, select_unhealthy_routing
 from reconciler.executor.rpc.messages import AllocReport, StartRequest
 from reconciler.fsm.allocation_index import copy_allocations_with_update
 from reconciler.fsm.state import State
@@ -31,13 +32,13 @@ from reconciler.fsm.state_records import (
     PLANNED_EXIT_REASON,
     Allocation,
     AllocStatus,
+    UnhealthyRouting,
 )
 from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.dependency_order import is_being_restored
 from reconciler.plan.restart_policy import (
     BACKOFF_RESET_MS,
-    HANG_TIMEOUT_S,
     can_restart_unhealthy_replica,
     is_failed_start,
 )
@@ -91,6 +92,13 @@ def build_local_start_request(state: State, alloc: Allocation, term: int) -> Sta
     return alloc_start_request(state, alloc, term)
 
 
+class LocalStatus(NamedTuple):
+    """What the leader would record about an allocation."""
+
+    status: AllocStatus
+    unhealthy_routing: UnhealthyRouting = ""
+
+
 class LocalStateView:
     """The cluster state for the node's own edge: the ledger's, with the status of local allocations
     replaced while no leader records it.
@@ -105,7 +113,7 @@ class LocalStateView:
         self._position = position
         self._joining_node = "" if position.index else node
         self._placeholder = State() if position.index or node else None
-        self.statuses: dict[str, AllocStatus] = {}
+        self.statuses: dict[str, LocalStatus] = {}
         self._cached: tuple[State, State] | None = None
 
     def _has_caught_up(self) -> bool:
@@ -132,15 +140,15 @@ class LocalStateView:
             return state
         if self._cached is None or self._cached[0] is not state:
             changed = [
-                replace(alloc, status=status)
-                for alloc_id, status in self.statuses.items()
+                replace(alloc, status=status, unhealthy_routing=routing)
+                for alloc_id, (status, routing) in self.statuses.items()
                 if (alloc := state.allocations.get(alloc_id)) and is_in_service(alloc)
             ]
             allocations = copy_allocations_with_update(state.allocations, *changed)
             self._cached = state, replace(state, allocations=allocations)
         return self._cached[1]
 
-    def set_statuses(self, statuses: dict[str, AllocStatus]) -> None:
+    def set_statuses(self, statuses: dict[str, LocalStatus]) -> None:
         if statuses != self.statuses:
             self.statuses, self._cached = statuses, None
             self._ledger.notify_state_changed(0)
@@ -265,21 +273,23 @@ class LocalRestartController(msgspec.Struct):
         allocs = filter(is_in_service, self.ledger.state.active_allocs_on_node(self.node))
         return [(alloc, reports.get(alloc.id)) for alloc in allocs]
 
-    def _observe_statuses(self) -> dict[str, AllocStatus]:
+    def _observe_statuses(self) -> dict[str, LocalStatus]:
         """Return the status of each local allocation for which the state has a different one."""
         statuses = ((a, self._observe_status(a, report)) for a, report in self._list_local_allocs())
-        return {alloc.id: status for alloc, status in statuses if status != alloc.status}
+        return {a.id: status for a, status in statuses if status != (a.status, a.unhealthy_routing)}
 
-    def _observe_status(self, alloc: Allocation, report: AllocReport | None) -> AllocStatus:
+    def _observe_status(self, alloc: Allocation, report: AllocReport | None) -> LocalStatus:
         if report is None or report.phase != "running":
-            return "starting"
+            return LocalStatus("starting")
         if report.healthy:
-            return "healthy"
+            return LocalStatus("healthy")
         series = self._failures.get(alloc.id)
         has_served = series.has_served if series else _has_served(alloc, report)
+        routing = select_unhealthy_routing(self.ledger.state, alloc, report, has_served=has_served)
         if not has_served:
-            return "starting"
-        return alloc.status if report.healthy is None else "running"  # None: just adopted
+            return LocalStatus("running" if routing else "starting", routing)
+        is_just_adopted = report.healthy is None
+        return LocalStatus(alloc.status if is_just_adopted else "running", routing)
 
     def _reconcile(self, *, can_restart: bool) -> None:
         allocs = self._list_local_allocs()
@@ -311,8 +321,14 @@ class LocalRestartController(msgspec.Struct):
             series.healthy_at = min(series.healthy_at, now)
         if report.phase == "running" and report.healthy is False:
             series.unhealthy_at = min(series.unhealthy_at, now)
-            hangs = now - series.unhealthy_at >= HANG_TIMEOUT_S
-            if not (report.refuses or hangs or not series.has_served):
+            if not needs_restart(
+                self.view.state,
+                alloc,
+                report,
+                has_served=series.has_served,
+                unhealthy_s=now - series.unhealthy_at,
+                now_ms=self.ledger.clock.wall_ms(),
+            ):
                 return ""
             if not can_restart_unhealthy_replica(self.view.state, alloc):
                 return ""

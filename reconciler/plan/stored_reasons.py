@@ -42,6 +42,11 @@ def is_own_failure(reason: str) -> bool:
     return reason.startswith(("unhealthy: ", "exited with code ", "was killed"))
 
 
+def is_probe_failure(reason: str) -> bool:
+    """Return True if a reason from `describe_alloc_failure` is a failed health check."""
+    return reason.startswith("unhealthy: ")
+
+
 def is_program_failure(reason: str) -> bool:
     """Return True for a crash or a failed health check; False for exit code 0 or a node's fault."""
     return is_own_failure(reason) and not reason.startswith("exited with code 0")

@@ -173,7 +173,7 @@ def _build_container_record(state: State, alloc: AllocOrRun) -> dns.DnsContainer
 def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
     if alloc.status == "stopping":
         return "stopping"
-    if alloc.is_unknown:
+    if alloc.is_unknown or alloc.is_busy:
         return "serving"
     if alloc.status == "healthy" and (
         alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)

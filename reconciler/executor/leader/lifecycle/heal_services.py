@@ -1,8 +1,8 @@
 """Keep live services running: restart failed allocations and replace lost ones.
 
-The loop is level-triggered. An allocation that exits or fails its probe leaves the routes at once
-and is restarted with backoff. An allocation that is lost, or is down on a suspect node, is replaced
-on another node.
+The loop is level-triggered. An allocation that exits leaves the routes at once and is restarted
+with backoff; `unhealthy_replicas.py` has the rules for one that fails its probe. An allocation that
+is lost, or is down on a suspect node, is replaced on another node.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from reconciler.executor.leader.nodes.status_commands import (
     build_ready_command,
     build_witness_update,
 )
+from reconciler.executor.leader.unhealthy_replicas import needs_restart, select_unhealthy_routing
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.allocation_index import find_allocs_of_services
@@ -54,12 +55,12 @@ from reconciler.fsm.state_records import (
     Allocation,
     AllocStatus,
     Node,
+    UnhealthyRouting,
 )
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_replica_or_none
 from reconciler.plan.restart_policy import (
-    HANG_TIMEOUT_S,
     can_restart_unhealthy_replica,
     count_failed_starts,
     has_served_since_start,
@@ -284,6 +285,16 @@ class AllocHealingController(msgspec.Struct):
             self._worklist.services.add(alloc.service)
             return
         current = alloc_condition_from_report(alloc, report)
+        routing = select_unhealthy_routing(
+            self.ledger.state,
+            alloc,
+            None if current == "unheard" else report,
+            has_served=has_served_since_start(alloc),
+        )
+        if alloc.status == "running" and current != "well" and routing != alloc.unhealthy_routing:
+            await self._set_status(alloc, "running", routing=routing)
+            self.agents.wake_report_waiters()
+            return  # the next pass sees the new record
         if current == "unheard":
             self._send_start(alloc, agent)
             if alloc.status == "healthy":
@@ -295,8 +306,9 @@ class AllocHealingController(msgspec.Struct):
             self._restart_baseline[alloc.id] = alloc.restarts + 1
             await self._restart(alloc, agent, PLANNED_EXIT_REASON, report)
         elif alloc.status == "healthy" and current in ("sick", "ended"):
-            # Remove it from the routes first.
-            await self._set_status(alloc, "running", self._failure_reason(alloc, report))
+            # Remove it from the routes first, unless it is busy.
+            reason = self._failure_reason(alloc, report)
+            await self._set_status(alloc, "running", reason, routing or None)
         elif (
             alloc.status == "healthy"
             and current in ("coming", "up")
@@ -338,7 +350,13 @@ class AllocHealingController(msgspec.Struct):
             lambda: alloc_start_request(self.ledger.state, alloc, self.ledger.raft_term),
         )
 
-    async def _set_status(self, alloc: Allocation, status: AllocStatus, reason: str = "") -> None:
+    async def _set_status(
+        self,
+        alloc: Allocation,
+        status: AllocStatus,
+        reason: str = "",
+        routing: UnhealthyRouting | None = None,
+    ) -> None:
         await self.ledger.propose_command(
             c.SetAllocStatus(
                 alloc=alloc.id,
@@ -346,16 +364,20 @@ class AllocHealingController(msgspec.Struct):
                 was=alloc.status,
                 reason=reason,
                 is_failure=is_program_failure(reason),
+                unhealthy_routing=routing,
             )
         )
 
     def _needs_restart(self, alloc: Allocation, report: AllocReport) -> bool:
-        """Return True if an unhealthy allocation refuses connections, has not served since it
-        started, or hangs.
-        """
         now = self.ledger.clock.monotonic()
-        since = self._unhealthy_since.setdefault(alloc.id, now)
-        return report.refuses or not has_served_since_start(alloc) or now - since >= HANG_TIMEOUT_S
+        return needs_restart(
+            self.ledger.state,
+            alloc,
+            report,
+            has_served=has_served_since_start(alloc),
+            unhealthy_s=now - self._unhealthy_since.setdefault(alloc.id, now),
+            now_ms=self.ledger.clock.wall_ms(),
+        )
 
     def _can_restart_safely(self, alloc: Allocation) -> bool:
         return can_restart_unhealthy_replica(self.ledger.state, alloc)

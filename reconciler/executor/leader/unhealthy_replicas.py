@@ -1,0 +1,72 @@
+"""Decide whether a replica that runs but is not healthy gets traffic, and when it restarts. Pure.
+
+A failed probe does not make a replica useless: it may be busy, or only its health path may be
+broken. The leader's healing and a node's local restarts share these rules. `has_served` means that
+the replica's current container has been healthy.
+"""
+
+from __future__ import annotations
+
+from reconciler.executor.rpc.messages import AllocReport
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, UnhealthyRouting
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.dependency_order import is_meant_to_run
+from reconciler.plan.restart_policy import HANG_TIMEOUT_S
+from reconciler.plan.stored_reasons import is_probe_failure
+from reconciler.plan.worker_failures import list_replicas
+
+DEPENDENCY_RECOVERY_MS = 60_000
+"""The time for a replica to reconnect and pass a probe, once its dependency is healthy again."""
+
+
+def select_unhealthy_routing(
+    state: State, alloc: Allocation, report: AllocReport | None, *, has_served: bool
+) -> UnhealthyRouting:
+    """Return why a replica gets traffic although it is not healthy, or ""."""
+    if report is None or report.phase != "running" or report.healthy or report.refuses:
+        return ""
+    if has_served:
+        if report.healthy is None:  # its agent has restarted, and has no verdict yet
+            return alloc.unhealthy_routing
+        return "busy" if report.is_busy else ""
+    spec = state.live_spec(alloc.service)
+    restart_reason = report.local_restart_reason or alloc.reason
+    if not (spec and spec.routes and alloc.healthy_ms and is_probe_failure(restart_reason)):
+        return ""
+    return "last_resort" if report.responds or alloc.unhealthy_routing == "last_resort" else ""
+
+
+def needs_restart(
+    state: State,
+    alloc: Allocation,
+    report: AllocReport,
+    *,
+    has_served: bool,
+    unhealthy_s: float,
+    now_ms: int,
+) -> bool:
+    """Return True if a replica that has been unhealthy for `unhealthy_s` needs a restart."""
+    if report.refuses:
+        return True
+    spec = state.live_spec(alloc.service)
+    replicas = list_replicas(state, alloc.service)
+    if spec is None or not spec.routes or any(other.status == "healthy" for other in replicas):
+        return not has_served or unhealthy_s >= HANG_TIMEOUT_S
+    if not (has_served or select_unhealthy_routing(state, alloc, report, has_served=False)):
+        return True
+    if report.responds and _lacks_dependency(state, spec, now_ms):
+        return False  # the new container would wait for the dependency, and serve nothing
+    return unhealthy_s >= HANG_TIMEOUT_S
+
+
+def _lacks_dependency(state: State, spec: ServiceSpec, now_ms: int) -> bool:
+    """Return True if a service in `depends_on` is down, or has only just recovered."""
+    return any(
+        is_meant_to_run(state, name)
+        and not any(
+            alloc.status == "healthy" and now_ms - alloc.healthy_ms >= DEPENDENCY_RECOVERY_MS
+            for alloc in list_replicas(state, name)
+        )
+        for name in spec.depends_on
+    )
