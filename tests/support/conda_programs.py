@@ -26,6 +26,12 @@ CONDA_PACKAGES = {
     "rclone": "rclone=1",
     "restic": "restic=0.18",
 }
+VERSIONED_PACKAGES = {
+    "redis-server": "redis-server={0}",
+    "mysqld": "mysql-server={0} mysql-client={0}",
+    "gitea": "--no-deps gitea={0}",
+}
+"""The packages of the programs that tests need in several versions."""
 SELF_CONTAINED_PROGRAMS = ("sops", "age-keygen", "gitea")
 """The programs of `make test`. They are installed together and without dependencies, because each
 run of micromamba takes seconds to read the package index.
@@ -43,12 +49,16 @@ def require_program(name: str) -> Path:
     return require_conda_program(name)
 
 
-def require_conda_program(name: str) -> Path:
+def require_conda_program(name: str, version: str = "") -> Path:
     """Return the path of conda-forge's build of a program, even if the PATH has another version."""
-    directory, packages = name, CONDA_PACKAGES[name].split()
-    if name in SELF_CONTAINED_PROGRAMS:
+    if version:
+        directory = f"{name}-{version}"
+        packages = VERSIONED_PACKAGES[name].format(version).split()
+    elif name in SELF_CONTAINED_PROGRAMS:
         directory = "-".join(SELF_CONTAINED_PROGRAMS)
         packages = ["--no-deps", *(CONDA_PACKAGES[other] for other in SELF_CONTAINED_PROGRAMS)]
+    else:
+        directory, packages = name, CONDA_PACKAGES[name].split()
     prefix = Path(sys.prefix) / "conda" / directory
     program = prefix / "bin" / name
     prefix.parent.mkdir(exist_ok=True)
