@@ -153,6 +153,8 @@ def test_inferred_dependency_on_public_service_gets_todo(keys: str, is_reported:
         ("volumes: ['./data:/data', './data/logos:/srv/logos']", {}, "separate volumes"),
         ("volumes: ['.:/srv/app']", {}, "lost at each deploy"),
         ("ports: ['25:25', '993:993']", {}, "SPF"),
+        ("ports: ['222:22']", {}, "PerSourcePenalties no"),
+        ("ports: ['3000:3000', '222:22']", {}, "PerSourcePenalties no"),
         ("ports: ['3000:3000', '3100:3100']", {}, "second `route`"),
         ("ports: ['3000:3000'], environment: [SITE_URL=]", {}, "URLs are empty: SITE_URL"),
         ("volumes: ['./keys:/app-keys']", {}, "starts empty"),

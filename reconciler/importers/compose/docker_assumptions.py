@@ -18,6 +18,7 @@ _INTERACTIVE_IMAGES = frozenset(
     {"alpine", "busybox", "debian", "ubuntu", "fedora", "node", "python", "ruby", "golang", "php"}
 )
 """Images whose default command is a shell or an interpreter that waits for input."""
+_SSH_PORT = 22
 _CLIENT_ADDRESS_USES = {
     25: "SPF checks and block lists need the sender's address",
     3478: "STUN and TURN need the client's address",
@@ -96,7 +97,13 @@ def _add_client_address_todos(service: ImportedService) -> None:
     listeners = [block for block in service.block.blocks if block.kind == "listen"]
     for block in listeners:
         port = block.attributes.get("to") or service.block.attributes.get("port")
-        if isinstance(port, int) and port in _CLIENT_ADDRESS_USES:
+        if port == _SSH_PORT and block.label == "tcp":
+            block.add_todo(
+                "here an SSH server sees the node's address for every client. Since version 9.8, "
+                "OpenSSH then refuses all clients after one client's failed logins. Add "
+                "`PerSourcePenalties no` to its sshd_config, which also ends that throttling."
+            )
+        elif isinstance(port, int) and port in _CLIENT_ADDRESS_USES:
             advice = (
                 " If the server supports the PROXY protocol, enable it there and set "
                 'proxy_protocol = "v1".'
