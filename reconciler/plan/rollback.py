@@ -98,9 +98,14 @@ def plan_commit_rollback(state: State, source: Source, target: Release) -> Commi
                 "that commit is no longer kept",
                 hint="choose a newer commit, or use git revert and push",
             )
-    restored = list(_restored(state, source, target, until, since))
-    present = {*state.services, *(wish.spec.name for wish in restored)}
     tasks, removed_tasks, task_warnings = _plan_task_rollback(state, source.name, target, since)
+    remaining_tasks = state.tasks.keys() - removed_tasks
+    restored = [
+        wish
+        for wish in _restored(state, source, target, until, since)
+        if wish.spec.name not in remaining_tasks
+    ]
+    present = {*state.services, *(wish.spec.name for wish in restored)}
     return CommitRollback(
         (*desired_services, *restored),
         revisions,
@@ -194,7 +199,7 @@ def _restored(
     removed = {service.name: service for deploy in reversed(since) for service in deploy.removed}
     for name, service in sorted(removed.items()):
         after = _changes_to_service(since, name)
-        if name in state.services or name in state.tasks or after[0].action == "create":
+        if name in state.services or after[0].action == "create":
             continue
         revision = find_revision_of_release(state, service, target) or _find_retained_revision(
             state, service, _changes_to_service(until, name)
