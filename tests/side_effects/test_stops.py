@@ -64,7 +64,9 @@ def test_kill_is_shown_by_the_deploy_by_ps_and_in_the_web_ui(world: World) -> No
     old = world.admin.read("mill ps -q").split()
     verdict = "killed after its `stop_timeout` of 5s"
     assert deploy(world, 2, "5s").count(f"warning: a container of jobs was {verdict}") == 1
-    assert world.run("mill ps jobs").count(verdict) == 2
+    piped = world.admin.run("mill ps jobs")
+    assert piped.stderr.count(verdict) == 2
+    assert ["healthy" in line for line in piped.stdout.splitlines()] == [False, True, True]
     assert verdict.replace("`", "") in world.admin.open_page("/services/jobs").text
     listing = world.admin.read_json("mill ps")
     assert {row["id"]: row["ended_by"] for row in listing["stopped"]} == dict.fromkeys(

@@ -137,9 +137,10 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...], project: str
         for service in services
         for alloc in service.stopped or ()
     ]
-    if stopped and not settings.quiet:
-        lines += ["", *format_table(STOPPED_HEADERS, stopped, width=settings.terminal_width)]
     print_lines(lines)
+    if stopped and not settings.quiet:  # a script that reads standard output expects one table
+        table = format_table(STOPPED_HEADERS, stopped, width=settings.terminal_width)
+        click.echo("\n".join(["", *table]), err=True)
 
 
 @click.command("routes", cls=MillCommand)
