@@ -23,6 +23,7 @@ from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.plan.releases.obstacles import awaits_only_approval, list_source_obstacles
+from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.stored_reasons import is_empty_repository, is_routine_wait
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
@@ -98,7 +99,8 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     if since_ms is None:
         return None
     summary = f"source {name} is {source.status}"
-    reason = _summarize_reason(source.reason) or "its latest commit is not deployed yet"
+    reason = _summarize_reason(advise_release(source, source.reason))
+    reason = reason or "its latest commit is not deployed yet"
     if source.status == "deploying":
         reason = f"{reason} is retrying after an earlier problem"
     if source.status == "failing" and source.head and source.head[:7] not in reason:
@@ -107,7 +109,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     hint = step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target)
     commands = [item.command for item in list_source_obstacles(state, source)]
     if commands and commands[0] and not step:
-        hint += f"; to deploy this commit anyway, run: {commands[0]}"
+        hint += f"; to deploy this commit anyway, run: {advise_release(source, commands[0])}"
     return Alarm(
         kind=AlarmKind.SOURCE,
         subject=name,
@@ -190,7 +192,7 @@ def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
         who=hotfixed and f"a hotfix of {hotfixed} is running; the plan says what happens to it",
         line=f"mill plan --source {source.name} --commit {verdict.commit}",
         hint=f"review the release, then {f'have {approvers} ' if approvers else ''}run: "
-        f"mill git approve {source.name} --commit {commit}",
+        + advise_release(source, f"mill git approve {source.name} --commit {commit}"),
     )
 
 

@@ -30,12 +30,20 @@ def describe_drift(source: SourceRow) -> str:
     return "; ".join(f"{_list_names(names)} ({cause})" for cause, names in names_by_cause.items())
 
 
+def reword_for_person(source: SourceRow, text: str) -> str:
+    """Replace the commands of a source's obstacles with `mill git release`, if that frees all."""
+    if source.release_command:
+        for command in filter(None, (item.command for item in source.obstacles or ())):
+            text = text.replace(command, source.release_command)
+    return text
+
+
 def summarize_source(source: SourceRow) -> str:
     """Return one clause for each problem of a source, the most urgent first, without advice."""
     clauses = []
     conditions = [(item.status, item.reason) for item in source.conditions or ()]
     for number, (status, reason) in enumerate(conditions or [(source.status, source.reason)]):
-        first, *others = reason.split("\n")
+        first, *others = reword_for_person(source, reason).split("\n")
         # Each closed gate is a cause of its own.
         if status != "gated" and (match := _FIRST_CLAUSE_RE.match(first)):
             first = textwrap.shorten(match[0], MAX_CLAUSE_CHARS, placeholder="…")

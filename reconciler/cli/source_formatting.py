@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from reconciler.api.source_display import describe_drift, list_obstacle_notes, summarize_source
+from reconciler.api.source_display import (
+    describe_drift,
+    list_obstacle_notes,
+    reword_for_person,
+    summarize_source,
+)
 from reconciler.cli.output import SHORT_COMMIT_CHARS, format_age, sanitize_line
 
 if TYPE_CHECKING:
@@ -63,7 +68,7 @@ def format_other_conditions(source: SourceRow) -> list[str]:
     for text, command in list_obstacle_notes(source):
         advice = "freed by a fix, or by" if "--retry" in command else "freed by"
         lines.append(f"  obstacle   {text}" + (f"; {advice}: {command}" if command else ""))
-    return [sanitize_line(line) for line in lines]
+    return [sanitize_line(reword_for_person(source, line)) for line in lines]
 
 
 def describe_next_step(source: SourceRow) -> str:

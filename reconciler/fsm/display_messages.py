@@ -13,6 +13,10 @@ _REASON_REWRITES = (
     (r"(d-\d+) took its deploy back", r"was stopped because \1 rolled back its deploy"),
     ("its volume moves", "was stopped to move its volume"),
     (r"([0-9a-f]{7}) was taken back by (d-\d+): (.*)", r"\1 was rolled back by \2: \3"),
+    (
+        r"(held after a .*, or you run: mill git) resume (\S+)",
+        r"\1 release \2",
+    ),
     ("nothing could start them in time", "the run could not be started on time"),
     ("more, which mill audit may have", "further manual changes (see: mill audit)"),
 )

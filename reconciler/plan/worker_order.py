@@ -43,6 +43,31 @@ def pair_workers_with_routed_services(
     }
 
 
+def describe_waiting_worker(worker: str, needed_by: str = "") -> str:
+    """Return a failed deploy's warning about a worker that had not started.
+
+    `needed_by` is the failed service, if the worker's wait may have been the cause.
+    """
+    text = f"{worker} was still waiting to start, so its new version took no jobs"
+    if needed_by:
+        text += f"; if {needed_by} needs it to become healthy, add it to `depends_on` there"
+    return text
+
+
+def add_dependency_advice(text: str, deploy: Deploy) -> str:
+    """Add the advice on `depends_on` to a text about a failed deploy, if the deploy recorded it."""
+    failed = deploy.failure.service if deploy.failure else ""
+    workers = [
+        change.service
+        for change in deploy.changes
+        if failed and describe_waiting_worker(change.service, failed) in deploy.warnings
+    ]
+    if not workers:
+        return text
+    names = " or ".join(workers)
+    return f"{text}; if {failed} needs {names} to become healthy, add that to its `depends_on`"
+
+
 def select_waiting_workers(state: State, deploy: Deploy, now_ms: int) -> dict[str, list[str]]:
     """Return the workers that should start last, each with the services to wait for.
 

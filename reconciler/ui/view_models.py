@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
-from reconciler.api.source_display import describe_drift
+from reconciler.api.source_display import describe_drift, reword_for_person
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import (
     HostCertificateRow,
@@ -232,7 +232,7 @@ def build_source_view(
         summary=summary,
         stage=stage,
         drift=describe_drift(source),
-        reason=capitalize_and_add_period(source.reason)
+        reason=capitalize_and_add_period(reword_for_person(source, source.reason))
         if source.reason and not is_explained
         else "",
         commits=commits,

@@ -108,7 +108,7 @@ async def test_push_to_a_held_source_fails_unless_it_waits_at_gates(
         await ledger.propose_command(command(f"d-{deploy}"))
     await app.commit(web="ok")
     code, output = await app.git("push", cluster.url("app"), "main")
-    assert (code, "to deploy it, run: mill git resume app" in output) == (1, True), output
+    assert (code, "to deploy it, run: mill git release app" in output) == (1, True), output
     await ledger.propose_command(c.SetReleaseGates("app", ReleaseGates(approval=True), was=None))
     await app.commit(api="ok")
     code, output = await app.git("push", cluster.url("app"), "main")

@@ -42,7 +42,7 @@ FAULTY_WORKLOADS = {
 FAULT_KINDS = {"succeed": None, "fail": "crash", "hang": "hang"}
 FAULT_S = 40
 """A fault ends this long after the event, so a command may wait for a release that recovers."""
-ADVICE_RE = r"mill (?:hotfix (?:discard|resolve)|restart|git (?:resume|sync)) [\w -]*\w"
+ADVICE_RE = r"mill (?:hotfix (?:discard|resolve)|restart|git (?:release|resume|sync)) [\w -]*\w"
 MAX_ADVICE_STEPS = 6
 
 
@@ -364,13 +364,17 @@ class CellRun:
                 assert self._needs_only_approval(), f"rule 2: {situation}"
                 command = "mill git approve prod"
             followed.append(command)
-            assert stack.run(command).code == 0, f"rule 3: {command} is refused"
+            answer = (lambda: "y\n") if command == "mill git release prod" else None
+            assert stack.run(command, answer).code == 0, f"rule 3: {command} is refused"
         raise AssertionError(f"rule 2: the head is not live after {followed}")
 
     def _find_advice(self) -> str:
         """Return the first command that the source or an alarm advises, or ""."""
         source = self.stack.show()
-        if "resume the source" in source.get("next_step", {}).get("advice", ""):
+        advice = source.get("next_step", {}).get("advice", "")
+        if "mill git release prod" in advice:
+            return "mill git release prod"
+        if "resume the source" in advice:
             return "mill git resume prod"
         alarms = self.stack.reader.get_json("/v1/alarms")["alarms"]
         text = "\n".join([source["reason"], *(alarm["line"] for alarm in alarms)])

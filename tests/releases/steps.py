@@ -18,6 +18,7 @@ from tests.releases.html import Element, parse_html
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY, Version
 from tests.releases.world import COMMIT_RE, ApprovedPlan, Deploy, StoryWorld, find_form, label_of
 
+EXIT_ROLLED_BACK = 1
 EXIT_UNAVAILABLE = 3
 NOTIFICATION_WAIT_S = 35
 ERROR_ALARM_WAIT_S = 60
@@ -340,6 +341,9 @@ def follow_advice(world: StoryWorld, number: str = "0") -> None:
         return
     command = commands[int(number) % len(commands)]
     world.suggestions.clear()
+    if match := re.match(r"mill git release (\w+)", command):
+        _follow_release_advice(world, command, match[1])
+        return
     result = world.run(world.admin, command)
     if result.code == EXIT_UNAVAILABLE and world.cluster.log.leader is None:
         return
@@ -355,6 +359,27 @@ def follow_advice(world: StoryWorld, number: str = "0") -> None:
         world.sources[match[1]].bypassed |= {world.forge.head.sha} if "--now" in command else set()
     elif match := re.fullmatch(r"mill git resume (\w+)", command):
         _record_resume(world, match[1])
+
+
+def _follow_release_advice(world: StoryWorld, command: str, name: str) -> None:
+    """Release a commit, and record the consent that the command's question asks for.
+
+    With `--commit`, the advice must work without a terminal, and is only an approval.
+    """
+    answer = None if "--commit" in command else lambda: "y\n"
+    result = world.run(world.admin, command, answer)
+    if result.code == EXIT_UNAVAILABLE and world.cluster.log.leader is None:
+        return
+    if result.code not in (0, EXIT_ROLLED_BACK):
+        world.report("5-advice-refused", f"{command}: {result.text.strip()}")
+        return
+    source = world.sources[name]
+    named = re.search(r"next commit: (\w+)", result.text)
+    if named and (answer is None or "counts as your approval" in result.text):
+        source.approved |= {c.sha for c in [world.forge.find(named[1])] if c}
+    if "This ends the hold" in result.text:
+        _record_resume(world, name)
+    source.may_retry |= "This is a retry" in result.text
 
 
 def restore(world: StoryWorld) -> None:

@@ -38,16 +38,19 @@ def cancel_migration(stack: Stack, *other_parts: str) -> CommandResult:
 @pytest.mark.parametrize("has_hotfix", [False, True])
 def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_hotfix: bool) -> None:
     with running_stack(tmp_path, gates) as stack:
-        (retry,) = find_commands(cancel_migration(stack).stderr)
+        release, retry = find_commands(cancel_migration(stack).stderr)
+        assert release == "mill git release prod"
         if has_hotfix:
             stack.edit("fix", "db")
             assert stack.run("mill deploy db.mill --hold").code == 0
             stack.push("Commit the hotfix")
             approve_if_gated(stack)
             stack.settle()
-            assert retry in stack.run("mill git show prod").text
+            assert f"retry with: {release}" in stack.run("mill git show prod").text
+            assert stack.show()["obstacles"][0]["command"] == retry
         assert not stack.is_serving("web", "v2")
-        assert stack.run(retry).code == 0
+        result = stack.run(release, lambda: "y\n") if has_hotfix else stack.run(retry)
+        assert result.code == 0
         stack.settle()
         assert stack.is_serving("web", "v2")
         assert stack.is_serving("db", "fix") == has_hotfix

@@ -87,7 +87,9 @@ def test_plans_during_a_hold_name_the_rollback_and_what_happens_to_a_commit(tmp_
 
         steps.push(world, "readme")
         world.settle()
-        assert "resume the source if" in world.ada.read("mill git approve prod")
+        assert "fixes the cause, deploy with mill git release prod" in world.ada.read(
+            "mill git approve prod"
+        )
         world.forge.push("Merge pull request 7", world.forge.commits[1].files).check = "success"
         world.settle()
         assert "the hold ends once it has passed" in world.ada.read("mill git approve prod")

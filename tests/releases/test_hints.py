@@ -75,7 +75,7 @@ def test_revert_beside_another_change_is_not_said_to_end_the_hold(world: StoryWo
     world.settle()
     page = world.ada.open_page("/sources/prod").text
     for text in (page, *map(world.ada.read, ("mill git show prod", "mill git approve prod"))):
-        assert "resume the source" in text
+        assert "deploy with mill git release prod" in text
         assert "a revert" not in text
     world.settle()
     assert world.ada.get_json("/v1/sources/prod")["status"] == "held"

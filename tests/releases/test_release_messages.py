@@ -55,8 +55,8 @@ def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     stack.push("bug", "blog")
     stack.settle()
     assert "unless a user retries it" in read_warnings(stack)
-    assert "freed by a fix, or by: mill git sync prod --retry" in user.read("mill git show prod")
-    assert "to deploy this commit anyway, run: mill git sync prod --retry" in user.read(
+    assert "freed by a fix, or by: mill git release prod" in user.read("mill git show prod")
+    assert "to deploy this commit anyway, run: mill git release prod" in user.read(
         "mill alarms --json"
     )
     assert "the change applies now" in user.read("mill git set prod --poll 3s")

@@ -52,6 +52,20 @@ def test_rejected_commit_leaves_the_old_worker_running_across_a_new_leader(
         assert "impact: none" in stack.run("mill alarms").text
 
 
+def test_alarm_and_wait_name_depends_on_if_the_worker_was_waiting(tmp_path: Path) -> None:
+    advice = "if web needs worker to become healthy, add that to its `depends_on`"
+    with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
+        stack.faults["web", "v2"] = NEVER_HEALTHY
+        wait = f"mill git wait prod --commit {stack.push('v2', 'app')}"
+        assert advice in stack.run(wait).stderr
+        assert advice in stack.run("mill alarms").text
+
+        stack.faults.clear()
+        stack.push("v3", "app")
+        stack.settle()
+        assert advice in stack.run(wait).stderr, "the source has moved on"
+
+
 def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: Path) -> None:
     with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
         assert measure_worker_delay_s(stack) < 1, "a first deploy replaces nothing"

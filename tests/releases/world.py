@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -178,11 +179,13 @@ class StoryWorld:
         self._tags[role] += 1
         return f"{prefix}{self._tags[role]}"
 
-    def run(self, user: User, command: str) -> CommandResult:
+    def run(
+        self, user: User, command: str, answer: Callable[[], str] | None = None
+    ) -> CommandResult:
         """Run a command of the story, and record it with its output and its hints."""
         self.transcript.append(f"{user.name}$ {command}")
         self.schedule_leader_kill()
-        result = user.run(command)
+        result = user.run(command, answer)
         self.transcript += [f"    {line.strip()}" for line in result.text.splitlines()[-4:]]
         for hint in re.findall(r"^hint: (.*)", result.stderr, re.MULTILINE):
             self.suggestions += find_commands(hint)

@@ -257,6 +257,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that is true of the source, the most urgent first. The first is its `status`."""
     next_release: ReleaseSteps | UnsetType = UNSET
     """Set if `mill git release` would free the head, according to the last poll."""
+    release_command: str | UnsetType = UNSET
+    """The command that a person can use instead of those of `obstacles`. It may need a terminal."""
     obstacles: tuple[ObstacleRow, ...] | UnsetType = UNSET
     """The reasons why the last poll did not deploy `head`, the most urgent first."""
 

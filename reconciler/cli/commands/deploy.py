@@ -309,8 +309,8 @@ def rehearse_deploy(
 @click.option(
     "--hold/--no-hold",
     default=None,
-    help="Pause automatic deploys of the services' git source until `mill git resume` (default: "
-    "ask on a terminal, otherwise do not hold)",
+    help="Pause automatic deploys of the services' git source until `mill git release` "
+    "(default: ask on a terminal, otherwise do not hold)",
 )
 @click.option(
     "--reason",

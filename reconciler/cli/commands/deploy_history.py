@@ -10,6 +10,7 @@ from reconciler.api.calls.deploys import CancelDeploy, ListDeploys, ShowDeploy
 from reconciler.api.calls.history import ListChanges, ShowSettingHistory
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.confirmation import can_ask
 from reconciler.cli.deploy_formatting import (
     describe_deploy_state,
     format_cluster_change,
@@ -143,10 +144,13 @@ def cancel_deploy(settings: CliSettings, deploy: str, hold: bool) -> None:
             settings,
         )
     elif origin.kind == "git" and origin.commit and not settings.json:
+        command = f"mill git release {origin.source}"
+        if not can_ask(settings):
+            command += f"; in a script: mill git sync {origin.source} --retry"
         print_hint(
             "push a revert or a fix: a later commit to the same services, even a waiting one, is "
             f"deployed; to deploy {origin.commit[:SHORT_COMMIT_CHARS]} after all, "
-            f"run: mill git sync {origin.source} --retry",
+            f"run: {command}",
             settings,
         )
 

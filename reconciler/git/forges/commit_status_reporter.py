@@ -35,6 +35,7 @@ from reconciler.net.external_http import (
 from reconciler.plan.releases.commit_progress import find_commit_progress
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
+from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.watch_results import describe_interruption, find_watches_of_commits
 from reconciler.plan.releases.watch_scope import list_carried_watches
 from reconciler.util.containment import await_contained, retry_contained
@@ -152,7 +153,7 @@ def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
     """Return the commit status that the source's forge should show now, or None."""
     if not source.forge_kind or not source.head or source.status not in _COMMIT_STATES:
         return None
-    reason = format_stored_reason_for_display(source.reason)
+    reason = advise_release(source, format_stored_reason_for_display(source.reason))
     if source.forge_kind == "gitlab" and _COMMIT_STATES[source.status][1] == "pending":
         # GitLab rejects a second pending status, so the first text must stay true.
         return CommitStatus(

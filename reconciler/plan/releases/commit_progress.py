@@ -10,6 +10,7 @@ from reconciler.fsm.state_records import Source
 from reconciler.plan.plan_json import PlanView, ServicePlan, TaskPlan
 from reconciler.plan.releases.history import Release, find_release_history, list_deploys_of_source
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
+from reconciler.plan.worker_order import add_dependency_advice
 
 
 class CommitProgress(NamedTuple):
@@ -41,7 +42,8 @@ def find_commit_progress(state: State, source: Source, commit: str) -> CommitPro
     for deploy in reversed(list_deploys_of_source(state, source.name)):
         failure = deploy.failure
         if failure and not failure.is_held_by_hotfix and deploy.origin.commit.startswith(commit):
-            return CommitProgress("failed", _describe_rollback(failure.reason))
+            reason = add_dependency_advice(_describe_rollback(failure.reason), deploy)
+            return CommitProgress("failed", reason)
     return CommitProgress("failed", "it was rejected")
 
 

@@ -24,6 +24,7 @@ from reconciler.plan.releases.hotfixes import (
     group_by_hotfix,
     list_hotfixed_workloads,
 )
+from reconciler.plan.releases.release_advice import describe_end_of_hold
 from reconciler.plan.releases.running import find_service_difference
 from reconciler.plan.releases.versions import list_versions
 
@@ -221,6 +222,8 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             _format_command_to_restore_variables(source, live.variables),
         )
     situation = f"source {name} is {_describe_hold_and_outcome(state, source)}"
+    end_now = describe_end_of_hold(source)
+    end_later = describe_end_of_hold(source, after_fix=True)
     # A resume releases the head of the branch, whichever commit the gates have selected.
     hold, source = source.hold, replace(source, head=find_branch_head(source))
     is_new = source.head not in (source.applied, hold.replaced)
@@ -228,46 +231,44 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
         cause = "a migration may be the cause; " if _has_migration(state, name) else ""
         return NextStep(
             situation,
-            f"{cause}push a fix and resume the source",
+            f"{cause}push a fix and {end_later}",
             f"mill deploy-show {undone.reverted_by}",
         )
     last = history.rollbacks[-1].target if history.rollbacks and not hold.deploy else None
     needs_fix = not is_new or is_head_rolled_back(state, source)
     if last and needs_fix and (hotfixes := [n for n in hold.services if n in last.hotfixed]):
         # A revert or a resume would deploy the version that needed the hotfix.
-        advice = (
-            f"push a fix that includes the hotfix of {', '.join(hotfixes)}, and resume the source"
-        )
+        advice = f"push a fix that includes the hotfix of {', '.join(hotfixes)}, and {end_later}"
         return NextStep(situation, advice, f"mill git show {name}")
     if _is_head_only_refused(state, source):
         advice = (
             f"{source.head[:7]} has changes that failed or were cancelled: revert those too, or "
-            "review the plan and resume the source to deploy them"
+            f"review the plan and {end_now}"
         )
         return NextStep(situation, advice, f"mill plan --source {name}")
     if source.head and not is_head_rolled_back(state, source):
-        advice = _advise_on_head(source, is_new=is_new)
+        advice = _advise_on_head(source, end_now, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")
     if history.live and history.live.commit == source.head and (hold.commit or hold.deploy):
         return NextStep(
             situation,
-            "change the source's settings back, or correct them and resume the source",
+            f"change the source's settings back, or correct them and {end_later}",
             _format_command_to_restore_variables(source, history.live.variables),
         )
     return NextStep(
         situation,
-        "revert the commit, or push a fix and resume the source",
+        f"revert the commit, or push a fix and {end_later}",
         f"mill git show {name}",
     )
 
 
-def _advise_on_head(source: Source, *, is_new: bool) -> str:
+def _advise_on_head(source: Source, end_hold: str, *, is_new: bool) -> str:
     """Say what to do about a held source whose head is not what was rolled back."""
     head = source.head[:7]
     if not is_new and not source.redeploy_index:
-        return f"the branch is back at {head}: review the plan, and resume the source to deploy it"
+        return f"the branch is back at {head}: review the plan, and {end_hold}"
     change = f"{head} fixes" if is_new else "the new settings fix"
-    return f"review the plan, and resume the source if {change} the cause"
+    return f"review the plan, and if {change} the cause, {end_hold}"
 
 
 def _has_migration(state: State, source: str) -> bool:

@@ -34,6 +34,7 @@ from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_option
 from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
 from reconciler.plan.stored_reasons import is_cancelled_by_user
 from reconciler.plan.tasks import TaskDiff
+from reconciler.plan.worker_order import add_dependency_advice
 
 GATE_KINDS = ("checks", "after", "window", "approval")
 RETRY_KINDS = ("failed", "cancelled", "repeat")
@@ -218,6 +219,7 @@ def describe_failed_deploy(deploy: Deploy) -> Obstacle:
     reason = deploy.failure.reason if deploy.failure else deploy.outcome.replace("_", " ")
     rollback = deploy.reverted_by or deploy.id
     text = f"{deploy.origin.commit[:7]} was rolled back by {rollback}: {reason}"
+    text = add_dependency_advice(text, deploy)
     return Obstacle(
         "cancelled" if is_cancelled_by_user(deploy) else "failed", text, deploy=deploy.id
     )

@@ -18,9 +18,7 @@ from reconciler.plan.releases.next_step import (
     find_branch_head,
     would_resume_deploy_rolled_back_head,
 )
-from reconciler.plan.releases.obstacles import RETRY_KINDS
-
-_FREED_KINDS = frozenset({"approval", "hold", *RETRY_KINDS})
+from reconciler.plan.releases.release_advice import RELEASED_KINDS
 
 
 def decide_release_steps(
@@ -32,7 +30,7 @@ def decide_release_steps(
     is_unrecorded = (source.status, source.head) == ("deploying", commit) and not obstacles
     if last and (last.outcome == "running" or is_unrecorded):
         return ReleaseSteps(commit=commit, deploy=last.id)
-    if blockers := tuple(item for item in obstacles if item.kind not in _FREED_KINDS):
+    if blockers := tuple(item for item in obstacles if item.kind not in RELEASED_KINDS):
         return ReleaseSteps(commit=commit, blockers=blockers)
     if not obstacles:
         is_pending = source.hold or source.resumed or source.redeploy_index

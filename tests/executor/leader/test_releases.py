@@ -614,7 +614,7 @@ async def test_held_source_returns_to_its_head_only_by_a_resume(shop: Shop):
     await shop.roll_back(first)
     with pytest.raises(Conflict, match="is the head of") as caught:
         await shop.roll_back(head)
-    assert "mill git resume shop" in caught.value.hint
+    assert "mill git release shop" in caught.value.hint
 
 
 async def test_revert_of_a_manual_deploy_is_attributed_to_its_watch(shop: Shop):

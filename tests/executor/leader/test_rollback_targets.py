@@ -124,7 +124,7 @@ async def test_commit_names_its_own_release_and_an_id_names_a_hotfix(shop: Shop)
         before = shop.state
         rollback = await shop.roll_back(target)
         assert list_users(shop) == users
-        assert ("is held until you resume it" in rollback.start.warnings[-1]) == is_hotfix
+        assert ("is held until mill git release " in rollback.start.warnings[-1]) == is_hotfix
         shop.harness.cluster.state = before
     with pytest.raises(NotFound, match="no recorded deploy of release d-0"):
         await shop.roll_back("d-0")
@@ -149,7 +149,7 @@ async def test_hotfix_of_the_head_can_be_rolled_back_while_the_source_is_held(sh
     rollback = await shop.roll_back(head)
     assert list_users(shop) == "2 1"
     assert rollback.start.origin.subject == f"shop back to {head[:7]}"
-    assert "is held until you resume it" in rollback.start.warnings[-1]
+    assert "is held until mill git release " in rollback.start.warnings[-1]
     await shop.roll_back(first)
     shop.harness.cluster.submit(c.RecordSourcePoll(name="shop", status="held", head="f" * 40))
     await shop.roll_back(head)  # the branch has moved on, so a resume would not deploy it

@@ -93,6 +93,7 @@ from reconciler.git.tag_selection import (
 )
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
+from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.status import find_live_commit
 
 log = structlog.get_logger()
@@ -698,11 +699,13 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     if source.tags
                     else "the branch was updated, so push a fix"
                 )
-                if self.backend.ledger.state.sources.get(source.name, source).hold is not None:
+                current = self.backend.ledger.state.sources.get(source.name, source)
+                if current.hold is not None:
                     advice = (
                         f"the push was stored; to deploy it, run: mill git resume {source.name}"
                     )
-                return sanitize_line(f"{reason}; {advice}")[:MAX_REASON_CHARS]
+                text = advise_release(current, f"{reason}; {advice}")
+                return sanitize_line(text)[:MAX_REASON_CHARS]
         return ""
 
     async def _read_commit_time_ms(self, commit: str, now_ms: int) -> int:
@@ -766,7 +769,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     f"  {name} is suspended: nothing is deployed until mill git resume {name}"
                 )
                 return ""
-            if reason := describe_wait_of_pushed_commit(source, commit):
+            if reason := advise_release(source, describe_wait_of_pushed_commit(source, commit)):
                 self.hook.send_message(f"  {name} is gated: {sanitize_line(reason)}")
                 return ""
             if source.head == commit:

@@ -172,7 +172,8 @@ def _list_resolution_warnings(
     if any(item.hotfix.record and item.hotfix.record.unknown_reason for item in results):
         warnings.append("the hotfix's list of files is unknown, so more may differ")
     if source.is_suspended or source.hold:
-        warnings.append(f"the source deploys no commit until: mill git resume {source.name}")
+        command = "mill git resume" if source.is_suspended else "mill git release"
+        warnings.append(f"the source deploys no commit until: {command} {source.name}")
     return warnings
 
 

@@ -54,6 +54,7 @@ from reconciler.plan.releases.history import find_release_history, is_commit_dep
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
 from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import list_source_obstacles
+from reconciler.plan.releases.release_advice import advise_release, find_release_command
 from reconciler.plan.releases.release_steps import find_recorded_release_steps
 from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
@@ -88,6 +89,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     previous = next(list_earlier_good_releases(history), None)
     watch = find_watches_of_commits(state, source.name).get(live)
     obstacles = build_obstacle_rows(list_source_obstacles(state, source))
+    next_release = find_recorded_release_steps(state, source, obstacles)
     return SourceRow(
         name=source.name,
         **copy_unconverted_settings(source),
@@ -101,7 +103,8 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         since=responses.format_optional_timestamp(conditions[0].since_ms),
         conditions=tuple(map(_build_condition_row, conditions)),
         obstacles=obstacles or UNSET,
-        next_release=find_recorded_release_steps(state, source, obstacles) or UNSET,
+        next_release=next_release or UNSET,
+        release_command=(find_release_command(source) if next_release else "") or UNSET,
         head=source.head,
         applied=live,
         next_poll=responses.format_optional_timestamp(next_ms),
@@ -271,7 +274,7 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
     def build_state_row(state: GateState) -> GateStateRow:
         if state.gate == "approval" and approval:  # it may be newer than the verdict
             return GateStateRow(gate="approval", open=True, detail=f"approved by {approval.by}")
-        detail = state.detail
+        detail = advise_release(source, state.detail)
         if state.gate == "after" and traffic:
             detail += f" ({describe_stage_traffic(stage, traffic)})"
         return GateStateRow(gate=state.gate, open=state.is_open, detail=detail)

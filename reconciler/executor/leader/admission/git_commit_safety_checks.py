@@ -131,7 +131,7 @@ def _add_release_to_plan(
     ]
     if source.hold is not None:
         subject = "a commit that changes what was rolled back" if "hold" in kinds else "this commit"
-        outcome = f"{subject} is deployed only after the source is resumed"
+        outcome = f"{subject} is deployed only after a user releases it"
         if ends_hold:
             outcome = "this commit describes what runs, so its deploy ends the hold"
         texts.append(f"source {source.name} is {describe_hold(source)}; {outcome}")

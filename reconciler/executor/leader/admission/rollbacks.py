@@ -34,6 +34,7 @@ from reconciler.plan.declared_secrets import (
 )
 from reconciler.plan.diff import DesiredService, latest_secret_versions
 from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
+from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.rollback_targets import (
     check_live_release,
     check_rollback_not_overtaken,
@@ -167,7 +168,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         raise Conflict(
             f"cannot roll back to the newest commit: {source.head[:7]} is the head of "
             f"{source.branch}",
-            hint=f"to deploy it again, run: mill git resume {name}",
+            hint=advise_release(source, f"to deploy it again, run: mill git resume {name}"),
         )
     for service, revision in rollback_plan.revisions.items():
         _check_pinned_secrets_exist(service, revision, state, versions=False)
@@ -296,10 +297,10 @@ def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -
 
 def _format_hold_notice(source: str, *, advises_revert: bool) -> str:
     if not advises_revert:
-        return f"after this rollback, source {source} is held until you resume it"
+        return f"after this rollback, source {source} is held until mill git release {source}"
     return (
         f"after this rollback, source {source} is held: revert the commit, or push a fix and "
-        "resume the source"
+        f"deploy with mill git release {source}"
     )
 
 

@@ -9,7 +9,7 @@ from reconciler.fsm.commands import WarnDeploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.plan.releases.migrations import describe_worker_run
-from reconciler.plan.worker_order import pair_workers_with_routed_services
+from reconciler.plan.worker_order import describe_waiting_worker, pair_workers_with_routed_services
 
 
 def make_worker_warnings(
@@ -25,12 +25,10 @@ def make_worker_warnings(
             text = describe_worker_run(worker, [deploy])
             yield WarnDeploy(deploy.id, text, keep, worker_run=worker)
         elif worker != failed:
-            text = f"{worker} was still waiting to start, so its new version took no jobs"
             change = deploy.find_service_change(worker)
             is_cycle = change and failed in state.specs[change.spec_hash].depends_on
-            if failed in routed and not is_cycle:
-                text += f"; if {failed} needs it to become healthy, add it to `depends_on` there"
-            yield WarnDeploy(deploy.id, text, keep)
+            needed_by = failed if failed in routed and not is_cycle else ""
+            yield WarnDeploy(deploy.id, describe_waiting_worker(worker, needed_by), keep)
 
 
 def _may_have_run(agents: AgentPool, alloc: Allocation) -> bool:

@@ -1,0 +1,63 @@
+"""Advise `mill git release` to a person wherever it works. Pure.
+
+Obstacles and stored texts keep `approve`, `resume` and `sync --retry`, which need no terminal.
+"""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.state_records import Source
+
+RELEASED_KINDS = frozenset({"approval", "hold", "failed", "cancelled", "repeat"})
+"""The obstacles that a release frees. Any other makes it fail."""
+
+
+def find_release_command(source: Source) -> str:
+    """Return the command that releases a source's head, or "" if it might be refused now.
+
+    If only an approval is missing, the command names the commit, and so needs no terminal.
+    """
+    waiting = find_gate_verdict_of_waiting_commit(source)
+    kinds: set[str] = {item.kind for item in source.obstacles}
+    if source.hold:
+        kinds.discard("busy")  # a hold that overtakes a commit's admission is recorded as that
+    if waiting:
+        kinds.update(gate.gate for gate in waiting.states if not gate.is_open)
+    if source.is_suspended or kinds - RELEASED_KINDS or _are_gates_unknown(source):
+        return ""
+    if kinds == {"approval"} and source.hold is None:
+        return f"mill git release {source.name} --commit {source.head[:7]}"
+    return f"mill git release {source.name}"
+
+
+def _are_gates_unknown(source: Source) -> bool:
+    """Return True if the last poll has not read a gate that may be closed for the next commit."""
+    verdict = source.gate_progress.verdict
+    is_read = verdict is not None and verdict.commit == source.head
+    if source.hold and verdict and is_read and verdict.branch_head not in ("", source.head):
+        return True  # only the branch's head can end a hold, and the gates chose an earlier commit
+    is_stale = not is_read or source.status == "failing" or source.head in source.quarantined
+    return is_stale and source.gates is not None and bool(source.gates.window)
+
+
+def advise_release(source: Source, text: str) -> str:
+    """Return a text with `mill git release` instead of each command that it can replace now."""
+    if "mill git " not in text or not (command := find_release_command(source)):
+        return text
+    name = re.escape(source.name)
+    # The advice for an approval stays tied to its commit.
+    replaced = (
+        rf"approve {name} --commit \w+"
+        if "--commit" in command
+        else rf"resume {name}|sync {name} --retry"
+    )
+    return re.sub(rf"mill git (?:{replaced})(?![\w-]| --)", command, text)
+
+
+def describe_end_of_hold(source: Source, *, after_fix: bool = False) -> str:
+    """Return the verb phrase for ending a source's hold, now or once a fix has been pushed."""
+    if find_release_command(source) or (after_fix and not source.is_suspended):
+        return f"deploy with mill git release {source.name}"
+    return "resume the source"
