@@ -327,6 +327,7 @@ class StartTaskRunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     in a manifest; a plain number is bytes or seconds. With `terminal` or `piped`, the run waits for
     a client to attach with `GET /v1/exec/{id}?attach=true`. `volumes` mounts the service's volumes.
     `entrypoint` replaces the entrypoint and drops the default command; `[]` only removes it.
+    `user` replaces the user, and is written as in a manifest.
     """
 
     task: str = ""
@@ -341,11 +342,13 @@ class StartTaskRunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     terminal: bool = False
     piped: bool = False
     entrypoint: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    user: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def changes_program(self) -> bool:
-        """True if the caller, and not only a manifest, decides what the container executes."""
-        return bool(self.image or self.command or self.env) or self.entrypoint is not msgspec.UNSET
+        """True if the caller, and not only a manifest, decides what executes, or as which user."""
+        has_entrypoint = self.entrypoint is not msgspec.UNSET
+        return has_entrypoint or bool(self.image or self.command or self.env or self.user)
 
 
 class ConfigureAcmeRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

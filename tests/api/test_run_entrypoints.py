@@ -40,13 +40,26 @@ async def test_command_reaches_a_program_that_runs_it(admission_cluster: Admissi
         assert (spec.entrypoint, spec.command) == expected, body
 
 
-async def test_token_without_exec_cannot_replace_the_entrypoint(
+async def test_user_applies_only_to_its_run(admission_cluster: AdmissionCluster) -> None:
+    node = admission_cluster.cluster.nodes[0]
+    await upgrade_node_format(node.ledger)
+    await admission_cluster.deploy(MANIFEST)
+    users = []
+    for body in ({"task": "web", "command": ["id"], "user": "git"}, {"task": "job", "user": "1:2"}):
+        for sent in (body, {name: body[name] for name in body.keys() - {"user"}}):
+            response = await admission_cluster.api.post("/v1/tasks/spawn", json=sent)
+            run = node.state.runs[response.json()["id"]]
+            users.append(node.state.task_specs[run.spec_hash].user or None)
+    assert users == ["git", None, "1:2", None]
+
+
+async def test_token_without_exec_cannot_replace_the_entrypoint_or_the_user(
     admission_cluster: AdmissionCluster,
 ) -> None:
     await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     await admission_cluster.deploy(MANIFEST)
     api = await admission_cluster.client_with_token(role="deploy", without=["exec"])
     assert (await api.post("/v1/tasks/spawn", json={"task": "job"})).status_code == 201
-    for entrypoint in (["env"], []):
-        response = await api.post("/v1/tasks/spawn", json={"task": "job", "entrypoint": entrypoint})
+    for override in ({"entrypoint": ["env"]}, {"entrypoint": []}, {"user": "root"}):
+        response = await api.post("/v1/tasks/spawn", json={"task": "job", **override})
         assert response.status_code == 403

@@ -58,8 +58,9 @@ def test_old_spellings_work_but_are_hidden(offline: CliRunner) -> None:
 def test_run_passes_the_newer_global_options_to_the_program() -> None:
     command = cli.get_command(click.Context(cli), "run")
     assert command is not None
-    for argv in (("--output", "a.csv"), ("-o", "a.csv")):
+    for argv in (("--output", "a.csv"), ("-o", "a.csv"), ("--user", "ada")):
         assert command.make_context("run", ["report", *argv]).params["command"] == argv
+    assert command.make_context("run", ["web", "--user", "git", "--", "id"]).params["user"] == "git"
 
 
 def test_contexts_are_listed_switched_and_removed(offline: CliRunner) -> None:

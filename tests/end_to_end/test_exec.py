@@ -181,6 +181,21 @@ async def test_exec_and_cp_transfer_binary_data_unchanged(mill: RemoteCli, tmp_p
     assert (code, errors) == (1, "error: /tmp/none: no such file or directory\n")
 
 
+async def test_files_can_inherit_an_owner_and_a_run_can_have_a_user(
+    mill: RemoteCli, tmp_path: Path
+) -> None:
+    (tmp_path / "2027").mkdir()
+    (tmp_path / "2027/old.txt").write_text("old")
+    in_box = ("exec", "-q", "box", "--", "busybox")
+    await mill.run(*in_box, "install", "-d", "-o", "33", "-g", "34", "/tmp/uploads")
+    for name, options, owner in (("plain", (), b"0:0"), ("own", ("--inherit-owner",), b"33:34")):
+        target = f"/tmp/uploads/{name}"
+        assert (await mill.run("cp", *options, f"{tmp_path}/.", f"box:{target}"))[0] == 0
+        paths = (target, f"{target}/2027", f"{target}/2027/old.txt")
+        assert set((await mill.run(*in_box, "stat", "-c", "%u:%g", *paths))[1].split()) == {owner}
+    assert (await mill.run("run", "--user", "33", "box", "--", "busybox", "id", "-u"))[1] == b"33\n"
+
+
 async def test_exec_and_run_cannot_create_namespaces(mill: RemoteCli) -> None:
     status = (await mill.run("exec", "-q", "box", "--", "busybox", "cat", "/proc/1/status"))[1]
     assert b"Seccomp:\t2\n" in status

@@ -46,3 +46,6 @@ class OpenExecSession(RawCall, frozen=True):
     port: Annotated[
         int | None, Query("TCP port of the container to connect to", minimum=1, maximum=65535)
     ] = None
+    inherit_owner: Annotated[
+        bool, Query("Give copied files to the owner of the directory that receives them")
+    ] = False

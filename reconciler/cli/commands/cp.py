@@ -59,11 +59,19 @@ def parse_copy_path(text: str) -> ContainerPath | str:
 @click.command("cp", cls=MillCommand)
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
+@click.option(
+    "--inherit-owner",
+    is_flag=True,
+    help="Give the files to the owner of the directory that they are copied into (default: the "
+    "container's user, which is root for many images)",
+)
 @_node_option
 @_alloc_option
 @pass_settings
 @accept_short_names("workload", "changes", "source", "target", pattern=r"([\w-]+):")
-def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc: str) -> int:
+def copy_files(
+    settings: CliSettings, source: str, target: str, inherit_owner: bool, node: str, alloc: str
+) -> int:
     """Copy files to or from a container.
 
     One of FROM and TO is SERVICE:PATH or ALLOCATION:PATH, and the other is a local path, or - for a
@@ -76,6 +84,7 @@ def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc
     Examples:
       mill cp web:/app/report.csv .
       mill cp ./fixtures web:/tmp
+      mill cp --inherit-owner uploads/. web:/app/uploads
     """
     source_path, target_path = parse_copy_path(source), parse_copy_path(target)
     match source_path, target_path:
@@ -89,6 +98,8 @@ def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc
                 "mill cp web:/etc/app.conf app.conf"
             )
 
+    if inherit_owner and direction == "out":
+        raise click.UsageError("--inherit-owner applies only to a copy into a container")
     if direction == "in" and local != STDIO_PATH and not os.path.lexists(local):
         raise CopyFailedError(
             f"cannot copy to the container: local path {local} not found", hint="check the path"
@@ -96,7 +107,7 @@ def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc
 
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)
-        call = OpenExecSession(alloc_id, copy=direction, path=path)
+        call = OpenExecSession(alloc_id, copy=direction, path=path, inherit_owner=inherit_owner)
         async with client.open_session(call) as session:
             exit_frame = await (_upload if direction == "in" else _download)(session, local)
         return _report_exit(exit_frame)

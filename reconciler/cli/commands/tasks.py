@@ -126,6 +126,11 @@ _PASSTHROUGH_OPTIONS = ("--help", "-o", "--output")
 """After NAME these belong to the container's program: scripts rely on that."""
 
 
+def _is_own_option_after_name(spelling: str) -> bool:
+    """Return False for an option that needs a later `--`, because many programs have it too."""
+    return spelling.startswith("--") and spelling != "--user"
+
+
 class _RunCommand(MillCommand):
     """A click command that also accepts its options directly after NAME. The remaining arguments,
     and everything after `--`, go to the container's command.
@@ -144,7 +149,7 @@ class _RunCommand(MillCommand):
             for option in options
             for spelling in option.opts
             if spelling not in _PASSTHROUGH_OPTIONS
-            and (spelling.startswith("--") or "--" in args[name_index + 1 :])
+            and (_is_own_option_after_name(spelling) or "--" in args[name_index + 1 :])
         }
         rest = name_index + 1
         while rest < len(args) and (option := args[rest].partition("=")[0]) in own_options:
@@ -175,6 +180,13 @@ class _RunCommand(MillCommand):
     is_flag=True,
     help="Also mount the service's volumes, shared with its running containers",
 )
+@click.option(
+    "-u",
+    "--user",
+    default="",
+    metavar="USER",
+    help="User name or UID:GID (default: the user of the task or service)",
+)
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)
 @_entrypoint_option
@@ -189,6 +201,7 @@ def run_task_and_wait(
     detach: bool,
     no_tty: bool,
     volumes: bool,
+    user: str,
     entrypoint: tuple[str, ...] | None,
     env: dict[str, str],
     timeout: str,
@@ -208,6 +221,7 @@ def run_task_and_wait(
       mill run migrate
       mill run web -- python manage.py shell
       mill run --entrypoint '' web -- flask routes
+      mill run --user git --volumes gitea -- gitea admin user list
     """
     from reconciler.cli.terminal import are_stdin_and_stdout_terminals
 
@@ -225,6 +239,7 @@ def run_task_and_wait(
         timeout=timeout,
         terminal=terminal,
         volumes=volumes,
+        user=user or msgspec.UNSET,
     )
     if terminal:
         return _run_with_tty(settings, body)

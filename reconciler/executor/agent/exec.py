@@ -296,7 +296,9 @@ class ExecSessionManager:
             )
             return
         if isinstance(request, CopyInRequest):
-            reason = await copy_into_container(target, request.path, _read_stdin(frames))
+            reason = await copy_into_container(
+                target, request.path, _read_stdin(frames), inherit_owner=request.inherit_owner
+            )
         else:
             reason = await copy_from_container(
                 target, request.path, lambda data: send(encode_frame(STDOUT, data))
@@ -464,10 +466,11 @@ async def find_copy_target(
 
 
 async def copy_into_container(
-    target: ContainerCopyTarget, path: str, chunks: AsyncIterator[bytes]
+    target: ContainerCopyTarget, path: str, chunks: AsyncIterator[bytes], *, inherit_owner: bool
 ) -> str:
     """Extract a tar stream at `path` in the container. Return an error message, or ""."""
-    async with _spawn_tar_worker("take", target, path) as process:
+    options = ["--inherit-owner"] if inherit_owner else []
+    async with _spawn_tar_worker("take", target, path, *options) as process:
         assert process.stdin is not None, "asked for"
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
             # The worker reports the reason itself.
@@ -491,7 +494,7 @@ async def copy_from_container(
 
 @contextlib.asynccontextmanager
 async def _spawn_tar_worker(
-    direction: Literal["give", "take"], target: ContainerCopyTarget, path: str
+    direction: Literal["give", "take"], target: ContainerCopyTarget, path: str, *options: str
 ) -> AsyncIterator[Process]:
     process = await start_disposable_process(
         sys.executable,
@@ -502,6 +505,7 @@ async def _spawn_tar_worker(
         posixpath.join("/", path),
         str(target.uid),
         str(target.gid),
+        *options,
         stdin=PIPE,
         stdout=PIPE,
         stderr=PIPE,

@@ -1,8 +1,9 @@
 """A process that packs or extracts a tar archive in a container, so images need no `tar`.
 
-`python -m reconciler.executor.agent.file_copy_worker give|take ROOT PATH UID GID`. It calls chroot,
-so that the container's symlinks cannot reach the host's files. All modules are loaded first,
-because a later import or user name lookup would run code from the container.
+`python -m reconciler.executor.agent.file_copy_worker give|take ROOT PATH UID GID`, optionally with
+`--inherit-owner`. It calls chroot, so that the container's symlinks cannot reach the host's files.
+All modules are loaded first, because a later import or user name lookup would run code from the
+container.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def main(arguments: list[str]) -> int:
 
     Returns 0 on success; otherwise writes the reason to standard error and returns 1.
     """
-    direction, root, path, uid, gid = arguments
+    direction, root, path, uid, gid, *options = arguments
     sys.meta_path.clear()  # make any further import fail
     try:
         os.chroot(root)
@@ -32,7 +33,10 @@ def main(arguments: list[str]) -> int:
             pack_to_tar_stream(path, sys.stdout.buffer)
             sys.stdout.flush()
         else:
-            extract_tar_stream(sys.stdin.buffer, path, (int(uid), int(gid)))
+            owner = (int(uid), int(gid))
+            if "--inherit-owner" in options:
+                owner = _find_inherited_owner(path) or owner
+            extract_tar_stream(sys.stdin.buffer, path, owner)
     except TarStreamError as error:
         os.write(2, str(error).encode(errors="replace"))
         return 1
@@ -40,6 +44,18 @@ def main(arguments: list[str]) -> int:
         os.write(2, f"{error.strerror or error}".encode(errors="replace"))
         return 1
     return 0
+
+
+def _find_inherited_owner(path: str) -> tuple[int, int] | None:
+    """Return the owner of the directory that receives a copy to `path`, or None if that is root.
+
+    Root can write any file, so the container's user is then the better owner.
+    """
+    directory = os.path.realpath(path)
+    while not os.path.isdir(directory):
+        directory = os.path.dirname(directory)
+    status = os.stat(directory)
+    return (status.st_uid, status.st_gid) if status.st_uid else None
 
 
 if __name__ == "__main__":

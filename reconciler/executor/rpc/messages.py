@@ -617,6 +617,7 @@ class CopyInRequest(VersionedStruct, frozen=True, tag="copy_in", since=3, kw_onl
 
     alloc: str
     path: str
+    inherit_owner: bool = added_in_format(17, False)
 
 
 class CopyOutRequest(VersionedStruct, frozen=True, tag="copy_out", since=3, kw_only=True):

@@ -65,11 +65,10 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
     exec_request = parse_exec_request(call.alloc, ctx.query)
     container = _find_exec_container(ctx.local_cluster_state, exec_request)
     check_may_enter_container(ctx, container)
-    if isinstance(exec_request, PortForwardRequest):
+    if isinstance(exec_request, PortForwardRequest) or call.inherit_owner:
+        feature = "--inherit-owner" if call.inherit_owner else "port forwarding"
         check_all_nodes_support_format(
-            DataFormatRequirement(
-                min_data_format_version_for(exec_request).format, "port forwarding"
-            ),
+            DataFormatRequirement(min_data_format_version_for(exec_request).format, feature),
             ctx.local_cluster_state,
         )
     node = ctx.local_cluster_state.nodes.get(container.node)
@@ -108,15 +107,18 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
             )
         return msgspec.convert({"alloc": alloc, **options}, PortForwardRequest)
     match query.get("copy"), options.keys():
-        case None, names if names.isdisjoint({"path", "attach"}):
+        case None, names if names.isdisjoint({"path", "attach", "inherit_owner"}):
             fields = {"alloc": alloc, "type": "exec", "command": (), **options}
         case ("in" | "out") as direction, names if names == {"path"}:
             fields = {"alloc": alloc, "type": f"copy_{direction}", **options}
+        case "in", names if names == {"path", "inherit_owner"}:
+            fields = {"alloc": alloc, "type": "copy_in", **options}
         case _:
             raise InvalidQueryError(
                 "invalid query: `copy` and `path` must be used together, and neither "
                 "they nor `attach` can be combined with other parameters",
-                hint="to copy files, send only these two, such as ?copy=in&path=/etc/app",
+                hint="to copy files, send only these two, such as ?copy=in&path=/etc/app; "
+                "`inherit_owner` may be added to copy=in",
             )
     exec_request: ExecSessionRequest = msgspec.convert(fields, ExecSessionRequest)
     return exec_request

@@ -284,6 +284,8 @@ class TaskOperations(msgspec.Struct, frozen=True):
             lines.append(f"command = [{', '.join(map(_quote_string, body.command))}]")
         if body.entrypoint is not msgspec.UNSET:
             lines.append(f"entrypoint = [{', '.join(map(_quote_string, body.entrypoint))}]")
+        if body.user:
+            lines.append(f"user = {_quote_string(body.user)}")
         lines += [f"cpu = {body.cpu:g}"] if body.cpu is not None else []
         lines += [f"memory = {_quote_string(str(body.memory))}"] if body.memory != "" else []
         lines += (
@@ -375,6 +377,7 @@ def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskS
         depends_on=(),
         env=tuple(env[key] for key in sorted(env)),
         entrypoint=entrypoint,
+        user=overrides.user if body.user else spec.user,
         command=overrides.command if body.command or body.entrypoint else spec.command,
         cpu_milli=overrides.cpu_milli if body.cpu is not None else spec.cpu_milli,
         cpu_origin=overrides.cpu_origin if body.cpu is not None else spec.cpu_origin,
