@@ -16,6 +16,7 @@ from reconciler.plan.releases.migrations import (
     list_migration_warnings,
 )
 from reconciler.plan.releases.next_step import describe_undone_rollback
+from reconciler.plan.releases.service_returns import describe_exceptions_to_rollback, is_return
 from reconciler.plan.releases.watch_results import describe_interruption, list_interrupted_watches
 from reconciler.plan.rollback import list_lasting_effects
 from reconciler.util.containment import contain
@@ -48,13 +49,14 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             ):
                 reason = deploy.failure.reason if deploy.failure else ""
                 text = f"{_describe_revert(state, deploy)}: {reason}"
+                exceptions = describe_exceptions_to_rollback(state, [deploy])
                 yield make_alarm(
                     AlarmKind.DEPLOY,
                     deploy.reverts,
                     "failed",
                     text,
                     since_ms=deploy.started_ms,
-                    who="; ".join(list_lasting_effects(deploy)),
+                    who="; ".join(filter(None, (exceptions, *list_lasting_effects(deploy)))),
                     hint="fix the cause and deploy again",
                     line=f"mill deploy-show {deploy.id}",
                 )
@@ -67,11 +69,11 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
-                    who=_describe_impact(deploy) if deploy.outcome == "rolled_back" else "",
+                    who=_describe_impact(state, deploy),
                     hint=f"fix the cause and {step}",
                     line=f"mill deploy-show {deploy.id}",
                 )
-            if deploy.is_finished and deploy.outcome != "cancelled":
+            if deploy.is_finished and deploy.outcome != "cancelled" and not is_return(deploy):
                 superseded |= changed_names
 
 
@@ -144,16 +146,17 @@ def _describe_revert(state: State, revert: Deploy) -> str:
     return f"{revert.id} reverted {revert.reverts} after the traffic switch"
 
 
-def _describe_impact(failed: Deploy) -> str:
+def _describe_impact(state: State, failed: Deploy) -> str:
     if {change.action for change in failed.changes} == {"create"}:
         return "; ".join(("the new services are not running", *list_migration_warnings([failed])))
-    return describe_impact_of_failed_deploys([failed])
+    return describe_impact_of_failed_deploys(state, [failed])
 
 
 def _is_recent_rollback(deploy: Deploy, now_ms: int) -> bool:
     return (
         deploy.outcome in ("rolled_back", "rollback_failed")
         and deploy.origin.kind != "git"
+        and not is_return(deploy)  # the alarm about the failed deploy reports it
         and not (deploy.failure and deploy.failure.cancelled)
         and now_ms - deploy.ended_ms < ROLLBACK_ALARM_DURATION_MS
     )

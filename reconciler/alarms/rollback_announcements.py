@@ -37,6 +37,10 @@ from reconciler.plan.releases.next_step import (
     describe_undone_rollback,
     find_next_step_for_source,
 )
+from reconciler.plan.releases.service_returns import (
+    describe_exceptions_to_rollback,
+    is_awaiting_returns,
+)
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.rollback import list_lasting_effects
 from reconciler.util.containment import contain
@@ -77,6 +81,8 @@ def list_rollback_announcements(
             if (deploy.ended_ms or now_ms) < first_ms or is_from_before_restore(deploy):
                 continue
             with contain("deploy", deploy.id):
+                if deploy.failure and is_awaiting_returns(state, deploy, now_ms):
+                    continue  # the message must say what runs
                 if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):
                     if deploy.reverts:
                         alarm = name_unproven_release(state, alarm, deploy.started_ms)
@@ -108,7 +114,8 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
     name, history = source.name, find_release_history(state, source.name)
     failed, reason = state.deploys.get(deploy.reverts), deploy.failure and deploy.failure.reason
     severity: Severity = "failed"
-    who = "the previous version is running again"
+    who = describe_exceptions_to_rollback(state, [deploy])
+    who = who or "the previous version is running again"
     hint = f"fix the cause and push {'a higher tag' if source.tags else f'to {source.branch}'}"
     line = f"mill deploy-show {deploy.id}"
     if failed is not None and is_commit_deploy(failed, name):
@@ -127,9 +134,6 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         if deploy.origin.commit == source.head:
             hint = add_retry_notice_to_hint(state, source, hint)
         who = describe_impact_of_failure(state, source)
-        who = (
-            "the previous version has not come back" if deploy.outcome == "rollback_failed" else who
-        )
     else:
         return None
     if source.hold is not None and (step := find_next_step_for_source(state, source)):
@@ -157,7 +161,7 @@ def describe_impact_of_failure(state: State, source: Source) -> str:
     """Return the impact of a commit that is not deployed."""
     failed = list_unreleased_deploys(state, source.name)
     if find_live_commit(state, source) or has_workloads(state, source.name):
-        return describe_impact_of_failed_deploys(failed)
+        return describe_impact_of_failed_deploys(state, failed)
     return "; ".join(("nothing is running yet", *list_migration_warnings(failed)))
 
 

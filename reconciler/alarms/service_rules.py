@@ -34,6 +34,7 @@ from reconciler.plan.restart_policy import (
     get_start_deadline_ms,
     needs_fresh_root,
 )
+from reconciler.plan.upgraded_data_advice import advise_on_service_left_down
 from reconciler.plan.volumes import start_blocked_reason
 from reconciler.util.containment import contain
 
@@ -128,7 +129,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     since_ms=history.since_ms,
                     failed_ms=history.restarted_ms,
                     cause=cause,
-                    hint=_describe_healing(spec, live),
+                    hint=advise_on_service_left_down(state, name) or _describe_healing(spec, live),
                     line=f"mill logs {history.alloc} --previous",
                 )
                 cause = f"restarts:{name}"
@@ -189,7 +190,9 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 desired,
                 cause=cause,
                 reason=reason,
-                hint=hint or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
+                hint=hint
+                or advise_on_service_left_down(state, name)
+                or _describe_healing(spec, [a for a in live if a.status != "healthy"]),
                 unhealthy_reason=unhealthy_reason,
                 since_ms=_degraded_since_ms(state, live, allocs),
                 allocs=allocs,

@@ -148,10 +148,11 @@ class DeployProgressFormatter:
         elapsed = self._format_elapsed(step)
         match step.outcome:
             case "rollback_failed":
-                lines.append(
-                    f"  rollback failed ({elapsed}): some new containers have not stopped; "
-                    "check them with: mill ps"
+                result = sanitize_line(step.message) or (
+                    "an old container has not started, or a new one has not stopped; check them "
+                    "with: mill ps"
                 )
+                lines.append(f"  rollback failed ({elapsed}): {result}")
             case "cancelled":
                 lines.append(f"  cancelled ({elapsed}): {final_state}")
             case _:

@@ -159,7 +159,8 @@ class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag=
 class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="failed"):
     """The terminal event of a failed deploy, with its outcome. Times are in seconds.
 
-    `volumes`: the new volumes that keep what the deploy's containers wrote.
+    `volumes`: the new volumes that keep what the deploy's containers wrote. `message` is set only
+    in a deploy's stream: it names the services that have returned to their new version.
     """
 
     elapsed: float
@@ -171,6 +172,7 @@ class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="fa
     logs: tuple[str, ...]
     success: bool = False
     volumes: tuple[str, ...] = added_in_format(12, ())
+    message: str = added_in_format(1, "")
 
 
 NOTES: dict[str, str] = {

@@ -19,7 +19,7 @@ from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
 from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
 from reconciler.fsm.statuses import WatchResult
 from reconciler.fsm.stop_verdict import StopVerdict
-from reconciler.language.spec import AlarmSpec, LogExportSpec, Volume, Workload
+from reconciler.language.spec import AlarmSpec, LogExportSpec, ServiceSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,
     added_in_format,
@@ -934,6 +934,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     carried_watch: CarriedWatch | None = added_in_format(1, None)
     pending_revert: PendingRevert | None = added_in_format(16, None)
     """The revert that waits for the old version. It stays set if that version does not start."""
+    kept_specs: tuple[ServiceSpec, ...] = added_in_format(1, ())
+    """The new specs of the services that may return to them. No `apply` reads these."""
 
     @property
     def carried_until_ms(self) -> int:

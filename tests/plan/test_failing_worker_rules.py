@@ -144,10 +144,10 @@ def test_worker_reverts_no_emergency_and_no_deploy_that_found_it_failing(edits, 
 def test_alarm_names_only_the_deploys_that_ran_a_worker():
     ran = edit_release({"deploy.workers_run": ("worker",)}).deploys[DEPLOY]
     waited = edit_release({"origin.commit": NEXT}).deploys[DEPLOY]
-    assert describe_impact_of_failed_deploys([ran, waited]) == describe_impact_of_failed_deploys(
-        [ran]
-    )
-    assert describe_impact_of_failed_deploys([waited]).startswith("none: ")
+    state = edit_release({})
+    impact = describe_impact_of_failed_deploys(state, [ran, waited])
+    assert impact == describe_impact_of_failed_deploys(state, [ran])
+    assert describe_impact_of_failed_deploys(state, [waited]).startswith("none: ")
 
 
 @pytest.mark.parametrize(

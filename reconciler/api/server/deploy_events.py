@@ -6,13 +6,17 @@ from bisect import bisect_right
 from collections.abc import AsyncGenerator
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import encode_sse_event, interleave_streams
 from reconciler.errors import Malformed
-from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, Event
+from reconciler.executor.wait_for_returns import wait_for_returns
+from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, DeployFailedEvent, Event
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.service_returns import describe_returns
 
 DEPLOY_HEADER = "mill-deploy"
 
@@ -32,12 +36,23 @@ async def follow_deploy_events(
             after = event.index
             if isinstance(event.data, ClusterEventData):
                 continue  # notes are not part of the deploy stream, only of `/v1/events`
-            yield event
+            if isinstance(event.data, DeployFailedEvent):
+                yield await _add_result_of_returns(ledger, event, event.data)
+            else:
+                yield event
         # The entry that finishes a deploy also emits its last event, so no event is missed.
         deploy = state.deploys.get(deploy_id)
         if deploy is None or deploy.is_finished:
             return
         state = await ledger.wait_for_change(state)
+
+
+async def _add_result_of_returns(ledger: Ledger, event: Event, data: DeployFailedEvent) -> Event:
+    """Hold a failed deploy's last event back until it can say which versions run."""
+    await wait_for_returns(ledger, event.deploy)
+    deploy = ledger.state.deploys.get(event.deploy)
+    texts = describe_returns(ledger.state, deploy) if deploy else []
+    return replace(event, data=replace(data, message="; ".join(texts)))
 
 
 def follow_deploy_with_build_output(

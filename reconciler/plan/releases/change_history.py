@@ -31,6 +31,7 @@ from reconciler.language.spec import referenced_resources
 from reconciler.plan.releases.history import has_taken_effect
 from reconciler.plan.releases.migrations import list_migrations_run_by
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.releases.service_returns import is_return
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.util.clock import format_rfc3339
 
@@ -323,6 +324,8 @@ def _change_from_deploy(
     kind, summary = _describe_deploy(
         origin, _format_names(names or secrets + exports), removal, preview
     )
+    if is_return(deploy):
+        kind, summary = "deploy", f"Returned {_format_names(names)} to its new version"
     migrations = [] if has_taken_effect(deploy) else list_migrations_run_by(deploy)
     if migrations:
         summary += f" (failed, but ran {_format_names(migrations)})"

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.history import has_taken_effect, list_deploys_of_source
+from reconciler.plan.releases.service_returns import describe_exceptions_to_rollback
 from reconciler.plan.stored_reasons import has_recorded_migration
 
 MAX_LISTED_DEPLOYS = 5
@@ -62,11 +63,14 @@ def list_unreleased_deploys(state: State, source: str) -> list[Deploy]:
     return failed[::-1]
 
 
-def describe_impact_of_failed_deploys(failed: Sequence[Deploy]) -> str:
-    """Return an alarm's impact for deploys that have left the previous version running."""
+def describe_impact_of_failed_deploys(state: State, failed: Sequence[Deploy]) -> str:
+    """Return an alarm's impact for deploys that were rolled back."""
     warnings = list_migration_warnings(failed)
     for worker in sorted({name for deploy in failed for name in deploy.workers_run}):
         warnings.append(describe_worker_run(worker, [d for d in failed if worker in d.workers_run]))
+    rollbacks = (state.deploys.get(deploy.reverted_by, deploy) for deploy in failed)
+    if exceptions := describe_exceptions_to_rollback(state, rollbacks):
+        return "; ".join((exceptions, *warnings))
     if {deploy.origin.kind for deploy in failed} == {"rollback"}:
         return "; ".join(("the version that should be rolled back is still running", *warnings))
     if warnings:

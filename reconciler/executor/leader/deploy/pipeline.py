@@ -19,6 +19,10 @@ from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.leader.deploy.worker_reports import make_worker_warnings
+from reconciler.executor.leader.lifecycle.service_returns import (
+    RETURN_POLL_INTERVAL_S,
+    describe_failed_start,
+)
 from reconciler.executor.leader.nodes.cluster_faults import attribute_failure
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
@@ -34,7 +38,12 @@ from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
 from reconciler.plan.releases.migrations import describe_migration
+from reconciler.plan.releases.service_returns import list_pending_returns, list_services_not_back
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
+from reconciler.plan.upgraded_data_advice import (
+    add_advice_on_downgrade,
+    advise_on_service_left_down,
+)
 from reconciler.plan.watches import awaits_revert, review_built_deploy
 from reconciler.util.asyncio_helpers import completes_within
 
@@ -125,6 +134,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         failure = decide_delayed_retry(self.ctx.ledger.state, deploy, failure)
         now_ms = self.ctx.ledger.clock.wall_ms()
         failure = add_advice_on_failing_worker(self.ctx.ledger.state, deploy, failure, now_ms)
+        failure = add_advice_on_downgrade(self.ctx.ledger.state, deploy, failure)
         log.warning(
             "deploy_failed",
             deploy=self.ctx.deploy_id,
@@ -460,9 +470,14 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             while (before := count_remaining(self.ctx.ledger.state)) > 0:
                 # Allocations may stop one by one, so each step of progress resets the timeout.
                 async with asyncio.timeout(ROLLBACK_TIMEOUT_S + self._rollback_allowance_s()):
-                    await self.ctx.ledger.wait_until(partial(has_progressed, before))
+                    while not await self.ctx.ledger.wait_until_or_timeout(
+                        RETURN_POLL_INTERVAL_S, partial(has_progressed, before)
+                    ):
+                        if self._is_return_due():
+                            await self._end_failed_rollback()
+                            return
         except TimeoutError:
-            await self.ctx.try_propose_command(c.EndRollback(self.ctx.deploy_id, "rollback_failed"))
+            await self._end_failed_rollback()
         else:
             await self.ctx.try_propose_command(
                 c.EndRollback(
@@ -470,6 +485,29 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                     "cancelled" if failure is not None and failure.cancelled else "rolled_back",
                 )
             )
+
+    def _is_return_due(self) -> bool:
+        """Return True if a service needs its new version back, and no container has yet to stop."""
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        names = (pending.spec.name for pending in list_pending_returns(state, deploy))
+        return (
+            any(describe_failed_start(state, self.ctx.agents, name) for name in names)
+            and all(alloc.status != "stopping" for alloc in state.allocs_of_deploy(deploy.id))
+            and all(run.has_ended for run in state.runs.values() if run.deploy == deploy.id)
+        )
+
+    async def _end_failed_rollback(self) -> None:
+        """End the deploy. Keep what a return needs, and advise on the other services left down."""
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        returning = tuple(pending.spec.name for pending in list_pending_returns(state, deploy))
+        keep = state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
+        for name in list_services_not_back(state, deploy):
+            if name not in returning and (advice := advise_on_service_left_down(state, name)):
+                text = f"the previous version of {name} did not start; {advice}"
+                await self.ctx.try_propose_command(c.WarnDeploy(deploy.id, text, keep))
+        await self.ctx.try_propose_command(
+            c.EndRollback(deploy.id, "rollback_failed", keeps_specs_of=returning)
+        )
 
     def _rollback_allowance_s(self) -> float:
         """Return the extra seconds that a rollback may take to stop the new containers and start

@@ -1,0 +1,158 @@
+"""Return a service to its new version if its old image does not start after a rollback."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError
+from reconciler.executor.leader.admission.deploy_commands import (
+    build_admitted_deploy,
+    build_store_spec_commands,
+)
+from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.alloc_status import (
+    alloc_condition_from_report,
+    describe_alloc_failure,
+)
+from reconciler.executor.leader.deploy.stage_context import run_for_each_deploy
+from reconciler.fsm import commands as c
+from reconciler.fsm.declared_secrets import current_version_number, state_with_secret_changes
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, SecretChange
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.declared_secrets import DeclaredSecretsPlan, add_secrets_to_plan
+from reconciler.plan.deploy_plan import make_deploy_plan
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.releases.service_returns import (
+    PendingReturn,
+    list_pending_returns,
+    list_rollbacks_that_allow_returns,
+)
+
+log = structlog.get_logger()
+
+RETURN_POLL_INTERVAL_S = 0.5
+"""How often the agents' reports are read. A failed start reaches the log only after its backoff."""
+
+
+class ServiceReturnController(msgspec.Struct):
+    """The leader's loop that follows each rollback until its services with data are up again."""
+
+    ledger: Ledger
+    agents: AgentPool
+    _indexed: Mapping[str, Deploy] | None = None
+    _rollbacks: tuple[Deploy, ...] = ()
+
+    async def run(self) -> None:
+        await run_for_each_deploy(self.ledger, self._list_rollbacks, self._follow_rollback)
+
+    def _list_rollbacks(self, state: State) -> tuple[Deploy, ...]:
+        if state.deploys is not self._indexed:  # this runs for every new state
+            self._indexed = state.deploys
+            self._rollbacks = list_rollbacks_that_allow_returns(state)
+        return self._rollbacks
+
+    async def _follow_rollback(self, deploy_id: str) -> None:
+        while rollback := (state := self.ledger.state).deploys.get(deploy_id):
+            pending = list_pending_returns(state, rollback)
+            if not pending:
+                return
+            for item in pending:
+                if self.ledger.state is state:  # otherwise the item may be outdated
+                    await self._return_if_due(state, item)
+            await asyncio.sleep(RETURN_POLL_INTERVAL_S)
+
+    async def _return_if_due(self, state: State, pending: PendingReturn) -> None:
+        name = pending.spec.name
+        cause = describe_failed_start(state, self.agents, name)
+        if not cause or state.running_deploy_for_workload(name):
+            return
+        try:
+            commands = _build_return_commands(state, pending, cause)
+            await asyncio.gather(*map(self.ledger.propose_command, commands))
+        except ProposalRejectedError as rejection:
+            log.info("command_refused", reason=rejection.what)
+        except MillError as error:
+            prefix = f"{name} cannot return to its new version: "
+            if not any(text.startswith(prefix) for text in pending.rollback.warnings):
+                warning = c.WarnDeploy(pending.rollback.id, prefix + error.what, keep=True)
+                await self.ledger.propose_command(warning)
+
+
+def describe_failed_start(state: State, agents: AgentPool, service: str) -> str:
+    """Return why a service's live version does not start, or "" if that is not yet evident.
+
+    One exit is no evidence. Nor is a start during a node's fault, or before the services in
+    `depends_on` were healthy.
+    """
+    spec = state.live_spec(service)
+    ready_ms = 0
+    for needed in filter(None, map(state.live_spec, spec.depends_on if spec else ())):
+        allocs = state.active_allocs_of_service(needed.name)
+        times_ms = [a.healthy_ms for a in allocs if a.live and a.status == "healthy"]
+        if not times_ms and state.desired_replicas(needed):
+            return ""
+        ready_ms = max(ready_ms, min(times_ms, default=0))
+    for alloc in state.active_allocs_of_service(service):
+        agent = agents.get_if_connected(alloc.node)
+        report = agent.allocs.get(alloc.id) if agent and not agent.fault else None
+        if report is None or report.node_fault or not alloc.live or alloc.started_ms < ready_ms:
+            continue
+        condition = alloc_condition_from_report(alloc, report)
+        is_overdue = condition == "sick" and not report.is_busy
+        if is_overdue or (condition == "ended" and alloc.restarts):
+            return f"{alloc.id} on {alloc.node} {describe_alloc_failure(report, spec)}"
+    return ""
+
+
+def _build_return_commands(state: State, pending: PendingReturn, cause: str) -> list[c.AnyCommand]:
+    """Return the commands that start a return. Raises MillError if the version no longer fits.
+
+    The failed deploy was authorized for this version, so admission is not repeated.
+    """
+    spec = pending.spec
+    new = pending.change
+    secrets = DeclaredSecretsPlan(_list_missing_secret_values(state, pending))
+    planned_state = state_with_secret_changes(state, secrets.changes)
+    plan = make_deploy_plan(
+        [DesiredService(spec, new.digest, new.secrets)], planned_state, is_rollback=True
+    )
+    warning = f"the previous version of {spec.name} did not start ({cause})"
+    plan = add_secrets_to_plan(replace(plan, warnings=(warning,)), secrets, planned_state)
+    origin = DeployTrigger(
+        kind="watch",
+        source=pending.rollback.origin.source,
+        subject=f"{spec.name} returns to its new version after {pending.rollback.id}",
+    )
+    admitted = build_admitted_deploy(
+        PlannedDeploy(DeployIntent(origin), planned_state, plan), state
+    )
+    # It is no hotfix, which the next commit would keep. A watch would revert to the old image.
+    change = replace(
+        admitted.start.changes[0],
+        owner=new.owner,
+        diverged=new.diverged,
+        source_spec_hash=new.source_spec_hash,
+        watch_ms=0,
+        watch_without_standby=False,
+    )
+    start = replace(admitted.start, changes=(change,), key=pending.key, watched_workers=())
+    return [*build_store_spec_commands(change.spec_hash, spec), start]
+
+
+def _list_missing_secret_values(state: State, pending: PendingReturn) -> tuple[SecretChange, ...]:
+    """Return the new version's secret values that only the failed deploy's record holds."""
+    pins = {(pin.name, pin.version) for pin in pending.change.secrets}
+    for name, secret in state.secrets.items():
+        pins -= {(name, stored.version) for stored in secret.versions}
+    return tuple(
+        replace(change, previous_version=current_version_number(state, change.name))
+        for change in pending.rollback.secrets
+        if (change.name, change.version) in pins
+    )

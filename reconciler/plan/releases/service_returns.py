@@ -1,0 +1,197 @@
+"""Find the services that a rollback may leave down, because their new image has migrated their
+data. Pure.
+
+If another workload has failed the deploy, and the old image does not start, the service *returns*
+to its new version. A return is a deploy of that one service, and is tried once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from reconciler.fsm.allocation_index import find_allocs_of_service
+from reconciler.fsm.deploy_ids import deploy_number, is_from_before_restore
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, ServiceChange, persistent_volumes
+from reconciler.language.spec import ServiceSpec
+
+DECISION_MARGIN_MS = 60_000
+"""How long clients wait for a return to begin, in addition to the old version's deadline."""
+
+
+class PendingReturn(msgspec.Struct, frozen=True):
+    """A service whose old version has not been healthy since `rollback`, and its new version.
+
+    `rollback` is the failed deploy itself, or the deploy that reverted it. `change` has the image,
+    the secrets and the ownership of the new version.
+    """
+
+    rollback: Deploy
+    spec: ServiceSpec
+    change: ServiceChange
+
+    @property
+    def key(self) -> str:
+        """The return's idempotency key, with which `apply` rejects a second return."""
+        return _format_key_prefix(self.rollback) + self.spec.name
+
+
+def _format_key_prefix(rollback: Deploy) -> str:
+    return f"return/{rollback.id}/"
+
+
+def is_return(deploy: Deploy) -> bool:
+    return deploy.origin.kind == "watch" and not deploy.reverts
+
+
+def list_returns(state: State, rollback: Deploy) -> list[Deploy]:
+    """Return the deploys that have returned a service after `rollback`, or have tried to."""
+    prefix = _format_key_prefix(rollback)
+    return [d for d in state.deploys.values() if is_return(d) and d.key.startswith(prefix)]
+
+
+def may_migrate_data(spec: ServiceSpec | None) -> bool:
+    """Return True if a service has data that another image might be unable to read."""
+    return spec is not None and bool(spec.upgrade or persistent_volumes(spec))
+
+
+def list_rollbacks_that_allow_returns(state: State) -> tuple[Deploy, ...]:
+    """Return the finished rollbacks for which `list_pending_returns` can find a new version."""
+    finished = (deploy for deploy in state.deploys.values() if deploy.is_finished)
+    return tuple(deploy for deploy in finished if deploy.kept_specs or deploy.reverts)
+
+
+def list_pending_returns(state: State, rollback: Deploy) -> list[PendingReturn]:
+    """Return the services that will return if their old version does not start."""
+    failure = rollback.failure
+    failed = state.deploys.get(rollback.reverts) if rollback.reverts else rollback
+    if failure is None or failure.cancelled or failure.has_external_cause or rollback.reverted_by:
+        return []
+    if failed is None or failed.origin.kind not in ("git", "manual"):
+        return []
+    if is_from_before_restore(rollback):
+        return []
+    candidates = (
+        _find_new_version(state, rollback, failed, change)
+        for change in rollback.changes
+        if change.action == "update" and change.slots and change.service != failure.service
+    )
+    return [item for item in candidates if item and _is_still_pending(state, item)]
+
+
+def _find_new_version(
+    state: State, rollback: Deploy, failed: Deploy, change: ServiceChange
+) -> PendingReturn | None:
+    """Return the version that a rollback took from a service, if it was healthy on a new image."""
+    name = change.service
+    live = state.live_revision(name)
+    restored_number = change.to_revision if rollback.reverts else change.from_revision
+    if live is None or live.number != restored_number:
+        return None
+    new = change
+    if rollback.reverts:
+        # A restart or a later commit may have replaced the failed deploy's own revision.
+        revision = state.services[name].find_revision(change.from_revision)
+        original = failed.find_service_change(name)
+        if revision is None or original is None:
+            return None
+        new = msgspec.structs.replace(
+            original, spec_hash=revision.spec_hash, digest=revision.digest, secrets=revision.secrets
+        )
+    kept = (spec for spec in rollback.kept_specs if spec.name == name)
+    spec = state.specs.get(new.spec_hash) or next(kept, None)
+    if spec is None or new.digest == live.digest:
+        return None
+    if not (may_migrate_data(spec) or may_migrate_data(state.spec_of_revision(live))):
+        return None
+    was_healthy = any(
+        alloc.digest == new.digest
+        and alloc.healthy_ms >= max(alloc.started_ms, failed.started_ms)
+        and (rollback.reverts or alloc.deploy == failed.id)
+        for alloc in find_allocs_of_service(state.allocations, name)
+    )
+    return PendingReturn(rollback, spec, new) if was_healthy else None
+
+
+def _is_still_pending(state: State, pending: PendingReturn) -> bool:
+    """Return False if the old version has been healthy again, or if a user has taken over."""
+    name = pending.spec.name
+    rollback = pending.rollback
+    allocs = find_allocs_of_service(state.allocations, name)
+    migrated_ms = max(a.healthy_ms for a in allocs if a.digest == pending.change.digest)
+    for alloc in allocs:
+        is_old = alloc.digest != pending.change.digest
+        if is_old and alloc.healthy_ms and (alloc.live or alloc.healthy_ms > migrated_ms):
+            return False
+    source = state.sources.get(state.services[name].owner)
+    if source and source.hold and source.hold.at_ms >= rollback.started_ms:
+        return False
+    for volume in persistent_volumes(pending.spec):
+        record = state.volumes.get(volume.name)
+        # The new image must not open data that a user has restored for the old one.
+        for copy in record.copies if record else ():
+            if copy.reason == "replaced" and copy.since_ms >= migrated_ms:
+                return False
+    return not any(
+        deploy.key == pending.key or name in dict(deploy.vacated)
+        for deploy in state.deploys.values()
+        if deploy_number(deploy.id) > deploy_number(rollback.id)
+    )
+
+
+def is_awaiting_returns(state: State, rollback: Deploy, now_ms: int) -> bool:
+    """Return True if it is too early to say what runs after a rollback."""
+    returns = list_returns(state, rollback)
+    if not all(deploy.is_finished for deploy in returns):
+        return True
+    since_ms = max(deploy.ended_ms or now_ms for deploy in (rollback, *returns))
+    old_specs = (state.live_spec(item.spec.name) for item in list_pending_returns(state, rollback))
+    return any(
+        now_ms < since_ms + DECISION_MARGIN_MS + spec.health.deadline_ms
+        for spec in filter(None, old_specs)
+    )
+
+
+def describe_returns(state: State, rollback: Deploy) -> list[str]:
+    """Say how each return after a rollback has ended, or that it is running."""
+    texts = []
+    for deploy in list_returns(state, rollback):
+        name = deploy.changes[0].service
+        if deploy.committed:
+            result = "it runs its new version again"
+        elif deploy.failure:
+            result = "the return to its new version failed too"
+        else:
+            result = "it is returning to its new version"
+        texts.append(f"the previous version of {name} did not start, and {result} ({deploy.id})")
+    return texts
+
+
+def list_services_not_back(state: State, rollback: Deploy) -> list[str]:
+    """Return the services that a rollback starts again, and that have no healthy replica."""
+    names: Iterable[str] = dict(rollback.vacated)
+    if rollback.reverts:
+        names = (change.service for change in rollback.changes)
+    return [
+        name
+        for name in names
+        if (spec := state.live_spec(name))
+        and state.desired_replicas(spec)
+        and not any(a.live and a.status == "healthy" for a in state.active_allocs_of_service(name))
+    ]
+
+
+def describe_exceptions_to_rollback(state: State, rollbacks: Iterable[Deploy]) -> str:
+    """Name the services that do not run their previous version after these rollbacks, or ""."""
+    texts: list[str] = []
+    for rollback in rollbacks:
+        returned = {deploy.changes[0].service for deploy in list_returns(state, rollback)}
+        texts += describe_returns(state, rollback)
+        texts += [
+            f"the previous version of {name} has not come back"
+            for name in list_services_not_back(state, rollback)
+            if name not in returned
+        ]
+    return "; ".join(dict.fromkeys(texts))

@@ -1,0 +1,230 @@
+"""A rollback does not leave a service down whose old image cannot read its migrated data.
+
+In these tests, `v1` of the database crashes once `v2` has run. mill cannot see why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reconciler.executor.rpc.messages import EncryptedSecret
+from reconciler.fsm.secret_encryption import decrypt_secret_value
+from tests.releases.forge import FORGE_URL, SOPS_FILES
+from tests.releases.ordinary_stack import FILES, PARTS, Fault, Stack, running_stack
+from tests.releases.runtime import CLUSTER_KEY, FIRST_KEY, OTHER_KEY
+
+ALARM = 'alarm "chat" { slack = "chat" }\n'
+STACK_FILES = {
+    "blog.mill": FILES["blog.mill"].replace("port  = 80", 'port  = 80; depends_on = ["db"]'),
+}
+RETURNED = "the previous version of db did not start, and it runs its new version again"
+
+
+@pytest.fixture
+def stack(tmp_path: Path) -> Iterator[Stack]:
+    with running_stack(tmp_path, files=STACK_FILES) as stack:
+        yield stack
+
+
+def set_database_tag(stack: Stack, tag: str) -> None:
+    (stack.checkout / "db.mill").write_text(FILES["db.mill"].replace("db:v1", f"db:{tag}"))
+
+
+def upgrade_database(stack: Stack) -> None:
+    """Change the database's tag in the checkout. The old version will not start again."""
+    set_database_tag(stack, "v2")
+    stack.faults["db", "v1"] = Fault("crash")
+
+
+def push_beside_broken_blog(stack: Stack) -> str:
+    upgrade_database(stack)
+    stack.faults["blog", "broken"] = Fault("crash")
+    return stack.push("broken", "blog")
+
+
+def list_returns(stack: Stack) -> list[dict[str, Any]]:
+    deploys = stack.reader.get_json("/v1/deploys")["deploys"]
+    return [d for d in deploys if d["origin"]["kind"] == "watch" and not d.get("reverts")]
+
+
+def read_alarms(stack: Stack) -> str:
+    return " ".join(stack.run("mill alarms").text.split())
+
+
+def subscribe(stack: Stack) -> list[str]:
+    """Add a receiver, and return the list that its notifications are appended to."""
+    stack.reader.read(f"mill secret set chat {FORGE_URL}/chat")
+    (stack.checkout.parent / "chat.mill").write_text(ALARM)
+    stack.reader.read(f"mill deploy {stack.checkout.parent / 'chat.mill'}")
+    return stack.cluster.forge.notifications
+
+
+def test_service_returns_and_a_commit_that_fixes_the_other_one_deploys(stack: Stack) -> None:
+    notifications = subscribe(stack)
+    commit = push_beside_broken_blog(stack)
+    assert stack.run(f"mill git wait prod --commit {commit}").code != 0
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert stack.list_serving("blog") == {frozenset({"v1"})}
+    assert [deploy["outcome"] for deploy in list_returns(stack)] == ["deployed"]
+    assert stack.show()["status"] == "failing"
+    assert "from a commit that was rolled back" in stack.run("mill git show prod").text
+    stack.cluster.wait(120)
+    (message,) = notifications
+    assert RETURNED in message
+
+    (stack.checkout / "blog.mill").write_text(STACK_FILES["blog.mill"])
+    fixed = stack.push("fixed", "blog")
+    assert stack.run(f"mill git wait prod --commit {fixed}").code == 0
+    assert "rolled back" not in stack.run("mill services").text
+    assert stack.run(f"mill git wait prod --commit {stack.push('next', 'blog')}").code == 0
+    assert stack.run("mill git rollback prod").code == 0
+    assert not stack.is_serving("blog", "next")
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+
+
+def test_broken_version_of_the_other_service_still_counts_as_failed(stack: Stack) -> None:
+    push_beside_broken_blog(stack)
+    stack.settle()
+    waited = stack.run(f"mill git wait prod --commit {stack.push('other', 'app')}")
+    assert "this version of blog was already rolled back" in waited.text
+
+
+def test_commit_with_the_old_image_fails_and_names_both_ways_on(stack: Stack) -> None:
+    push_beside_broken_blog(stack)
+    stack.settle()
+    stack.git("revert", "--no-commit", "HEAD")
+    waited = stack.run(f"mill git wait prod --commit {stack.push('revert')}")
+    assert waited.code != 0
+    for text in (" ".join(waited.text.split()), read_alarms(stack)):
+        assert "db:v2 may have upgraded its data: either keep that image, or" in text
+        assert "mill volume restore data" in text
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+
+
+def test_manual_deploy_waits_for_the_return(stack: Stack) -> None:
+    upgrade_database(stack)
+    stack.faults["blog", "broken"] = Fault("crash")
+    stack.edit("broken", "blog")
+    result = stack.run("mill deploy db.mill blog.mill")
+    assert result.code == 1
+    assert RETURNED in result.text
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert RETURNED in read_alarms(stack)
+    for command in ("mill status", "mill hotfix list", "mill git show prod", "mill services db"):
+        assert "internal" not in stack.run(command).text
+    stack.git("checkout", ".")
+    stack.push("other", "app")
+    stack.settle()
+    assert stack.is_serving("web", "other")
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+
+
+def test_service_returns_after_another_one_fails_the_watch(stack: Stack) -> None:
+    notifications = subscribe(stack)
+    upgrade_database(stack)
+    stack.faults["web", "late"] = Fault("crash", after_s=12)
+    stack.push("late", "app")
+    stack.wait_until(lambda: list_returns(stack), "the return begins")
+    assert "is running again" not in read_alarms(stack)
+    stack.cluster.wait(120)
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert stack.list_serving("web") == {frozenset({"v1"})}
+    assert RETURNED in notifications[-1]
+    assert not any("previous version is running" in text for text in notifications)
+    (stack.checkout / "app/late").unlink()
+    assert stack.run(f"mill git wait prod --commit {stack.push('fixed', 'app')}").code == 0
+
+
+@pytest.mark.parametrize("delay_s", [0, 3, 6, 9])
+def test_new_leader_returns_the_service_once(stack: Stack, delay_s: int) -> None:
+    push_beside_broken_blog(stack)
+    stack.wait_until(lambda: stack.has_container("blog", "broken"), "the other service starts")
+    stack.cluster.wait(2)
+    stack.cluster.loop.start_in(None, stack.cluster.kill_leader(delay_s))
+    stack.cluster.wait(90)
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert len(list_returns(stack)) == 1
+
+
+def read_key(stack: Stack, service: str) -> str:
+    (value,) = (
+        variable.value[0]
+        for runtime in stack.cluster.runtimes.values()
+        for request in runtime.list_running()
+        for variable in request.env
+        if (request.service, variable.key) == (service, "KEY")
+    )
+    assert isinstance(value, EncryptedSecret)
+    return decrypt_secret_value(CLUSTER_KEY, value.name, value)
+
+
+@pytest.mark.parametrize("culprit", ["blog", "web"])
+def test_service_returns_with_its_new_secret(stack: Stack, culprit: str) -> None:
+    def add_key(name: str) -> None:
+        path = stack.checkout / f"{name}.mill"
+        path.write_text(
+            path.read_text().replace("  health", '  env { KEY = "${secret(api.key)}" }\n  health')
+        )
+
+    stack.run("mill git key prod")
+    (stack.checkout / "key.mill").write_text('secret "api.key" { from = "key.yaml" }\n')
+    (stack.checkout / "key.yaml").write_bytes(SOPS_FILES[FIRST_KEY])
+    add_key("db")
+    add_key("blog")
+    assert stack.run(f"mill git wait prod --commit {stack.push('key')}").code == 0
+    upgrade_database(stack)
+    add_key("db")
+    (stack.checkout / "key.yaml").write_bytes(SOPS_FILES[OTHER_KEY])
+    stack.faults[culprit, "broken"] = Fault("crash", after_s=12 if culprit == "web" else 1)
+    stack.push("broken", PARTS[culprit])
+    stack.cluster.wait(90)
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert (read_key(stack, "db"), read_key(stack, "blog")) == (OTHER_KEY, FIRST_KEY)
+    stack.faults.pop((culprit, "broken"))
+    assert stack.run(f"mill git wait prod --commit {stack.push('fix', PARTS[culprit])}").code == 0
+    stack.settle()
+    assert (read_key(stack, "db"), read_key(stack, "blog")) == (OTHER_KEY, OTHER_KEY)
+
+
+def test_old_image_that_starts_stays(stack: Stack) -> None:
+    commit = push_beside_broken_blog(stack)
+    del stack.faults["db", "v1"]
+    assert stack.run(f"mill git wait prod --commit {commit}").code != 0
+    stack.faults["db", "v1"] = Fault("crash")
+    stack.crash("db")
+    stack.cluster.wait(60)
+    assert list_returns(stack) == []
+    assert "upgraded" not in read_alarms(stack)
+
+
+@pytest.mark.parametrize("cause", ["cancel", "own failure", "failed return"])
+def test_service_that_stays_down_has_an_alarm_with_both_ways_on(stack: Stack, cause: str) -> None:
+    if cause == "own failure":
+        stack.faults["db", "v2"] = Fault("crash")
+    push_beside_broken_blog(stack)
+    if cause != "own failure":
+        stack.wait_until(lambda: stack.has_container("blog", "broken"), "the database is healthy")
+        stack.faults["db", "v2"] = Fault("crash")
+    if cause == "cancel":
+        deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
+        stack.run(f"mill cancel {deploy}")
+        assert "may have upgraded its data" in stack.run(f"mill deploy-show {deploy} -f").text
+    stack.cluster.wait(200)
+    assert len(list_returns(stack)) == (cause == "failed return")
+    alarms = read_alarms(stack)
+    assert "db:v2 may have upgraded its data: either deploy registry.test/db:v2 again" in alarms
+    assert "mill volume restore data" in alarms
+    assert "previous version is" not in alarms
+
+
+def test_manual_rollback_onto_migrated_data_names_both_ways_on(stack: Stack) -> None:
+    upgrade_database(stack)
+    assert stack.run(f"mill git wait prod --commit {stack.push('v2')}").code == 0
+    result = stack.run("mill rollback db")
+    assert "db:v2 may have upgraded its data: either keep that image, or" in result.text
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert list_returns(stack) == []
