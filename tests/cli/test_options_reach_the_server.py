@@ -118,6 +118,7 @@ NEEDS = {
     "cluster apply": "web.mill",
     "cluster plan": "web.mill",
     "cp": "web:/x out",
+    "cp --inherit-owner": "web.mill web:/x",
     "folder set": "--nodes x --for x web /x",
     "registry set": "--mirrors x web",
     "git release": "--commit abcd123 web",
