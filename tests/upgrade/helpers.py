@@ -40,5 +40,6 @@ RELEASES = {
     "0.13.0": 13,
     "0.14.0": 14,
     "0.15.0": 15,
+    "0.16.0": 16,
 }
 """The format version of each release."""
