@@ -15,6 +15,7 @@ from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import ExistingReplica, PlacementRequest, place_replicas
 from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.resource_reservations import nodes_by_image_digest, reservations_by_node
+from reconciler.plan.same_version import is_same_version_and_scale
 from reconciler.plan.volumes import allowed_nodes_for_workload
 from reconciler.plan.worker_failures import list_replicas
 
@@ -23,16 +24,39 @@ MAX_START_ATTEMPTS = 2
 
 
 def describe_obstacle_to_revert(
-    state: State, deploy: Deploy, changes: Sequence[ServiceChange], failed_service: str
+    state: State,
+    deploy: Deploy,
+    changes: Sequence[ServiceChange],
+    failed_service: str,
+    running: Collection[str] = (),
 ) -> str:
-    """Return why a revert's `changes` would cause an outage, or ""."""
+    """Return why a revert's `changes` would cause an outage, or "".
+
+    `running` are the services that may still serve even without a healthy replica.
+    """
     if name := _find_service_without_node(state, deploy, changes, failed_service):
         return f"no node can run the old version of {name}"
-    first = select_changes_to_start_first(state, deploy, changes)
+    first = select_changes_to_start_first(state, deploy, changes, running)
     alloc = find_last_failed_start(state, deploy, first)
     if alloc and not _needs_reverted_server(state, alloc.service, changes, failed_service):
         return f"the old version did not start ({alloc.id} on {alloc.node} {alloc.reason})"
     return ""
+
+
+def is_revert_to_same_version(
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange]
+) -> bool:
+    """Return True if a revert's `changes` would restore only what runs, as after `mill restart`."""
+    if any(change.action != "unchanged" for change in deploy.tasks):
+        return False
+    for change in changes:
+        live = state.live_revision(change.service)
+        if live is None or change.action != "update" or change.secrets != live.secrets:
+            return False
+        old_spec, live_spec = state.specs[change.spec_hash], state.spec_of_revision(live)
+        if not is_same_version_and_scale(old_spec, change.digest, live_spec, live.digest):
+            return False
+    return True
 
 
 def is_blocked_by_node_fault(
@@ -77,12 +101,12 @@ def _find_service_without_node(
 
 
 def select_changes_to_start_first(
-    state: State, deploy: Deploy, changes: Sequence[ServiceChange]
+    state: State, deploy: Deploy, changes: Sequence[ServiceChange], running: Collection[str] = ()
 ) -> list[ServiceChange]:
     """Return the changes of a revert whose old version must be healthy before the switch.
 
-    These are the routed services with `standby = false`. The list is empty if none of them serves,
-    or if another service is down that its standby would bring back at once.
+    These are the routed services with `standby = false`. The list is empty if none of them is
+    healthy or among the `running`, or if a service with a standby has no healthy replica.
     """
     selected = []
     for change in changes:
@@ -97,7 +121,10 @@ def select_changes_to_start_first(
                 return []
         elif spec.routes and not runs_alone:
             selected.append(change)
-    return selected if any(_is_serving(state, change.service) for change in selected) else []
+    has_something_to_lose = any(
+        change.service in running or _is_serving(state, change.service) for change in selected
+    )
+    return selected if has_something_to_lose else []
 
 
 def list_down_services(state: State, deploy: Deploy) -> list[str]:

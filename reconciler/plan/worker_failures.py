@@ -19,7 +19,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.watch_results import list_interrupted_watches
 from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS, is_emergency, list_carried_watches
-from reconciler.plan.stored_reasons import is_program_failure
+from reconciler.plan.stored_reasons import is_probe_failure, is_program_failure
 
 MAX_WORKER_FAILURES = 3
 
@@ -67,6 +67,18 @@ def was_excused_since_start(state: State, alloc: Allocation) -> bool:
     watches = (*state.deploys_in_post_deploy_watch(), *list_carried_watches(state))
     excuses = (get_excuses(deploy).get(alloc.id) for deploy in watches)
     return any(excuse and excuse.ended_ms > alloc.started_ms for excuse in excuses)
+
+
+def list_services_failing_probes(state: State, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
+    """Return the services that a deploy will watch, and whose live replicas mostly fail probes."""
+    counts = {
+        change.service: sum(
+            is_probe_failure(a.reason) for a in list_replicas(state, change.service)
+        )
+        for change in changes
+        if change.watch_ms
+    }
+    return tuple(name for name, count in counts.items() if is_most_of_service(state, name, count))
 
 
 def select_workers_to_watch(

@@ -66,6 +66,8 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     switch_age_s: int
     by_alloc: bool = added_in_format(1, False)
     """Also report each allocation that had a request in the last minute, or is a new one."""
+    window_s: int = added_in_format(1, ERROR_WINDOW_S)
+    """A shorter period to count. Older nodes count the whole minute."""
 
 
 class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
@@ -236,7 +238,7 @@ class RecentResponseCounter:
         """Return the HTTP request and error counts of the new and old allocations that `query`
         names.
         """
-        window = range(now_s - ERROR_WINDOW_S + 1, now_s + 1)
+        window = range(now_s - query.window_s + 1, now_s + 1)
         new, old = self._find(query.new_allocs), self._find(query.old_allocs)
         new_counts = merge_response_counts(responses.count(window) for responses in new)
         old_window = range(window.start - query.switch_age_s, window.stop)

@@ -40,7 +40,7 @@ from reconciler.plan.resource_reservations import (
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.same_version import normalize_spec
 from reconciler.plan.tasks import TaskDiff
-from reconciler.plan.worker_failures import select_workers_to_watch
+from reconciler.plan.worker_failures import list_services_failing_probes, select_workers_to_watch
 from reconciler.versioned_structs import DataFormatRequirement
 
 ROLLBACK_TARGET_FORMAT = 2
@@ -121,6 +121,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         inputs=manifest.inputs if manifest else None,
         hold=planned.intent.hold,
         watched_workers=select_workers_to_watch(state, origin, changes, specs),
+        unhealthy_at_start=list_services_failing_probes(state, changes),
         hotfixes=planned.hotfixes,
         missing_hotfixes=planned.missing_hotfixes,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,

@@ -40,6 +40,17 @@ QueryNode = Callable[[str, ResponseCountsQuery], Awaitable[ResponseCountsReport]
 """Ask the named node for its counts. Raises MillError if it does not respond in time."""
 
 
+async def try_query_node(
+    query_node: QueryNode, node: str, query: ResponseCountsQuery
+) -> ResponseCountsReport | None:
+    """Return a node's counts, or None if it does not respond."""
+    try:
+        return await query_node(node, query)
+    except MillError as error:
+        log.debug("response_counts_unavailable", node=node, reason=error.what)
+        return None
+
+
 def error_rate_limits_for_deploy(state: State, deploy: Deploy) -> list[tuple[ServiceChange, int]]:
     """Return the deploy's service updates whose HTTP error rate is monitored afterwards, each with
     its limit in percent (`watch_errors`).
@@ -230,16 +241,9 @@ class DeployErrorRateMonitor:
             switch_age_s=max(0, self._ledger.clock.wall_ms() - self._switch_ms) // 1000,
         )
         names = sorted(nodes)
-        reports = await asyncio.gather(*(self._try_query(name, query) for name in names))
+        reports = await asyncio.gather(
+            *(try_query_node(self._query_node, name, query) for name in names)
+        )
         return {
             name: report for name, report in zip(names, reports, strict=True) if report is not None
         }
-
-    async def _try_query(
-        self, node: str, query: ResponseCountsQuery
-    ) -> ResponseCountsReport | None:
-        try:
-            return await self._query_node(node, query)
-        except MillError as error:
-            log.debug("response_counts_unavailable", node=node, reason=error.what)
-            return None

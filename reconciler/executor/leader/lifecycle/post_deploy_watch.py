@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -22,6 +22,7 @@ from reconciler.executor.leader.lifecycle.error_rate_monitor import (
     QueryNode,
     error_rate_limits_for_deploy,
 )
+from reconciler.executor.leader.lifecycle.serving_evidence import ServingEvidence, ServingVerdict
 from reconciler.executor.leader.lifecycle.standby_starter import StandbyStarter
 from reconciler.executor.leader.lifecycle.watch_evidence import WatchEvidence
 from reconciler.fsm import commands as c
@@ -47,6 +48,7 @@ from reconciler.plan.revert_preparation import (
     describe_obstacle_to_revert,
     find_last_failed_start,
     is_blocked_by_node_fault,
+    is_revert_to_same_version,
     list_down_services,
     select_changes_to_start_first,
 )
@@ -55,6 +57,7 @@ from reconciler.plan.rollout_strategy import (
     old_allocs_kept_for_revert,
     plan_deploy_revert,
 )
+from reconciler.plan.stored_reasons import is_probe_failure
 from reconciler.plan.watches import (
     awaits_later_deploy,
     awaits_revert,
@@ -367,6 +370,9 @@ class PostDeployWatchController(msgspec.Struct):
         )
         await self._wait_for_faulty_nodes(deploy, name)
         await self._wait_for_conflicting_deploys(deploy)
+        serving = ServingEvidence(self.ledger, self.agents, self.query_node)
+        verdicts = await serving.judge_services(deploy)
+        await self._wait_for_conflicting_deploys(deploy)  # one may have begun during the queries
 
         def is_version_settled(state: State) -> bool:
             running = state.running_deploy_for_workload(name)
@@ -390,7 +396,7 @@ class PostDeployWatchController(msgspec.Struct):
                     await self._end_watch(make_watch_carry(state, current, reason), errors)
                     return
             elif not current.carried_watch:
-                await self._revert(current, failure, errors)
+                await self._revert(current, failure, errors, verdicts)
                 return
             await self._record_failures(current, [name], f"{reason}: {failure.reason}")
         if current.pending_revert:
@@ -399,8 +405,13 @@ class PostDeployWatchController(msgspec.Struct):
             errors.resume()
 
     async def _revert(
-        self, deploy: Deploy, failure: DeployFailure, errors: DeployErrorRateMonitor | None
+        self,
+        deploy: Deploy,
+        failure: DeployFailure,
+        errors: DeployErrorRateMonitor | None,
+        verdicts: Mapping[str, ServingVerdict],
     ) -> None:
+        running = [name for name, verdict in verdicts.items() if verdict != "down"]
         state = self.ledger.state
         kept = old_allocs_kept_for_revert(state, deploy)
         standbys = [alloc for alloc in kept if not (alloc.standby_for or self._is_gone(alloc))]
@@ -409,11 +420,14 @@ class PostDeployWatchController(msgspec.Struct):
             await self._interrupt(deploy, "the old version fails its health check too", errors)
             return
         changes = plan_deploy_revert(state, deploy, healthy_ids, failure.service)
-        if obstacle := describe_obstacle_to_revert(state, deploy, changes, failure.service):
+        is_serving = verdicts.get(failure.service) == "serving"
+        if obstacle := _describe_useless_revert(
+            state, deploy, changes, failure, is_serving=is_serving
+        ) or describe_obstacle_to_revert(state, deploy, changes, failure.service, running):
             reason = f"the new version has not passed but stays, because {obstacle}"
             await self._interrupt(deploy, f"{reason}; its failure: {failure.reason}", errors)
             return
-        if not await self._prepare_revert(deploy, changes, failure):
+        if not await self._prepare_revert(deploy, changes, failure, running):
             return
         if not state.deploys[
             deploy.id
@@ -439,19 +453,23 @@ class PostDeployWatchController(msgspec.Struct):
         )
 
     async def _prepare_revert(
-        self, deploy: Deploy, changes: Sequence[ServiceChange], failure: DeployFailure
+        self,
+        deploy: Deploy,
+        changes: Sequence[ServiceChange],
+        failure: DeployFailure,
+        running: Collection[str] = (),
     ) -> bool:
         """Return True if a revert can switch traffic now. Otherwise, take its next preparatory
         step.
         """
         state = self.ledger.state
-        first = select_changes_to_start_first(state, deploy, changes)
+        first = select_changes_to_start_first(state, deploy, changes, running)
         if first and not deploy.pending_revert:
             await self.ledger.propose_command(c.SetPendingRevert(deploy.id, failure))
             return False
         if first and not find_last_failed_start(state, deploy, first):
             starter = StandbyStarter(self.ledger, self.agents, self.new_id)
-            if not await starter.advance(deploy, first):
+            if not await starter.advance(deploy, first, running):
                 return False
         for other in state.running_deploys():
             if awaits_revert(state, other) and is_in_way_of_revert(state, other, deploy):
@@ -492,6 +510,27 @@ class PostDeployWatchController(msgspec.Struct):
             node=failed_alloc.node,
             logs=report.tail if report else (),
         )
+
+
+def _describe_useless_revert(
+    state: State,
+    deploy: Deploy,
+    changes: Sequence[ServiceChange],
+    failure: DeployFailure,
+    *,
+    is_serving: bool,
+) -> str:
+    """Return why a revert's `changes` could not cure `failure`, or ""."""
+    if deploy.pending_revert:
+        return ""  # that was decided when the failure was new
+    alloc = state.allocations.get(failure.alloc)
+    fails_only_probes = is_serving and alloc is not None and is_probe_failure(alloc.reason)
+    if fails_only_probes and failure.service in deploy.unhealthy_at_start:
+        return "it still serves, and the old version was already failing its health check"
+    has_standby = any(slot.keep for change in changes for slot in change.slots)
+    if (fails_only_probes or not has_standby) and is_revert_to_same_version(state, deploy, changes):
+        return "a rollback would restore the same version"
+    return ""
 
 
 def _list_judged_services(state: State, deploy: Deploy) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ follows from the state and the agents' reports, so a new leader continues the st
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
@@ -42,11 +42,14 @@ class StandbyStarter(msgspec.Struct, frozen=True):
     agents: AgentPool
     new_id: Callable[[str], str]
 
-    async def advance(self, deploy: Deploy, changes: Sequence[ServiceChange]) -> bool:
+    async def advance(
+        self, deploy: Deploy, changes: Sequence[ServiceChange], running: Collection[str] = ()
+    ) -> bool:
         """Take the next step in starting the replicas of `changes`, or wait for a change.
 
         Returns True if the revert should switch now: all are healthy, or there is no room for them.
-        A service that is down does not wait for the old versions of those that still serve.
+        A service that is down does not wait for the old versions of those that still serve,
+        which includes the `running`.
         """
         assert deploy.pending_revert is not None
         state = self.ledger.state
@@ -78,7 +81,8 @@ class StandbyStarter(msgspec.Struct, frozen=True):
             for alloc in list_started_standbys(state, deploy, change)
             if not await self._advance_alloc(alloc, change)
         }
-        if down := {change.service for change in changes} & {*list_down_services(state, deploy)}:
+        down = {change.service for change in changes} & {*list_down_services(state, deploy)}
+        if down := down.difference(running):
             awaited &= down
         if placements == [] and not awaited:
             return True
