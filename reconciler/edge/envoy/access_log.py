@@ -41,6 +41,7 @@ _LOG_FIELDS = {
     "duration_ms": "%DURATION%",
     "upload_ms": "%REQUEST_DURATION%",
     "visitor": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%",
+    "peer": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%",
     "service": "%UPSTREAM_CLUSTER_RAW%",
     "alloc": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%",
     "request_id": "%REQ(x-request-id):64%",

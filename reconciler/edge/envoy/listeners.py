@@ -376,6 +376,12 @@ without requests. The latter exceeds that of load balancers (Google 600 s, Cloud
 could otherwise send a request into a closing connection. TCP keepalive detects dead peers sooner.
 """
 
+DELAYED_CLOSE_TIMEOUT = "30s"
+"""How long a closing connection may take no bytes before Envoy discards the rest. With the default
+of 1 s, slow clients lose the end of a download. `edge/ended_connections.py` keeps the other closes
+quick.
+"""
+
 UPGRADE_PROTOCOLS = ("websocket", "tcp", "tailscale-control-protocol", "spdy/3.1")
 """Protocols that a connection may upgrade to on any route. A service can still decline."""
 
@@ -447,6 +453,7 @@ _CONNECTION_MANAGER_DEFAULTS: dict[str, Any] = {
     "server_header_transformation": "PASS_THROUGH",
     "stream_idle_timeout": REQUEST_IDLE_TIMEOUT,
     "request_headers_timeout": "30s",
+    "delayed_close_timeout": DELAYED_CLOSE_TIMEOUT,
     "common_http_protocol_options": {
         "idle_timeout": CONNECTION_IDLE_TIMEOUT,
         "max_headers_count": MAX_HEADER_COUNT,

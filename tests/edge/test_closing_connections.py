@@ -1,0 +1,146 @@
+"""A connection that a real Envoy closes loses no bytes, and its client learns of that promptly."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+from reconciler.edge.ended_connections import EndedConnectionCloser
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
+    HostRoutes,
+    PathRoute,
+    UpstreamCluster,
+    UpstreamEndpoint,
+)
+from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.metrics import MetricsCollector
+from reconciler.executor.rpc.messages import INGRESS_LOG
+from reconciler.fsm.state import State
+from reconciler.language.spec import Route
+from reconciler.util.clock import RealClock
+from tests.edge.access_log_entries import HOST, harness, logs, wait_for_log_entries
+from tests.edge.backends import next_loopback_address
+from tests.edge.conftest import EnvoyHarness
+
+__all__ = ["harness", "logs"]
+pytestmark = pytest.mark.containers  # aborting another process's socket needs root
+
+UPGRADE = "connection: upgrade\r\nupgrade: websocket\r\n"
+
+
+async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+        path = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode()
+        if path == "/socket":
+            writer.write(f"HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\nbye".encode())
+        elif path == "/broken":
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok")
+        elif path == "/stalled":
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok")
+            await reader.read()
+        elif path == "/silent":
+            await reader.read()
+        else:
+            size = int(path[1:])
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n" % size + bytes(size))
+        await writer.drain()
+
+
+@pytest_asyncio.fixture(autouse=True)
+async def site(harness: EnvoyHarness, tmp_path: Path) -> AsyncIterator[None]:
+    """Route to `respond`, and follow the access log as a node does."""
+
+    async def read_no_usage() -> dict:
+        return {}
+
+    server = await asyncio.start_server(respond, next_loopback_address())
+    impatient = Route(host=HOST, timeout_ms=500)
+    routes = (
+        *(PathRoute(path, "web", rules=impatient) for path in ("/stalled", "/silent")),
+        PathRoute("/", "web", websocket=True, rules=Route(host=HOST, max_body_bytes=1000)),
+    )
+    cluster = UpstreamCluster("web", (UpstreamEndpoint(*server.sockets[0].getsockname()),))
+    await harness.publish(EdgeRoutingTable((cluster,), (), (HostRoutes(HOST, routes),)))
+    closer = EndedConnectionCloser("/proc/self/ns/net")
+    collector = MetricsCollector(
+        tmp_path / "curves",
+        RealClock(),
+        State,
+        tmp_path / "logs" / INGRESS_LOG,
+        read_no_usage,
+        lambda: None,
+        close_connection=closer.add,
+    )
+    tasks = [asyncio.create_task(loop.run()) for loop in (closer, collector)]
+    yield
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    server.close()
+
+
+async def send(harness: EnvoyHarness, request_line: str, headers: str = "") -> socket.socket:
+    client = socket.create_connection((harness.ingress.address, harness.ingress.http_port))
+    client.sendall(f"{request_line}\r\nhost: {HOST}\r\n{headers}\r\n".encode())
+    client.setblocking(False)
+    return client
+
+
+async def read_to_end(client: socket.socket) -> bytes:
+    chunks = []
+    with client, contextlib.suppress(ConnectionResetError):
+        while chunk := await asyncio.get_running_loop().sock_recv(client, 1 << 20):
+            chunks.append(chunk)
+    return b"".join(chunks)
+
+
+async def count_timeouts(harness: EnvoyHarness) -> int:
+    """Count the connections that stayed open until Envoy's own timeout."""
+    stats = await harness.envoy.admin_request("/stats?filter=delayed_close_timeout")
+    return sum(int(line.split()[-1]) for line in stats.splitlines())
+
+
+async def test_paused_clients_get_the_end_of_their_downloads(
+    harness: EnvoyHarness, logs: LogStore
+) -> None:
+    # Only a response whose end just misses the kernel's buffers is at risk, so try many sizes.
+    sizes = range(1_500_000, 4_600_000, 50_000)
+    versions = [f"HTTP/1.{number % 2}" for number, _ in enumerate(sizes)]
+    clients = [
+        await send(harness, f"GET /{size} {version}", "connection: close\r\n")
+        for size, version in zip(sizes, versions, strict=True)
+    ]
+    await wait_for_log_entries(logs, 1)
+    for _ in range(2):  # each takes longer than Envoy's default timeout
+        await read_to_end(await send(harness, "GET /broken HTTP/1.1"))
+    bodies = [len((await read_to_end(client)).partition(b"\r\n\r\n")[2]) for client in clients]
+    assert bodies == list(sizes)
+
+
+async def test_clients_that_wait_for_the_close_need_not_outlast_the_timeout(
+    harness: EnvoyHarness,
+) -> None:
+    requests = {
+        ("GET /2 HTTP/1.0", ""): b"200",
+        ("GET /socket HTTP/1.1", UPGRADE): b"101",
+        ("GET /broken HTTP/1.1", ""): b"200",
+        ("GET /stalled HTTP/1.1", ""): b"200",
+        ("POST /2 HTTP/1.1", "content-length: 5000000\r\n"): b"413",
+        ("GE T", ""): b"400",
+    }
+    kept = await send(harness, "GET /silent HTTP/1.1")
+    loop = asyncio.get_running_loop()
+    assert (await loop.sock_recv(kept, 10_000)).startswith(b"HTTP/1.1 504")
+    clients = [await send(harness, *request) for request in requests]
+    assert [(await read_to_end(client))[9:12] for client in clients] == list(requests.values())
+    assert await count_timeouts(harness) == 0
+
+    kept.send(f"GET /2 HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n".encode())
+    assert b"HTTP/1.1 200" in await read_to_end(kept)
