@@ -91,6 +91,12 @@ def redact_url(url: str) -> str:
     return f"{prefix}{'***@' if at else ''}{address}{'?***' if question_mark else ''}"
 
 
+def suggest_longer_deadline(text: str) -> str:
+    """Return a hint if a text quotes the failure of a container that was not healthy in time."""
+    hint = "if it only starts slowly, raise `deadline` in its `health` block"
+    return hint if " was not healthy within " in text else ""
+
+
 def reports_full_disk(message: str) -> bool:
     """Return True if an error says that a disk is full, in the system's words or in mill's."""
     phrases = ("no space left", "enospc", "disk is full", "not enough disk")

@@ -50,6 +50,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     """For a source: its repository cannot be read, which says nothing about its commits."""
     healthy_ms: int = 0
     """For a service that is down: when a replica last became healthy."""
+    is_serving: bool = False
+    """For a service without a healthy replica: it still responds."""
     is_crashing: bool = False
     """A replica that had been restarted has exited again."""
     follows: frozenset[str] = frozenset()

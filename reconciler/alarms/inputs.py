@@ -16,6 +16,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.plan.service_traffic import ServiceTraffic
 
 
 class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +74,7 @@ class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
     leader: str = ""
     http_failed_ms: Mapping[str, int] | None = None
     """By service: the time of its newest sample of responses if that failed, and otherwise 0."""
+    traffic: Mapping[str, ServiceTraffic] = {}
 
 
 def collect_log_export_reports(

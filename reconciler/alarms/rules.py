@@ -19,6 +19,7 @@ from reconciler.alarms.deploy_rules import (
 from reconciler.alarms.drift_rules import evaluate_drift_alarm
 from reconciler.alarms.expiry_rules import evaluate_clock_alarms, evaluate_expiry_alarms
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
+from reconciler.alarms.incident_advice import add_incident_advice
 from reconciler.alarms.incident_memory import IncidentMemory
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
@@ -101,6 +102,8 @@ def evaluate_alarms(
             alarms.extend(rule(RuleContext(state, observed, now_ms, tuple(alarms))))
     with tracker.track("alarm rule causes"), contain("", ""):
         alarms = link_to_lower_causes(state, observed, alarms, memory or IncidentMemory(), now_ms)
+    with tracker.track("alarm rule incident advice"), contain("", ""):
+        alarms = [add_incident_advice(state, observed, alarm, now_ms) for alarm in alarms]
     with tracker.track("alarm rule unproven releases"), contain("", ""):
         alarms = [name_unproven_release(state, alarm, now_ms) for alarm in alarms]
     failures = [

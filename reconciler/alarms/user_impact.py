@@ -57,9 +57,13 @@ def _assess_group(state: State, environments: _Environments, group: Sequence[Ala
     noticed = [alarm for alarm in group if alarm.severity == "now" and _concerns_requests(alarm)]
     in_production = [alarm for alarm in noticed if not environments.of_alarm(alarm, None)]
     if in_production and in_production != [root]:
-        down = [alarm.subject for alarm in in_production if alarm.kind == AlarmKind.SERVICE]
+        services = [alarm for alarm in in_production if alarm.kind == AlarmKind.SERVICE]
+        down = [alarm.subject for alarm in services if not alarm.is_serving]
         verb = "is" if len(down) == 1 else "are"
-        headline = f"{format_name_list(down)} {verb} down" if down else in_production[0].headline
+        if down:
+            headline = f"{format_name_list(down)} {verb} down"
+        else:
+            headline = _describe_alarm((services or in_production)[0])[0]
         detail = root.what
     environment = "" if in_production else environments.of_alarm(root, deploy)
     priority = _PRIORITY_BY_SEVERITY[root.severity]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from reconciler.api.address import is_loopback, parse_host
-from reconciler.errors import printable
+from reconciler.errors import printable, suggest_longer_deadline
 
 if TYPE_CHECKING:
     from reconciler.api.sse import DeployEvent, ProgressEventData
@@ -137,6 +137,8 @@ class DeployProgressFormatter:
             lines += [
                 f"    {sanitize_line(line)}" for line in step.logs if line not in self._build_lines
             ]
+            if hint := suggest_longer_deadline(step.reason):
+                lines.append(f"    hint: {hint}")
         lines.append("  rolling back...")
         remains = ["previous revisions restored"] if self._stopped_old_instances else []
         remains += [

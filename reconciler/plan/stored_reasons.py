@@ -13,7 +13,6 @@ from reconciler.fsm.state_records import Deploy, Source
 USER_CANCEL_REASON = "cancelled"
 """The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
 RETRY_NOTICE = "the source will retry this commit once, 5 minutes after the failure"
-DEADLINE_HINT = "if it only starts slowly, raise `deadline` in its `health` block"
 _ROUTINE_WAIT_RE = re.compile(
     r"$|[0-9a-f]{40,64}$|nothing was pushed |deploy d-\d+ (is running|changes )"
     r"|d-\d+ has begun |another deploy (waits|is already waiting) |replaced by the newer commit "
@@ -54,11 +53,6 @@ def is_probe_timeout(reason: str) -> bool:
 
 def is_refused_probe(reason: str) -> bool:
     return is_probe_failure(reason) and ": connection refused" in reason
-
-
-def is_missed_deadline(text: str) -> bool:
-    """Return True if a text quotes the failure of a container that was not healthy in time."""
-    return " was not healthy within " in text
 
 
 def is_program_failure(reason: str) -> bool:

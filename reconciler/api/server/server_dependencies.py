@@ -31,6 +31,7 @@ from reconciler.git.sources.source_repositories import ReadCommitCallback
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory
+from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.util.clock import Clock
 from reconciler.util.containment import FailureTracker
 
@@ -79,6 +80,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     notifier: Callable[[], AlarmNotifier | None] = lambda: None
     incidents: IncidentMemory = msgspec.field(default_factory=IncidentMemory)
     get_http_failed_ms: Callable[[], Mapping[str, int] | None] = lambda: None
+    get_service_traffic: Callable[[], Mapping[str, ServiceTraffic]] = dict
     peers: PeerClient | None = None
     audit: AuditLog | None = None
     failures: FailureTracker | None = None

@@ -49,6 +49,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.clock import Clock
 from reconciler.util.containment import report_failure, retry_contained
@@ -332,6 +333,7 @@ class AgentPool:
         self.failed_work = FailedWorkTracker(
             clock, lambda: sum(node.status == "ready" for node in ledger.state.nodes.values())
         )
+        self.service_traffic: dict[str, ServiceTraffic] = {}
         self.http_failed_ms: dict[str, int] = {}
         """The newest results of `HttpErrorRecorder`, for the alarm rules."""
         self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()

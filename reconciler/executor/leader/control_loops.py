@@ -156,7 +156,10 @@ class LeaderLoops(msgspec.Struct):
     async def _record_http_errors(self) -> None:
         if self.query_responses is not None:
             await HttpErrorRecorder(
-                self.ledger, self.query_responses, self.agents.http_failed_ms
+                self.ledger,
+                self.query_responses,
+                self.agents.http_failed_ms,
+                self.agents.service_traffic,
             ).run()
 
     async def _trim_history(self) -> None:

@@ -48,6 +48,7 @@ def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple
             separate_machines=nodes_run_on_separate_machines(state),
             delivery_errors=notifier.delivery_errors if notifier else {},
             http_failed_ms=backend.get_http_failed_ms(),
+            traffic=backend.get_service_traffic(),
         ),
         backend.clock.wall_ms(),
         backend.incidents,

@@ -26,6 +26,7 @@ from reconciler.plan.http_error_episodes import (
     extend_history,
     get_error_limit_percent,
 )
+from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.containment import contain
 
@@ -40,12 +41,17 @@ class HttpErrorRecorder:
     """Polls the nodes for the responses of all routed services, and records their episodes.
 
     `failed_ms` is updated in place: for each service, the time of its newest sample if that failed,
-    and otherwise 0.
+    and otherwise 0. So is `traffic`.
     """
 
     def __init__(
-        self, ledger: Ledger, query_node: QueryNode, failed_ms: dict[str, int] | None = None
+        self,
+        ledger: Ledger,
+        query_node: QueryNode,
+        failed_ms: dict[str, int] | None = None,
+        traffic: dict[str, ServiceTraffic] | None = None,
     ) -> None:
+        self.traffic = {} if traffic is None else traffic
         self.failed_ms = {} if failed_ms is None else failed_ms
         self._ledger, self._query_node = ledger, query_node
         self._reports: dict[str, dict[str, ResponseCounts]] = {}
@@ -73,6 +79,8 @@ class HttpErrorRecorder:
         self._histories = {name: old for name, old in self._histories.items() if name in specs}
         for name in self.failed_ms.keys() - specs.keys():
             del self.failed_ms[name]
+        for name in self.traffic.keys() - specs.keys():
+            del self.traffic[name]
         for name in sorted(specs.keys() | state.http_errors.keys()):
             with contain("service", name):
                 before, after = state.http_errors.get(name), None
@@ -95,6 +103,16 @@ class HttpErrorRecorder:
         allocs = tuple(alloc.id for alloc in state.active_allocs_of_service(service) if alloc.live)
         counts = merge_response_counts(
             report[alloc] for report in reports for alloc in allocs if alloc in report
+        )
+        by_alloc = {
+            alloc: merge_response_counts(report[alloc] for report in reports if alloc in report)
+            for alloc in allocs
+            if counts.requests
+        }
+        # A service's first sample covers an unknown period, so it gives no rate.
+        traffic = self.traffic.get(service)
+        self.traffic[service] = (
+            traffic.extend(by_alloc, now_ms) if traffic else ServiceTraffic(now_ms, now_ms)
         )
         return extend_history(self._histories.get(service), allocs, counts, now_ms)
 

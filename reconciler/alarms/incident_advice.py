@@ -1,0 +1,119 @@
+"""Add to an alarm what the traffic and the running deploys say about its incident. Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.errors import suggest_longer_deadline
+from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.restart_policy import is_routed_while_unhealthy
+from reconciler.plan.service_traffic import ServiceTraffic
+from reconciler.plan.stored_reasons import is_probe_timeout
+from reconciler.plan.worker_failures import list_replicas
+
+POLL_INTERVAL_MS = 10_000
+CURRENT_RATE_MS, EARLIER_RATE_MS = 20_000, 600_000
+"""The periods of the two request rates."""
+MAX_EVIDENCE_AGE_MS = 120_000
+
+
+def add_incident_advice(
+    state: State, observed: AlarmEvaluationInputs, alarm: Alarm, now_ms: int
+) -> Alarm:
+    """Return the alarm with the facts and the commands that a person needs first."""
+    if alarm.kind in (AlarmKind.DEPLOY, AlarmKind.SOURCE):
+        return _prepend_hint(alarm, suggest_longer_deadline(alarm.what))
+    is_about_service = alarm.kind in (AlarmKind.SERVICE, AlarmKind.ERRORS)
+    spec = state.live_spec(alarm.subject) if is_about_service else None
+    if spec is None:
+        return alarm
+    traffic = observed.traffic.get(spec.name, ServiceTraffic(now_ms, now_ms))
+    if alarm.kind == AlarmKind.ERRORS:
+        return _name_migration(state, _name_failing_replica(state, traffic, alarm))
+    if not any(map(is_routed_while_unhealthy, list_replicas(state, spec.name))):
+        return alarm
+    alarm = _say_if_serving(state, traffic, alarm, now_ms)
+    return _name_migration(state, _describe_load(state, spec, traffic, alarm))
+
+
+def _prepend_hint(alarm: Alarm, hint: str) -> Alarm:
+    return replace(alarm, hint="; ".join(filter(None, (hint, alarm.hint))))
+
+
+def _say_if_serving(state: State, traffic: ServiceTraffic, alarm: Alarm, now_ms: int) -> Alarm:
+    """Replace "is down" if there is evidence that the service serves."""
+    detail = alarm.what.removeprefix(f"{alarm.subject} is down")
+    if detail == alarm.what:
+        return alarm
+    replicas = list_replicas(state, alarm.subject)
+    since_ms = max(alarm.since_ms - POLL_INTERVAL_MS, now_ms - MAX_EVIDENCE_AGE_MS)
+    if any(alloc.is_busy for alloc in replicas):
+        headline = f"{alarm.subject} is slow"
+    elif traffic.has_served_since(since_ms):
+        headline = f"{alarm.subject} is unhealthy, but still serves requests"
+    elif any(alloc.unhealthy_routing == "last_resort" for alloc in replicas):
+        headline = f"{alarm.subject} is unhealthy, but still responds"
+    else:
+        return alarm
+    return replace(alarm, what=headline + detail, is_serving=True)
+
+
+def _describe_load(state: State, spec: ServiceSpec, traffic: ServiceTraffic, alarm: Alarm) -> Alarm:
+    """Add the request rates and `mill scale` if HTTP probes time out."""
+    replicas = list_replicas(state, spec.name)
+    if spec.health.kind != "http" or not any(
+        alloc.is_busy or is_probe_timeout(alloc.reason) for alloc in replicas
+    ):
+        return alarm
+    health = spec.health
+    # The load had risen before the first probe failed.
+    onset_ms = alarm.since_ms - (health.unhealthy + 1) * (health.interval_ms + health.timeout_ms)
+    onset_ms = max(onset_ms, min(traffic.since_ms + CURRENT_RATE_MS, alarm.since_ms))
+    current = traffic.compute_rate(traffic.until_ms - CURRENT_RATE_MS, traffic.until_ms)
+    earlier = traffic.compute_rate(onset_ms - EARLIER_RATE_MS, onset_ms)
+    what, advice = alarm.what, []
+    if current is not None:
+        before = "the earlier rate is unknown" if earlier is None else f"{earlier:.1f} before"
+        advice.append(f"{current:.1f} requests a second now, {before}")
+        what += f"; {advice[0]}"
+    if not (spec.per_node or spec.hostname or spec.forbids_concurrent_containers):
+        count = min(2 * spec.replicas, MAX_REPLICAS)
+        advice.append(f"if the traffic has grown, run: mill scale {spec.name}={count}")
+        alarm = _prepend_hint(alarm, advice[-1])
+    return replace(alarm, what=what, told=("; ".join((alarm.told[0], *advice)), *alarm.told[1:]))
+
+
+def _name_migration(state: State, alarm: Alarm) -> Alarm:
+    """Name a task that a deploy of the service's source or manifest runs before its switch."""
+    owner = state.services[alarm.subject].owner
+    for deploy in state.running_deploys():
+        is_related = deploy.origin.source == owner or deploy.find_service_change(alarm.subject)
+        if not is_related or deploy.committed or deploy.outcome != "running":
+            continue
+        for run in state.runs.values():
+            if run.deploy == deploy.id and run.status == "running":
+                hint = (
+                    f"the migration {run.name} is running, and may hold a database lock; to end "
+                    f"it, run: mill cancel {deploy.id}"
+                )
+                return replace(_prepend_hint(alarm, hint), told=(*alarm.told, hint))
+    return alarm
+
+
+def _name_failing_replica(state: State, traffic: ServiceTraffic, alarm: Alarm) -> Alarm:
+    nodes = {alloc.id: alloc.node for alloc in list_replicas(state, alarm.subject)}
+    outlier = traffic.find_failing_replica(nodes, alarm.since_ms)
+    if outlier is None or alarm.cause:
+        return alarm
+    alloc, count, total = outlier
+    what = f"{alarm.what}; {alloc} on {nodes[alloc]} has {count / total:.0%} of the errors"
+    alarm = replace(alarm, what=what, told=(what,), line=f"mill logs {alloc}")
+    if alarm.failed_ms == 0:
+        return alarm  # its hint says that the service is recovering
+    # The other replicas run the same version, so a rollback is no cure.
+    return replace(alarm, hint=f"check its logs; to replace it, run: mill restart {alarm.subject}")
