@@ -15,6 +15,7 @@ import pytest
 from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
+from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
 from tests.side_effects.world import REPOSITORY, World
 from tests.upgrade.versions import (
     LAST_RELEASE_COMMIT,
@@ -35,6 +36,8 @@ IGNORED_FACTS = (
     "stop_verdict",
     "kept_tasks",
     "task_specs",
+    "unhealthy_routing",
+    "unhealthy_at_start",
 )
 """The parts of the state that follow from fields which an older release ignores."""
 
@@ -141,6 +144,16 @@ def list_differences(first: object, second: object, path: str = "") -> Iterator[
         yield f"{path}: {first!s:.200} != {second!s:.200}"
 
 
+def replay_in_release(directory: Path, commit: str, cluster, state: State) -> list[str]:
+    """Return how the state that a release computes from the cluster's log differs from `state`."""
+    output = subprocess.check_output(
+        [sys.executable, ROOT / "tests/upgrade/go_back.py"],
+        input=msgspec.msgpack.encode((cluster.log.entries, encode_state_snapshot(state))),
+        env=env_for_version(extract_release(directory, commit)),
+    )
+    return list(list_differences(*json.loads(output)))
+
+
 def test_ordinary_work_needs_no_new_format(world: World) -> None:
     state = do_ordinary_work(world)
     commands = [decode_log_entry(entry).command for entry in world.cluster.log.entries]
@@ -172,10 +185,18 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
 def test_earlier_release_computes_the_same_state(
     world: World, tmp_path: Path, version: str, work: Callable[[World], State]
 ) -> None:
-    snapshot = encode_state_snapshot(work(world))
-    output = subprocess.check_output(
-        [sys.executable, ROOT / "tests/upgrade/go_back.py"],
-        input=msgspec.msgpack.encode((world.cluster.log.entries, snapshot)),
-        env=env_for_version(extract_release(tmp_path, WAY_BACK_COMMITS[version])),
-    )
-    assert list(list_differences(*json.loads(output))) == []
+    state = work(world)
+    assert replay_in_release(tmp_path, WAY_BACK_COMMITS[version], world.cluster, state) == []
+
+
+def test_incidents_keep_the_way_back(tmp_path: Path) -> None:
+    with running_site(tmp_path) as site:
+        site.behaviours["v1"] = BUSY
+        site.wait(40)
+        site.release("v2")
+        site.behaviours["v2"] = HEALTH_PATH_FAILS
+        site.wait(360)
+        state = site.state
+    assert any(deploy.unhealthy_at_start for deploy in state.deploys.values())
+    assert any(alloc.unhealthy_routing == "last_resort" for alloc in state.allocations.values())
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, site.stack.cluster, state) == []

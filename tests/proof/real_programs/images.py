@@ -46,6 +46,10 @@ def build_ruby_image(app: Path) -> BuiltTestImage:
     return _build_image(_install_ruby, app / "Dockerfile", [])
 
 
+def build_java_image(app: Path) -> BuiltTestImage:
+    return _build_image(_install_java, app / "pom.xml", [])
+
+
 def _build_image(
     install: Callable[[Path, Path], None],
     dependencies: Path,
@@ -129,6 +133,16 @@ def _install_node(root: Path, package_json: Path) -> None:
 def _install_ruby(root: Path, _dockerfile: Path) -> None:
     for package in ("puma", "ruby-sidekiq"):
         _copy_packages(root, package, "ruby|libruby")
+
+
+def _install_java(root: Path, pom: Path) -> None:
+    """Install a Java runtime, and the app's jar, which Maven builds outside the image."""
+    modules = "java.se,jdk.unsupported,jdk.management,jdk.zipfs"
+    run_package_tool("jlink", "--add-modules", modules, "--output", str(root / "usr/local/java"))
+    project = shutil.copytree(pom.parent, root.with_name("project"))
+    run_package_tool("mvn", "--batch-mode", "--quiet", "package", directory=project)
+    (jar,) = project.glob("target/*.jar")
+    shutil.copy(jar, root / "usr/local")
 
 
 def _copy_packages(root: Path, package: str, dependency_pattern: str) -> None:

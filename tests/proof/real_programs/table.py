@@ -52,7 +52,7 @@ def deploy_programs(
             app = DeployedApp(machines, program, store)
             urls[app] = {"REDIS_URL": f"redis://{OUTSIDE_ADDRESS}:{REDIS_PORT}/{database}"}
             if program.has_postgres:
-                urls[app]["DATABASE_URL"] = stack.enter_context(_run_postgres(machines))
+                urls[app]["DATABASE_URL"] = stack.enter_context(run_postgres(machines))
         run_for_each(lambda app: app.set_up(urls[app]), list(urls))
         yield list(urls)
 
@@ -100,7 +100,7 @@ def _open_store(machines: LabCluster, database: int) -> Iterator[RecordStore]:
 
 
 @contextlib.contextmanager
-def _run_postgres(machines: LabCluster) -> Iterator[str]:
+def run_postgres(machines: LabCluster) -> Iterator[str]:
     """Run PostgreSQL, and yield its URL."""
     with tempfile.TemporaryDirectory() as data:
         shutil.chown(data, "nobody")

@@ -1,0 +1,166 @@
+"""The incidents, and how their results are judged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Literal, NamedTuple
+
+from tests.proof.incidents.pair import THREADS, WORK_S, Pair
+from tests.proof.incidents.visitors import PATIENCE_S, Visit
+
+TOLERANCE = 0.02
+AFTER_S = 60
+DRAIN_S = 70
+"""The queue of a peak of 90 s lasts this much longer."""
+RESTART_S = 40
+"""A restart may fail the requests that were waiting, and those of this time after it."""
+PAGES = ("/about", "/about", "/about", "/about", "/")
+
+Script = Callable[[Pair], Awaitable[object]]
+
+
+class Incident(NamedTuple):
+    """`needs`: the home page, which is also the health path, needs a `service` or a `database`."""
+
+    script: Script
+    promise: Literal["no worse", "no worse between restarts", "better", "fewer slow responses"]
+    replicas: int = 1
+    needs: str = ""
+    app: str = "flask"
+
+
+async def _later(delay_s: float, action: Callable[[], Awaitable[object]]) -> None:
+    await asyncio.sleep(delay_s)
+    await action()
+
+
+async def peak(pair: Pair, duration_s: float = 90) -> None:
+    await pair.send(["/work"], 1.15 * pair.capacity, duration_s)
+    await pair.send(["/work"], 0.8 * pair.capacity, DRAIN_S + AFTER_S)
+
+
+def peak_with(action: Script) -> Script:
+    return lambda pair: asyncio.gather(peak(pair), _later(55, partial(action, pair)))
+
+
+async def peak_in_watch(pair: Pair) -> None:
+    await pair.release()
+    await peak(pair)
+
+
+async def outage(pair: Pair, duration_s: float = 720) -> None:
+    paths = ("/about", "/about", "/about", "/about", "/actuator/health")
+    paths = paths if pair.app == "spring" else PAGES
+    await pair.set_service(is_up=False)
+    await pair.send(paths, 1, duration_s)
+    await pair.set_service(is_up=True)
+    await pair.send(paths, 1, AFTER_S)
+
+
+async def outage_before_release(pair: Pair) -> None:
+    await asyncio.gather(outage(pair), _later(45, pair.release))
+
+
+async def outage_in_watch(pair: Pair) -> None:
+    await pair.release()
+    await outage(pair)
+
+
+async def database_down(pair: Pair) -> None:
+    allow = f'alter database "{pair.name}" allow_connections '
+    await pair.run_sql(allow + "false", database="postgres")
+    await pair.send(PAGES, 2, 120)
+    await pair.run_sql(allow + "true", database="postgres")
+    await pair.send(PAGES, 2, AFTER_S)
+
+
+async def database_locked(pair: Pair) -> None:
+    lock = pair.run_sql("begin; lock products; select pg_sleep(120); commit")
+    await asyncio.gather(lock, pair.send(PAGES, 2, 120 + AFTER_S))
+
+
+async def downloads(pair: Pair, connection: str) -> None:
+    # Whether an end is lost depends on where it lies when the kernel's buffer is full.
+    paths = [f"/download/{size}" for size in range(7_000_000, 10_000_000, 130_000)]
+    await asyncio.gather(pair.send(paths, 0.3, 80, connection), pair.send(PAGES, 0.5, 80 + AFTER_S))
+
+
+async def broken_replicas(pair: Pair, count: int, fault: str) -> None:
+    async with pair.break_replicas(count, fault):
+        await pair.send(PAGES, 3, 120)
+    await pair.send(PAGES, 3, AFTER_S)
+
+
+async def hung_threads(pair: Pair) -> None:
+    for _ in range(THREADS):
+        pair.request("/hang")
+    await pair.send(PAGES, 0.5, 600)
+
+
+async def bad_release(pair: Pair, bug: str) -> None:
+    await asyncio.gather(
+        pair.send(PAGES, 2, 120 + AFTER_S), _later(10, partial(pair.release, bug=bug))
+    )
+
+
+INCIDENTS = {
+    "outage": Incident(outage, "no worse between restarts", needs="service"),
+    "outage-spring": Incident(outage, "no worse between restarts", needs="service", app="spring"),
+    "outage-before-release": Incident(outage_before_release, "no worse", 2, "service"),
+    "outage-in-watch": Incident(outage_in_watch, "no worse", 2, "service"),
+    "long-peak": Incident(partial(peak, duration_s=600), "no worse between restarts", 2),
+    "hung-threads": Incident(hung_threads, "better"),
+    **{f"peak-{count}": Incident(peak, "no worse", count) for count in (1, 2, 3)},
+    "peak-scale": Incident(peak_with(Pair.add_replica), "no worse", 3),
+    "peak-restart": Incident(peak_with(Pair.restart), "no worse", 2),
+    "peak-release": Incident(peak_with(partial(Pair.release, work_s=0.95 * WORK_S)), "no worse", 2),
+    "peak-in-watch": Incident(peak_in_watch, "no worse", 2),
+    "database-down": Incident(database_down, "no worse", 2, "database"),
+    "database-locked": Incident(database_locked, "no worse", 2, "database"),
+    "downloads": Incident(partial(downloads, connection="keep-alive"), "no worse"),
+    "downloads-close": Incident(partial(downloads, connection="close"), "no worse"),
+    "one-slow": Incident(
+        partial(broken_replicas, count=1, fault="slow"), "fewer slow responses", 3
+    ),
+    "one-frozen": Incident(partial(broken_replicas, count=1, fault="frozen"), "better", 3),
+    "one-failing": Incident(partial(broken_replicas, count=1, fault="errors"), "better", 3),
+    "two-frozen": Incident(partial(broken_replicas, count=2, fault="frozen"), "better", 3),
+    **{
+        f"release-{bug}": Incident(partial(bad_release, bug=bug), "better")
+        for bug in ("crash", "hang", "errors")
+    },
+}
+"""The longest come first."""
+
+
+def compute_share(visits: Sequence[Visit]) -> float:
+    return sum(visit.is_right for visit in visits) / len(visits)
+
+
+def count_slow(visits: Sequence[Visit]) -> int:
+    return sum(visit.is_slow for visit in visits)
+
+
+def find_violation(
+    incident: Incident, visits: Sequence[tuple[Visit, Visit]], restarts_s: Sequence[float]
+) -> str:
+    """Return how mill, whose visits come first in each pair, breaks the promise; or ""."""
+    if all(visit.is_right and not visit.is_slow for pair in visits for visit in pair):
+        return "the fault had no effect"
+    if incident.promise == "no worse between restarts":
+        visits = [
+            pair
+            for pair in visits
+            if not any(-PATIENCE_S < pair[0].started_s - at_s < RESTART_S for at_s in restarts_s)
+        ]
+    mill, plain = zip(*visits, strict=True)
+    lead = compute_share(mill) - compute_share(plain)
+    if lead < -TOLERANCE:
+        return "worse"
+    if incident.promise == "better" and lead <= TOLERANCE:
+        return "not better"
+    if incident.promise == "fewer slow responses" and count_slow(mill) >= count_slow(plain):
+        return "no fewer slow responses"
+    return ""
