@@ -312,7 +312,7 @@ def test_manifest_covers_a_need_that_no_variable_sets(
 def test_root_of_a_django_api_is_not_probed(view: str, apps: str, tmp_path: Path) -> None:
     settings = f"ROOT_URLCONF = 'urls'\nINSTALLED_APPS = [{apps}]"
     generate(tmp_path, {"manage.py": "", "settings.py": settings, "urls.py": f"path('', {view})"})
-    assert "tcp = true" in (tmp_path / "app.mill").read_text()
+    assert read_generated_manifest(tmp_path).services[0].health.path == "/.well-known/mill-health"
 
 
 @pytest.mark.parametrize(
@@ -324,8 +324,8 @@ def test_root_of_a_django_api_is_not_probed(view: str, apps: str, tmp_path: Path
         ("raise PermissionDenied", 'path = "/admin/login/"'),
         ("def home(r):\n  return page\n\ndef post(r):\n  raise Http404", 'path = "/"'),
         ("def home(\n  r,\n):\n  pass\n\n  raise Http404", 'path = "/admin/login/"'),
-        ("HttpResponse(status=401)", "tcp = true"),
-        ("MIDDLEWARE = ['basicauth.middleware.BasicAuthMiddleware']", "tcp = true"),
+        ("HttpResponse(status=401)", 'status = "200-499"'),
+        ("MIDDLEWARE = ['basicauth.middleware.BasicAuthMiddleware']", 'status = "200-499"'),
     ],
 )
 def test_django_page_that_may_need_data_or_a_password_is_not_probed(

@@ -119,7 +119,7 @@ def test_databases_of_a_compose_file_are_reused(tmp_path: Path) -> None:
     compose = stack(
         "db: {image: 'postgres:17', environment: {POSTGRES_USER: u, POSTGRES_PASSWORD: hunter2}}",
         "queue: {image: redis}",
-        "admin: {image: adminer, ports: ['8080:8080']}",
+        "admin: {image: wordpress, ports: ['8080:8080']}",
     )
     specs = generate_specs(tmp_path, python("psycopg rq") | {"compose.yml": compose})[1]
     assert specs.keys() == {"a", "admin", "db", "queue"}
@@ -166,7 +166,8 @@ def test_migration_needs_no_terminal(
     tool: str, scripts: dict[str, str], command: str, tmp_path: Path
 ) -> None:
     package = {"scripts": scripts, "dependencies": {"pg": "8", tool: "1"}}
-    specs = generate_specs(tmp_path, {"package.json": json.dumps(package)})[1]
+    files = {"package.json": json.dumps(package), f"{tool.removesuffix('-kit')}.config.ts": "a"}
+    specs = generate_specs(tmp_path, files)[1]
     assert specs["a-release"].command[-1].endswith(command)
 
 

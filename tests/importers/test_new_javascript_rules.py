@@ -118,10 +118,15 @@ DATA = [
         npm("prisma", build="prisma generate"),
     ),
     rule("prisma migrate deploy", PRISMA, npm("prisma mongodb")),
-    rule("has no migrations", PRISMA, {"prisma/migrations/1.sql": ""}),
     rule(
         "has no migrations",
-        npm("pg drizzle-kit"),
+        PRISMA,
+        {"prisma/migrations/1.sql": ""},
+        {"src/db/schema.prisma": "", "src/db/migrations/1.sql": ""},
+    ),
+    rule(
+        "has no migrations",
+        npm("pg drizzle-kit") | {"drizzle.config.ts": "export default {}"},
         {"drizzle/1.sql": ""},
         {"drizzle.config.ts": "out: 'sql'", "sql/1.sql": ""},
     ),

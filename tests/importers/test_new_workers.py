@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -44,3 +45,52 @@ def test_beat_that_forgets_its_intervals_gets_a_todo(
 )
 def test_imported_beat_that_forgets_its_intervals_gets_a_todo(settings: str, forgets: bool) -> None:
     assert ("crontab()" in import_todos(stack(f"beat: {{image: a, {settings}}}"))) == forgets
+
+
+RQ = {"requirements.txt": "rq\n"}
+DJANGO_RQ = {"requirements.txt": "django-rq\n", "manage.py": ""}
+SIDEKIQ = {"Gemfile": 'gem "rails"\ngem "sidekiq"\n', "app/jobs/a.rb": "queue_as :mail\n"}
+
+
+def celery(code: str) -> dict[str, str]:
+    return {"requirements.txt": "celery[redis]\n", "tasks.py": CELERY + code}
+
+
+@pytest.mark.parametrize(
+    ("files", "todo"),
+    [
+        (celery("app.conf.task_routes = {'a': 'mail'}"), "tasks.py names a queue"),
+        (celery("send.apply_async(queue=name)"), "tasks.py names a queue"),
+        (celery("@app.task(\n    queue='mail')"), "tasks.py names a queue"),
+        (celery("app.conf.accept_content = ['json', 'pickle']"), "pickle as root"),
+        (celery("queue = []"), ""),
+        (celery("send.apply_async(queue='a')") | {"Procfile": "worker: celery worker"}, ""),
+        (RQ | {"a.py": "import rq\nrq.Queue(NAME, connection=c)"}, "whose name a.py computes"),
+        (RQ | {"a.py": "import rq\nrq.Queue(connection=c, name=f'a{b}')"}, "may skip a queue"),
+        (RQ | {"a.py": "import rq\nrq.Queue(\n  connection=c)", "b.py": "Queue(5)"}, ""),
+        (DJANGO_RQ | {"settings.py": "RQ_QUEUES = {'default': {}, 'low': {}}"}, "only the queue"),
+        (DJANGO_RQ | {"settings.py": "RQ_QUEUES = {'default': {'URL': a}}"}, ""),
+        (SIDEKIQ, "skips these queues: mail"),
+        (SIDEKIQ | {"config/sidekiq.yml": ":queues:\n  - default\n"}, "skips these queues: mail"),
+        (SIDEKIQ | {"config/sidekiq.yml": ":queues:\n  - [mail, 2]\n"}, ""),
+        ({"Gemfile": 'gem "rails"\ngem "good_job"\n'}, "not tested GoodJob"),
+    ],
+)
+def test_todo_says_what_a_generated_worker_skips(
+    files: dict[str, str], todo: str, tmp_path: Path
+) -> None:
+    output = generate(tmp_path, files, "--databases")
+    todos = re.findall(r"TODO.*\bworker\b.*", output)
+    assert [todo in line for line in todos] == [True] * bool(todo), output
+
+
+def test_rq_worker_runs_delayed_jobs_and_every_literal_queue(tmp_path: Path) -> None:
+    code = "from rq import Queue\nQueue('high')\nQueue(connection=c, name='a.b')\n@job('low')\n"
+    generate(tmp_path, RQ | {"a.py": code}, "--databases")
+    assert "--with-scheduler high a.b low default" in (tmp_path / "app.mill").read_text()
+
+
+def test_name_of_the_celery_module_stays_one_word(tmp_path: Path) -> None:
+    files = {"requirements.txt": "celery[redis]\n", "my tasks;.py": CELERY}
+    generate(tmp_path, files, "--databases")
+    assert "celery -A 'my tasks;:app' worker" in (tmp_path / "app.mill").read_text()

@@ -8,7 +8,9 @@ from typing import NamedTuple
 import msgspec
 
 from reconciler.importers.manifest_writer import ManifestOutputBlock, render_manifest
+from reconciler.importers.project.databases import find_database_servers
 from reconciler.importers.project.storage import StorageProject
+from reconciler.importers.project.tested_setups import find_setup
 from reconciler.net.addresses import ClusterAddressPlan
 
 _ADDRESSES = ClusterAddressPlan()
@@ -16,6 +18,8 @@ INGRESS_NETWORKS = f"{_ADDRESSES.container_network},{_ADDRESSES.overlay_network}
 """The networks from which the ingress connects to a container, unless the cluster has `--cidr`."""
 NETWORKS_ADVICE = "After `mill init --cidr`, name that network instead. Add any outer proxy."
 HOPS_ADVICE = "This trusts one hop, also with `mill init --cidr`. Add one for each outer proxy."
+UNROUTED_PATH = "/.well-known/mill-health"
+"""The dot and the second part keep it from matching a route such as `/<slug>`."""
 
 
 class CodeMatch(NamedTuple):
@@ -35,11 +39,15 @@ class CodeMatch(NamedTuple):
 
 
 class Migration(NamedTuple):
-    """A command that migrates the database. `todo` says what it needs in order to work."""
+    """A command that migrates the database. `todo` says what it needs in order to work.
+
+    `obstacle` says why the command would fail, such as a missing configuration.
+    """
 
     command: str
     is_certain: bool = False
     todo: str = ""
+    obstacle: str = ""
 
 
 class Checklist(msgspec.Struct):
@@ -59,9 +67,15 @@ class Checklist(msgspec.Struct):
     todos: list[str] = []
     workers: dict[str, str] = {}
     """The commands of the job queue, by process name."""
+    worker_todos: list[str] = []
+    """What `workers` skip or need. They do not apply to a project's own workers."""
     migrations: list[Migration] = []
     health_path: str | None = None
     """The path to probe, "" to probe only the port, or None if no framework decides."""
+    neutral_path: str = UNROUTED_PATH
+    """A path that needs no login and no data, and whose status is below 500."""
+    neutral_path_todos: list[str] = []
+    """What the app needs if `neutral_path` is probed."""
     removed_headers: tuple[str, ...] = ()
     """Request headers that the server would accept from the ingress, but that a client can set."""
     has_uncontrolled_caching: bool = False
@@ -74,6 +88,33 @@ class Checklist(msgspec.Struct):
 
     def add_todo(self, reason: str, *steps: str) -> None:
         self.todos.append("\n".join((reason, *steps)))
+
+    def add_migration(
+        self,
+        tool: str,
+        *,
+        prefix: str = "",
+        is_certain: bool = False,
+        todo: str = "",
+        obstacle: str = "",
+    ) -> None:
+        """Add the tested command of a tool, with a TODO if no test ran it on the app's server."""
+        setup = find_setup("migration", tool)
+        servers = [
+            server.name
+            for server in find_database_servers(self.project.dependencies)
+            if server.is_primary
+        ]
+        if servers and not todo and not {*servers} & {*setup.servers}:
+            todo = (
+                f"mill has not tested `{setup.template}` with {servers[0]}. Check the result of "
+                "the first deploy."
+            )
+        self.migrations.append(Migration(prefix + setup.template, is_certain, todo, obstacle))
+
+    def add_worker(self, process: str, *packages: str, **values: str) -> None:
+        """Add the tested command of a job queue. `values` must be quoted for a shell."""
+        self.workers[process] = find_setup("worker", *packages).template.format(**values)
 
     def find_code(self, pattern: str) -> CodeMatch | None:
         """Return the first match of a multi-line pattern in the app's code, or None."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from reconciler.importers.project.database_drivers import choose_connection
 from reconciler.importers.project.databases import (
     DatabaseLogin,
     DatabaseServer,
@@ -27,8 +28,6 @@ _LOGIN_PART_BY_SUFFIX = {
     "PASS|PASSWORD": "{password}",
     "NAME|DB|DATABASE": "{database}",
 }
-_SQLALCHEMY_DRIVERS = ("psycopg", "psycopg2", "pg8000", "pymysql", "asyncpg", "aiomysql")
-"""SQLAlchemy needs the driver's name in a URL. The asynchronous drivers are last."""
 _REMOTE_HOST_PATTERN = r"(?!127\.|0\.0\.0\.0|host\.docker\.|[\w-]+\.localhost)[\w-]+\.[\w.-]+"
 
 
@@ -56,7 +55,7 @@ def find_connection_variables(project: StorageProject, server: DatabaseServer) -
         url_pattern += "|(CELERY_)?BROKER_UR[LI]|CELERY_RESULT_BACKEND"
         if "celery" in project.dependencies:
             names.append("CELERY_BROKER_URL")  # Celery reads it without the app's help
-    url = choose_url(project, server)
+    url = choose_connection(project, server).url
     variables = {name: url for name in names if re.fullmatch(url_pattern, name)}
     # A variable with any other name counts if its example or default is such a URL.
     defaults = re.findall(
@@ -90,27 +89,6 @@ def find_connection_variables(project: StorageProject, server: DatabaseServer) -
     }
 
 
-def choose_url(project: StorageProject, server: DatabaseServer) -> str:
-    """Return the template of a server's URL, with the scheme that the app's library needs."""
-    drivers = {
-        name.removesuffix("-binary")
-        for name in project.dependencies
-        if re.fullmatch(server.drivers, name)
-    }
-    if "rails" in project.dependencies:
-        return server.url.replace("mysql:", "trilogy:" if "trilogy" in drivers else "mysql2:")
-    code = "\n".join(project.sources.values())
-    has_sqlalchemy = project.dependencies & {"sqlalchemy", "flask-sqlalchemy", "sqlmodel"}
-    if not has_sqlalchemy or re.search(
-        r"\b(psycopg2?|asyncpg)\.(connect|create_pool)\(|django\.core", code
-    ):
-        return server.url
-    names = [name for name in _SQLALCHEMY_DRIVERS if name in drivers]
-    if "create_async_engine" in code:
-        names.reverse()
-    return server.url.replace("://", f"+{names[0]}://") if names else server.url
-
-
 def fill_variables(
     project: StorageProject,
     server: DatabaseServer,
@@ -122,7 +100,7 @@ def fill_variables(
     env = {name: text.format_map(parts).replace("//:@", "//") for name, text in templates.items()}
     for name in list_further_rails_databases(project) if server.is_primary else ():
         database = {"database": f"{login.database}_{name}"}  # `db:prepare` creates it
-        env[f"{name.upper()}_DATABASE_URL"] = choose_url(project, server).format_map(
+        env[f"{name.upper()}_DATABASE_URL"] = choose_connection(project, server).url.format_map(
             parts | database
         )
     return env

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -9,10 +10,14 @@ import msgspec
 from reconciler.importers.manifest_writer import ManifestOutputBlock, format_literal
 from reconciler.importers.project.checklist import format_offer, format_step
 from reconciler.importers.project.database_connections import (
-    choose_url,
     fill_variables,
     find_connection_variables,
     find_reason_against_service,
+)
+from reconciler.importers.project.database_drivers import (
+    Connection,
+    choose_connection,
+    describe_lost_option,
 )
 from reconciler.importers.project.databases import (
     DatabaseLogin,
@@ -72,9 +77,10 @@ class DatabasePlan(msgspec.Struct):
         known = find_connection_variables(project, server)
         variable = next((key for key, template in known.items() if "@" in template), "")
         templates = dict(known)
+        connection = choose_connection(project, server)
         if not server.is_primary or not variable or "alembic" in project.dependencies:
             # Generated workers and the lines of TODOs read this variable.
-            templates[server.conventional_variable] = choose_url(project, server)
+            templates[server.conventional_variable] = connection.url
         if server.name == "Redis" and "rq" in project.dependencies:
             templates["RQ_REDIS_URL"] = server.url  # `rq worker` reads only this variable
         name, blocks, login = self._find_service(server)
@@ -89,6 +95,7 @@ class DatabasePlan(msgspec.Struct):
             self.blocks += blocks
             self.env |= env
             self._check_connection(server, known)
+            self._check_driver(server, connection, reads_only_parts=bool(known) and not variable)
             return True
         self.may_be_external |= server.is_primary
         need = self._require_url(server, variable)
@@ -100,6 +107,7 @@ class DatabasePlan(msgspec.Struct):
                 *(f"{key} = {format_literal(value)}" for key, value in env.items()),
             )
             offer = f"{format_offer(blocks)}\n{settings}"
+            offer += f"\nWith that service, {connection.todo}" if connection.todo else ""
             self.todos.append(f"{need}, or add the service that app.mill shows.\n{offer}")
         else:
             self.todos.append(f"{need}. The service of this manifest is at {name}:{server.port}.")
@@ -136,6 +144,18 @@ class DatabasePlan(msgspec.Struct):
             f"the app needs {server.name}{' in place of SQLite' * uses_sqlite(self.project)}. "
             f"Set the secret {self.require_secret(variable)} for {variable}"
         )
+
+    def _check_driver(
+        self, server: DatabaseServer, connection: Connection, *, reads_only_parts: bool
+    ) -> None:
+        """Say why the app's driver may fail to log in."""
+        images = [spec.image for spec in self.neighbours if spec.port == server.port]
+        if any(re.search(r"mariadb|mysql:5", image) for image in images):
+            return  # their login method needs nothing of a driver
+        if connection.todo:
+            self.todos.append(connection.todo)
+        elif reads_only_parts and (todo := describe_lost_option(self.project, server)):
+            self.todos.append(todo)
 
     def _check_connection(self, server: DatabaseServer, known: Mapping[str, str]) -> None:
         """Say what is uncertain about a connection. The app reads the variables in `known`."""

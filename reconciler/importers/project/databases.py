@@ -16,6 +16,12 @@ from reconciler.importers.manifest_writer import (
 )
 from reconciler.importers.project.directory import ProjectDirectory, list_dependencies
 from reconciler.importers.project.procfiles import read_procfile
+from reconciler.importers.project.tested_setups import (
+    MONGODB_URL,
+    MYSQL_URL,
+    POSTGRES_URL,
+    REDIS_URL,
+)
 from reconciler.language.spec import SecretRef, ServiceSpec
 
 REDIS_QUEUES = frozenset(
@@ -79,14 +85,12 @@ DATABASE_SERVERS = (
         r"|.*/(lib/pq|jackc/pgx|driver/postgres)",
         r"@vercel/postgres|@neondatabase/.*|@?supabase.*|.*cloud-sql.*",
         "DATABASE|DB|POSTGRES|POSTGRESQL|PG",
-        "postgresql://{user}:{password}@{host}:5432/{database}",
+        POSTGRES_URL,
         "/var/lib/postgresql/data",
         {"POSTGRES_USER": "{user}", "POSTGRES_PASSWORD": "{password}"},
         "postgres",
         # lib/pq requires TLS by default.
-        driver_urls={
-            "/lib/pq": "postgresql://{user}:{password}@{host}:5432/{database}?sslmode=disable"
-        },
+        driver_urls={"/lib/pq": f"{POSTGRES_URL}?sslmode=disable"},
     ),
     DatabaseServer(
         "MySQL",
@@ -95,7 +99,7 @@ DATABASE_SERVERS = (
         r"mysql2?|mariadb|trilogy|mysqlclient|pymysql|aiomysql|mysql-connector-python|.*driver/mysql",
         r"@?planetscale.*|.*cloud-sql.*",
         "DATABASE|DB|MYSQL",
-        "mysql://{user}:{password}@{host}:3306/{database}",
+        MYSQL_URL,
         "/var/lib/mysql",
         {"MYSQL_DATABASE": "{database}", "MYSQL_ROOT_PASSWORD": "{password}"},
         "mysql",
@@ -109,7 +113,7 @@ DATABASE_SERVERS = (
         r"mongodb|mongoose|mongoid|(flask-)?pymongo|motor|mongoengine|.*/mongo-driver",
         r"mongodb-atlas.*",
         "DATABASE|DB|MONGO|MONGODB",
-        "mongodb://{user}:{password}@{host}:27017/{database}?authSource=admin",
+        MONGODB_URL,
         "/data/db",
         {"MONGO_INITDB_ROOT_USERNAME": "{user}", "MONGO_INITDB_ROOT_PASSWORD": "{password}"},
         "mongodb",
@@ -122,7 +126,7 @@ DATABASE_SERVERS = (
         r"(io|django-)?redis|(django-)?rq|bull(mq)?|sidekiq|resque|.*/(go-redis|redis|redigo)",
         r"@?upstash.redis|@vercel/kv",
         "REDIS",
-        "redis://{user}:{password}@{host}:6379/{database}",
+        REDIS_URL,
         "/data",
         {"REDIS_PASSWORD": "{password}"},
         user="",

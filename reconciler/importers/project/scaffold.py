@@ -285,7 +285,13 @@ class _ScaffoldBuilder:
         migration = self._checklist.migrations[0]
         self._todos += [migration.todo] if migration.todo else []
         own_dockerfile = self._directory.read_text(app.dockerfile_name) or ""
-        if migration.is_certain and (
+        if migration.obstacle:
+            task = self._create_process("migrate", migration.command, is_task=True)
+            self._todos.append(
+                f"no task migrates the database, because {migration.obstacle}.\nIf nothing else "
+                f"does, make this one work, and give it the app's `env`:\n{format_offer([task])}"
+            )
+        elif migration.is_certain and (
             app.dockerfile or own_dockerfile.startswith(DOCKERFILE_HEADER)
         ):
             processes["release"] = migration.command
@@ -316,6 +322,7 @@ class _ScaffoldBuilder:
         if is_started or processes.keys() - {"web", "release"}:
             return
         workers = self._checklist.workers
+        self._todos += self._checklist.worker_todos
         if workers and dependencies & REDIS_QUEUES and "REDIS_URL" not in self._env:
             # A worker without its broker would fail the deploy.
             self._todos.append(
@@ -468,11 +475,25 @@ class _ScaffoldBuilder:
         )
         if self._checklist.health_path is not None:
             path = self._checklist.health_path
+        if not path and "gunicorn" in self._checklist.start:
+            return self._create_response_check()
         health = ManifestOutputBlock("health", attributes={"path": path} if path else {"tcp": True})
         health.add_comment(
             "Use any path that returns 2xx when the app is ready."
             if path
             else 'This checks only the port. Better: path = "/health", or any that returns 2xx.'
+        )
+        return health
+
+    def _create_response_check(self) -> ManifestOutputBlock:
+        """Return a check that any response passes, except for a server error."""
+        self._todos += self._checklist.neutral_path_todos
+        health = ManifestOutputBlock(
+            "health", attributes={"path": self._checklist.neutral_path, "status": "200-499"}
+        )
+        health.add_comment(
+            "gunicorn's port stays open while all of its threads hang, so check for a response.\n"
+            "Even a 404 passes. Better: a path that returns 2xx, without `status`."
         )
         return health
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from reconciler.importers.project.checklist import Checklist, Migration, format_step
+from reconciler.importers.project.checklist import Checklist, format_step
 from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, find_django_settings
 
 _DEVELOPMENT_FILE_RE = re.compile(r"[/._](dev\w*|local|test\w*)(_settings)?\.py$")
+_ONLY_DEFAULT_QUEUE_RE = re.compile(r"""RQ_QUEUES *= *\{\s*["']default["']: *\{[^{}]*\}[,\s]*\}""")
 _REFUSAL_PATTERN = r"40[34]\b|NotFound|Forbidden|PermissionDenied|objects\.get\("
 """Code that may fail an anonymous request, or any request while the database is empty."""
 
@@ -26,12 +27,17 @@ def check_django(checklist: Checklist) -> None:
     _check_production_mode(checklist, settings)
     _check_files(checklist, settings)
     _check_proxy(checklist, settings)
-    checklist.migrations.append(Migration("python manage.py migrate --noinput", is_certain=True))
+    checklist.add_migration("django", is_certain=True)
     if "RQ_QUEUES" in settings.code:
-        checklist.workers["worker"] = "python manage.py rqworker"
+        checklist.add_worker("worker", "django-rq")
+        if not _ONLY_DEFAULT_QUEUE_RE.search(settings.code):
+            checklist.worker_todos.append(
+                "the worker runs only the queue default. Add all names of RQ_QUEUES to its command."
+            )
     if re.search(r"django_tasks[\w.]*\.DatabaseBackend", settings.code):
-        checklist.workers["worker"] = "python manage.py db_worker"
+        checklist.add_worker("worker", "django-tasks-db")
     _choose_health_path(checklist, settings)
+    _choose_neutral_path(checklist, settings)
 
 
 def _may_refuse_probe(checklist: Checklist, view: str) -> bool:
@@ -49,13 +55,44 @@ def _choose_health_path(checklist: Checklist, settings: _DjangoSettings) -> None
     """
     if checklist.find_code(r"(?i)status(_code)? *= *401|BasicAuth\w*Middleware"):
         return
-    module = settings.read("ROOT_URLCONF").strip("\"' ")
-    urls = checklist.project.sources.get(f"{module.replace('.', '/')}.py", "")
+    urls = _read_root_urls(checklist, settings)
     root = re.search(r"""\bpath\(["']{2},\s*(?!include|csrf_exempt|\w+\.urls)([\w.]+)""", urls)
     if root and not _may_refuse_probe(checklist, root[1]):
         checklist.health_path = "/"
     elif admin := re.search(r"""(?m)^ {4}path\(["']([\w/-]+)["'], admin\.site\.urls""", urls):
         checklist.health_path = f"/{admin[1]}login/"
+
+
+def _read_root_urls(checklist: Checklist, settings: _DjangoSettings) -> str:
+    module = settings.read("ROOT_URLCONF").strip("\"' ")
+    return checklist.project.sources.get(f"{module.replace('.', '/')}.py", "")
+
+
+def _choose_neutral_path(checklist: Checklist, settings: _DjangoSettings) -> None:
+    """Keep probes out of the log, in which Django warns of every 4xx response.
+
+    A route without its last slash is redirected, which runs no view and logs nothing.
+    """
+    urls = _read_root_urls(checklist, settings)
+    route = re.search(r"""(?m)^ {4}path\(\s*["']([\w/-]+)/["'],\s*(?!\s|include\()""", urls)
+    is_redirected = (
+        "CommonMiddleware" in settings.code
+        and not re.search(r"APPEND_SLASH|(?i:basic_?auth\w*Middleware)", settings.code)
+        and not re.search(r"""path\(\s*r?["']\^?[<(.]""", urls)  # a route for any path
+    )
+    if route and is_redirected:
+        checklist.neutral_path = f"/{route[1]}"
+    elif "mill-health" not in settings.code:
+        checklist.neutral_path_todos.append(
+            "Django would log a warning for each health check.\n"
+            + settings.format_addition(
+                "import logging",
+                'logging.getLogger("django.request").addFilter(',
+                "    lambda record: record.levelno > logging.WARNING",
+                '    or "mill-health" not in record.getMessage()',
+                ")",
+            )
+        )
 
 
 def describe_unread_database(sources: Mapping[str, str], variables: Iterable[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 
 from reconciler.importers.project.checklist import (
@@ -14,8 +15,12 @@ from reconciler.importers.project.checklist import (
     format_step,
 )
 from reconciler.importers.project.databases import DATABASE_QUEUES, REDIS_QUEUES
-from reconciler.importers.project.directory import get_section, read_json_object
-from reconciler.importers.project.languages.javascript import read_tool_config
+from reconciler.importers.project.directory import (
+    get_section,
+    list_project_root,
+    read_code,
+    read_json_object,
+)
 from reconciler.importers.project.languages.javascript_packages import plan_installation
 from reconciler.importers.project.procfiles import split_last_command
 
@@ -206,13 +211,51 @@ def _check_migrations(checklist: Checklist, runner: str, scripts: dict[str, obje
     ]
     todo = ""
     if "prisma" in project.dependencies and "mongodb" not in project.dependencies:
-        if not directory.list_directory("prisma/migrations"):
-            todo = describe_missing_migrations("npx prisma migrate dev --name init")
-        command = "node_modules/.bin/prisma migrate deploy"
-        checklist.migrations.append(Migration(command, is_certain=not todo, todo=todo))
+        _check_prisma(checklist)
     elif "drizzle-kit" in project.dependencies:
-        output = re.search(r"""\bout: *["']([\w./-]+)""", read_tool_config(directory, "drizzle"))
-        if not directory.list_directory(output[1] if output else "drizzle"):
+        config = "".join(
+            read_code(directory, name)
+            for name in list_project_root(directory)
+            if re.fullmatch(r"drizzle\.config\.(ts|js|json)", name)
+        )
+        output = re.search(r"""\bout"?: *["']([\w./-]+)""", config)
+        if config and not directory.list_directory(output[1] if output else "drizzle"):
             todo = describe_missing_migrations("npx drizzle-kit generate")
-        commands.append("node_modules/.bin/drizzle-kit migrate")
+        if not commands:
+            obstacle = "" if config else "drizzle.config.ts is missing"
+            checklist.add_migration("drizzle-kit", todo=todo, obstacle=obstacle)
     checklist.migrations += [Migration(command, todo=todo) for command in commands]
+
+
+def _check_prisma(checklist: Checklist) -> None:
+    obstacle = _find_prisma_obstacle(checklist)
+    project = checklist.project
+    schemas = [path for path in project.sources if path.endswith(".prisma")]
+    parents = {"prisma", *map(posixpath.dirname, schemas)}
+    todo = ""
+    if not obstacle and not any(
+        project.directory.list_directory(posixpath.join(parent, "migrations")) for parent in parents
+    ):
+        todo = describe_missing_migrations("npx prisma migrate dev --name init")
+    checklist.add_migration("prisma", is_certain=not todo, todo=todo, obstacle=obstacle)
+
+
+def _find_prisma_obstacle(checklist: Checklist) -> str:
+    project = checklist.project
+    package = read_json_object(project.directory, "package.json")
+    versions = get_section(package, "dependencies") | get_section(package, "devDependencies")
+    if re.match(r"[\^~>= ]*([89]|\d\d)\b", str(versions.get("prisma"))):
+        return "mill knows the command only up to Prisma 7"
+    names = (
+        *list_project_root(project.directory),
+        *(project.directory.list_directory(".config") or ()),
+    )
+    if any(re.fullmatch(r"prisma(\.config)?\.[cm]?[jt]s", name) for name in names):
+        return ""
+    if "prisma" not in package and not any(
+        re.fullmatch(r"(prisma/)?schema(/.*)?\.prisma", path) for path in project.sources
+    ):
+        return "prisma/schema.prisma is missing"
+    if checklist.find_code(r"^datasource \w+ *\{(?![^}]*\burl\b)"):
+        return "neither the schema nor a prisma.config.ts has the database's URL"
+    return ""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
+import shlex
 
 from reconciler.importers.project.checklist import (
     HOPS_ADVICE,
     Checklist,
-    Migration,
     describe_missing_migrations,
     format_step,
 )
@@ -22,6 +22,7 @@ from reconciler.importers.project.settings import list_read_variables
 from reconciler.importers.release_settings import keeps_schedule_in_file
 
 _ARGUMENTS_PATTERN = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
+_RQ_IMPORT_PATTERN = r"^\s*(from|import) rq\b"
 _ASSIGNMENT_PATTERN = r"^[ \t]*(\w+)(?: *:[^=\n]+)? *= *(?:\w+\.)?"
 
 
@@ -62,15 +63,30 @@ def _check_flask(checklist: Checklist) -> None:
                 f"{name}.wsgi_app = ProxyFix({name}.wsgi_app, x_for=1, x_proto=1)",
             ),
         )
+    handler = checklist.find_code(r"(errorhandler|register_error_handler)\(Exception\b")
+    if handler and not checklist.find_code(r"HTTPException|handler\((404|NotFound)"):
+        checklist.neutral_path_todos.append(
+            f"the handler for Exception in {handler.path} also gets the health check's 404.\n"
+            + format_step(
+                "So that the check passes, add after the app is created",
+                "app.register_error_handler(404, lambda error: error)",
+            )
+        )
     if "flask-migrate" in project.dependencies:
         target = re.search(
             r"""\s["']?([a-zA-Z_][\w.]*:[a-zA-Z_]\w*)(\(\))?["']?(\s|$)""", checklist.start
         )
-        command = f"FLASK_APP={target[1]} flask db upgrade" if target else "flask db upgrade"
         todo = ""
+        obstacle = ""
         if not checklist.find_code(r"^down_revision\b"):
-            todo = describe_missing_migrations("flask db init; flask db migrate")
-        checklist.migrations.append(Migration(command, todo=todo))
+            todo = describe_missing_migrations("flask db migrate")
+        if "migrations/env.py" not in project.sources and not checklist.find_code(
+            r"\b(Migrate|init_app)\(.*\bdirectory="
+        ):
+            todo = todo and describe_missing_migrations("flask db init; flask db migrate")
+            obstacle = "migrations/env.py is missing"
+        prefix = f"FLASK_APP={target[1]} " if target else ""
+        checklist.add_migration("flask-migrate", prefix=prefix, todo=todo, obstacle=obstacle)
 
 
 def _check_wsgi(checklist: Checklist) -> None:
@@ -151,7 +167,10 @@ def _check_debug_mode(checklist: Checklist) -> None:
 
 
 def _check_alembic(checklist: Checklist) -> None:
-    if "alembic.ini" not in list_project_root(checklist.project.directory):
+    project = checklist.project
+    if "alembic.ini" not in list_project_root(project.directory):
+        if "alembic" in project.dependencies and checklist.find_code(r"^from alembic import"):
+            checklist.add_migration("alembic", obstacle="the project's root has no alembic.ini")
         return
     config = checklist.find_code(r"^config = context\.config$")
     code = config.match.string if config else ""
@@ -167,19 +186,49 @@ def _check_alembic(checklist: Checklist) -> None:
             'if url := os.environ.get("DATABASE_URL"):',
             '    config.set_main_option("sqlalchemy.url", url.replace("%", "%%"))',
         )
-    checklist.migrations.append(Migration("alembic upgrade head", todo=todo))
+    checklist.add_migration("alembic", todo=todo)
 
 
 def _check_queues(checklist: Checklist) -> None:
     if app := checklist.find_code(r"^(\w+) *= *((\w+\.)?Celery\(|.*extensions\[.celery.\])"):
-        celery = f"celery -A {to_import_name(app.path, app.match.string)}:{app.match[1]}"
-        checklist.workers["worker"] = f"{celery} worker"
-        if checklist.find_code("(?i)beat_schedule|add_periodic_task"):
-            checklist.workers["beat"] = f"{celery} beat"
-    elif checklist.find_code(r"^(from|import) rq\b"):
-        code = "\n".join(checklist.project.sources.values())
-        queues = dict.fromkeys((*re.findall(r"""\bQueue\(["']([\w-]+)["']""", code), "default"))
-        checklist.workers.setdefault("worker", f'rq worker --url "$REDIS_URL" {" ".join(queues)}')
+        _add_celery(checklist, f"{to_import_name(app.path, app.match.string)}:{app.match[1]}")
+    elif checklist.find_code(_RQ_IMPORT_PATTERN) and "worker" not in checklist.workers:
+        _add_rq(checklist)
+
+
+def _add_celery(checklist: Checklist, app: str) -> None:
+    checklist.add_worker("worker", "celery", app=shlex.quote(app))
+    if checklist.find_code("(?i)beat_schedule|add_periodic_task"):
+        checklist.add_worker("beat", "celery", "beat", app=shlex.quote(app))
+    if route := checklist.find_code(
+        r"""(?i:task_routes|celery_routes)|["']queue["'] *:|[(,]\s*queue=(?!["']celery["'])"""
+    ):
+        checklist.worker_todos.append(
+            f"{route.path} names a queue, but Celery's worker runs only the default one and those "
+            "of task_queues. List all queues in its command, as in: -Q celery,mail"
+        )
+    if checklist.find_code(r"""(?i)accept_content\W+\[[^\]]*["']pickle"""):
+        checklist.worker_todos.append(
+            "Celery's worker refuses to accept pickle as root. Unless the image has another user, "
+            'give the worker `user = "nobody"`.'
+        )
+
+
+def _add_rq(checklist: Checklist) -> None:
+    queues = []
+    for path, code in checklist.project.sources.items():
+        if not re.search(_RQ_IMPORT_PATTERN, code, re.MULTILINE):
+            continue
+        for arguments in re.findall(rf"(?:\bQueue|@job)({_ARGUMENTS_PATTERN})", code):
+            name = re.search(r"(?:^\(\s*(?!\w+ *=|\s)|\b(?:name|queue)=)([^,)]+)", arguments)
+            if name and (literal := re.fullmatch(r"""["'](\w[\w.:-]*)["']\s*""", name[1])):
+                queues.append(literal[1])
+            elif name and not checklist.worker_todos:
+                checklist.worker_todos.append(
+                    f"RQ's worker may skip a queue whose name {path} computes. Add that name to "
+                    "its command."
+                )
+    checklist.add_worker("worker", "rq", queues=" ".join(dict.fromkeys((*queues, "default"))))
 
 
 def _check_beat_intervals(checklist: Checklist) -> None:

@@ -9,7 +9,6 @@ from reconciler.importers.project.checklist import (
     INGRESS_NETWORKS,
     NETWORKS_ADVICE,
     Checklist,
-    Migration,
     format_step,
 )
 from reconciler.importers.project.detected_app import (
@@ -36,13 +35,8 @@ RACK_SERVER_COMMANDS = {
 _RUBY_ENTRY_POINTS = ("app.rb", "server.rb", "main.rb", "web.rb")
 """A Sinatra app may be a single file that starts its own server."""
 _NETWORKS_CODE = f"%w[{INGRESS_NETWORKS.replace(',', ' ')}].map {{ |net| IPAddr.new(net) }}"
-_WORKER_BY_GEM = {
-    "sidekiq": "bundle exec sidekiq",
-    "good_job": "bundle exec good_job start",
-    "delayed_job_active_record": "bundle exec rake jobs:work",
-    "solid_queue": "bundle exec ruby bin/jobs",
-}
-"""The command that runs a Rails app's jobs. Solid Queue is last, because every new app has it."""
+_QUEUE_GEMS = ("sidekiq", "good_job", "delayed_job_active_record", "solid_queue")
+"""Solid Queue is last, because every new Rails app has it."""
 
 
 def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
@@ -139,12 +133,12 @@ def check_ruby(checklist: Checklist) -> None:
 
 def _check_rails(checklist: Checklist, gems: list[str]) -> None:
     directory = checklist.project.directory
-    checklist.migrations.append(Migration("bundle exec rails db:prepare", is_certain=True))
-    queue = next((gem for gem in _WORKER_BY_GEM if gem in gems), "")
+    checklist.add_migration("rails", is_certain=True)
+    queue = next((gem for gem in _QUEUE_GEMS if gem in gems), "")
     config = "config/environments/production.rb"
     settings = read_code(directory, config) + read_code(directory, "config/application.rb")
     if adapter := re.search(r"queue_adapter *= *:(\w+)", settings):
-        queue = next((gem for gem in _WORKER_BY_GEM if gem.startswith(adapter[1])), "")
+        queue = next((gem for gem in _QUEUE_GEMS if gem.startswith(adapter[1])), "")
     if queue == "solid_queue" and directory.read_text("bin/jobs") is None:
         checklist.add_todo(
             "Solid Queue lacks bin/jobs.", format_step("Run", "bin/rails solid_queue:install")
@@ -152,7 +146,7 @@ def _check_rails(checklist: Checklist, gems: list[str]) -> None:
     elif queue == "solid_queue" and queue not in settings:
         pass  # an app that has turned it off may lack the tables that its worker needs
     elif queue and not checklist.find_code(r"^plugin :solid_queue *$"):
-        checklist.workers["jobs"] = _WORKER_BY_GEM[queue]
+        _add_worker(checklist, queue)
     if directory.read_text(config) and not checklist.find_code("trusted_proxies"):
         checklist.add_todo(
             "Rails lets any client in a private network forge its address.",
@@ -162,6 +156,27 @@ def _check_rails(checklist: Checklist, gems: list[str]) -> None:
                 "Rails.application.config.action_dispatch.trusted_proxies =",
                 f"  {_NETWORKS_CODE}",
             ),
+        )
+
+
+def _add_worker(checklist: Checklist, gem: str) -> None:
+    if gem == "solid_queue":  # the project's own script
+        checklist.workers["jobs"] = "bundle exec ruby bin/jobs"
+    elif gem == "good_job":
+        checklist.workers["jobs"] = "bundle exec good_job start"
+        checklist.worker_todos.append("mill has not tested GoodJob's worker. Check that jobs run.")
+    else:
+        checklist.add_worker("jobs", gem)
+    if gem != "sidekiq":
+        return
+    code = "\n".join(checklist.project.sources.values())
+    names = re.findall(r"""\bqueue(?:_as|:|_name *=| *=>)[ ({:"']+(\w+)""", code)
+    config = read_code(checklist.project.directory, "config/sidekiq.yml")
+    known = re.findall(r"\w+", config) if "queues" in config else ["default"]
+    if skipped := sorted({*names} - {*known}):
+        checklist.worker_todos.append(
+            f"Sidekiq's worker skips these queues: {', '.join(skipped)}. List them, and default, "
+            "under `:queues:` in config/sidekiq.yml."
         )
 
 

@@ -1,0 +1,1 @@
+"""Run each row of the table of tested setups against real servers."""
