@@ -73,7 +73,7 @@ const end = (error) => { if (error) console.error(error); process.exit(error ? 1
 _SEQUELIZE = "new (require('sequelize'))(url).query('select 1')"
 _KNEX = "require('knex')({{client: '{}', connection: url}}).raw('select 1')"
 _TYPEORM = "new (require('typeorm').DataSource)({{type: '{}', url}}).initialize()"
-_DRIZZLE = "require('drizzle-orm/{}').drizzle(url).execute('select 1')"
+_DRIZZLE = "import('drizzle-orm/{}').then(orm => orm.drizzle(url).execute('select 1'))"
 _PRISMA = (
     "new (require('@prisma/adapter-{}').{})({}).connect()"
     ".then(db => db.queryRaw({{sql: 'select 1', args: [], argTypes: []}}))"
@@ -82,7 +82,7 @@ _NODE_CLIENTS = {
     "pg": "new (require('pg').Pool)({connectionString: url}).query('select 1')",
     "pg-promise": "require('pg-promise')()(url).one('select 1')",
     "pg-boss": "import('pg-boss').then(({PgBoss}) => new PgBoss(url).start())",
-    "postgres": "require('postgres')(url)`select 1`",
+    "postgres": "import('postgres').then(driver => driver.default(url)`select 1`)",
     "sequelize pg": _SEQUELIZE,
     "sequelize mysql2": _SEQUELIZE,
     "sequelize mariadb": _SEQUELIZE,
