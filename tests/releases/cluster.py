@@ -65,6 +65,7 @@ from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.node.config import NodeConfig, PeerConfig
+from reconciler.node.host_warnings import find_missing_optional_features
 from reconciler.node.node_server import NodeServer
 from reconciler.node.outside_probe import PROBE_OUTSIDE_RPC
 from reconciler.pki.certificates import TlsIdentity, create_ca, issue_tls_identity, write_identity
@@ -108,6 +109,7 @@ def _create_identity() -> TlsIdentity:
 
 _parse_hcl_once = cache(hcl2.parses_to_tree)
 """Most stories have the same files, and parsing them would take a tenth of the time."""
+_find_missing_features_once = cache(find_missing_optional_features)
 
 
 @cache
@@ -506,6 +508,7 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "reconciler.executor.rpc.peer_client.PeerClient._local_dispatcher": cluster.find_dispatcher,
         "reconciler.executor.storage.image_push.ImageCatalog.declared_volumes": _return_nothing,
         "hcl2.parses_to_tree": _parse_hcl_once,
+        "reconciler.node.host_warnings.find_missing_optional_features": _find_missing_features_once,
         "reconciler.node.node_server.RaftReplica": cluster.log.open_replica,
         "reconciler.node.node_server.resolve_image_digest": resolve_image_digest,
     }

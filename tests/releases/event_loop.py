@@ -28,7 +28,6 @@ class StoryEventLoop(VirtualTimeEventLoop):
     def __init__(self) -> None:
         self.now_s = 1_000.0
         self.errors: list[str] = []
-        self._owners: dict[asyncio.Task[Any], object] = {}
         super().__init__(lambda: self.now_s, self.errors.append)
 
     def wall_s(self) -> float:
@@ -52,8 +51,8 @@ class StoryEventLoop(VirtualTimeEventLoop):
         return self.create_task(work, context=context)
 
     def cancel_tasks_of(self, process: object) -> None:
-        for task, owner in tuple(self._owners.items()):
-            if owner is process:
+        for task in tuple(self._pending_tasks):
+            if task.owner is process:
                 task.cancel()
 
     def run_in_executor(self, _executor: object, work: Callable[..., T], *arguments: object) -> Any:
@@ -72,6 +71,5 @@ class StoryEventLoop(VirtualTimeEventLoop):
         context: contextvars.Context | None = None,
     ) -> DeterministicAsyncioTask[T]:
         task = super()._make_task(loop, coro, context)
-        self._owners[task] = PROCESS.get() if context is None else context.get(PROCESS)
-        task.add_done_callback(self._owners.pop)
+        task.owner = PROCESS.get() if context is None else context.get(PROCESS)
         return task

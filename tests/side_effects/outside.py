@@ -24,7 +24,13 @@ from reconciler.executor.storage.image_pruning import PRUNE_NODE_RPC, PruneNodeI
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm.commands import PushImage
 from reconciler.fsm.images import BuildInputs, strip_cluster_registry_prefix
-from reconciler.git.reader.reader_messages import GitReadLimits, RepositoryUnreachable
+from reconciler.git.reader.reader_messages import (
+    GitCacheSettings,
+    GitReadLimits,
+    ReadCommit,
+    ReadHead,
+    RepositoryUnreachable,
+)
 from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
 from reconciler.oci.registry_session import ImagePullError
@@ -34,6 +40,8 @@ from tests.releases.network import MemoryNetwork
 from tests.releases.runtime import OracleRuntime
 
 MIRROR_PORT = 5000
+_query_results: dict[bytes, Any] = {}
+"""Results by query and repository contents. Most tests push the same commits, and poll often."""
 
 
 def run_git(directory: Path, *arguments: str) -> str:
@@ -91,10 +99,32 @@ class _GitForge(Forge):
         if self.fault:
             return RepositoryUnreachable("the forge is down")
         location = GitLocation("local", "", self._repo.path)
-        query = msgspec.structs.replace(query, location=location, credentials=None)
-        return run_query(query, GitReadLimits(), print)
+        local_query = msgspec.structs.replace(query, location=location, credentials=None)
+        if not isinstance(query, ReadHead | ReadCommit):
+            return run_query(local_query, GitReadLimits(), print)
+        without_cache = msgspec.structs.replace(query, cache=GitCacheSettings())
+        objects = () if isinstance(query, ReadHead) else self._list_files("objects")
+        key = msgspec.msgpack.encode((without_cache, self._read_refs(), objects))
+        if key not in _query_results:
+            _query_results[key] = run_query(local_query, GitReadLimits(), print)
+        return _query_results[key]
 
     read_head = read_commit
+
+    def _list_files(self, directory: str) -> list[str]:
+        root = self._repo.path
+        return sorted(
+            f"{parent.removeprefix(root)}/{name}"
+            for parent, _, names in os.walk(f"{root}/{directory}")
+            for name in names
+        )
+
+    def _read_refs(self) -> dict[str, bytes]:
+        refs = {}
+        for name in ("/HEAD", "/packed-refs", *self._list_files("refs")):
+            with contextlib.suppress(FileNotFoundError), open(self._repo.path + name, "rb") as file:
+                refs[name] = file.read()
+        return refs
 
 
 class _RecordingRuntime(OracleRuntime):

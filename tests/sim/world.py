@@ -67,7 +67,7 @@ class SimTransport(PeerTransport):
         return peer in self.raft.connected_peers
 
     def skip_next_poll_wait(self) -> None:
-        """Do nothing, because the next simulation step comes anyway."""
+        self._node.wake()
 
 
 class NullPoller:
@@ -152,6 +152,9 @@ class SimNode:
     def paused(self) -> bool:
         return self.paused_until_s > self.world.now_s
 
+    def wake(self) -> None:
+        """Do nothing, because this node's log is ticked at every step."""
+
     def start(self) -> None:
         self.closed = False
         self.machine = SimStateMachine(self.name, self.world.invariants)
@@ -164,6 +167,7 @@ class SimNode:
 
     def _open(self, journal: Journal) -> None:
         self.epoch = self.world.incarnations = self.world.incarnations + 1
+        self.wake()
         self.journals[-1:] = [journal]
         parts = RaftNodeDependencies(
             journal,
@@ -235,6 +239,7 @@ class SimRaftCluster:
         self.failed_disks = 0
         self.reopened = 0
         self.steps = 0
+        self._has_unchecked_actions = False
         for node in self.nodes.values():
             self._run_on_node(node, node.start)
 
@@ -270,7 +275,9 @@ class SimRaftCluster:
                 if node.closed and not node.paused:
                     self._run_on_node(node, node.reopen)
                     self.reopened += not node.closed
-        self.invariants.check(list(self.live), self._has_entry)
+        if self._has_unchecked_actions:
+            self._has_unchecked_actions = False
+            self.invariants.check(self.live, self._has_entry)
 
     def propose(self, node: SimNode) -> None:
         assert node.raft is not None
@@ -436,6 +443,7 @@ class SimRaftCluster:
 
     def _notify_transport(self, node: SimNode, other_node: SimNode, event: str) -> None:
         if node.raft is not None:
+            node.wake()
             getattr(node.raft.transport, event)(RaftPeer(other_node.name))
 
     def _deliver(self, message: InFlightMessage) -> None:
@@ -453,6 +461,7 @@ class SimRaftCluster:
             node.buffered.append(message)
             return
         self.network.record_delivery(message)
+        node.wake()
         raft = node.raft
         was_leader, is_non_member = (
             node.leads,
@@ -479,6 +488,7 @@ class SimRaftCluster:
     def _run_on_node(self, node: SimNode, action: Callable[[], object]) -> None:
         """Run an action on the node's clock. Only an injected disk fault may close its log."""
         self._skew_s = node.skew_s
+        self._has_unchecked_actions = True
         try:
             action()
         except DiskFailedError:

@@ -87,8 +87,10 @@ class SimStream:
         """Deliver the messages that are due, and break the stream if it has been silent for too
         long.
         """
-        self._deliver_due(self.down, self._deliver_to_agent)
-        self._deliver_due(self.up, self._deliver_to_leader)
+        if self.down.in_flight:
+            self._deliver_due(self.down, self._deliver_to_agent)
+        if self.up.in_flight:
+            self._deliver_due(self.up, self._deliver_to_leader)
         self._check_keepalive()
 
     def _deliver_due(
@@ -151,14 +153,17 @@ class SimStream:
         """
         cut, now_s = self._streams.cut, self._world.now_s
         target_node = self._world.all_nodes[self.down.target]
-        directions = {(self.down.source, self.down.target), (self.up.source, self.up.target)}
+        is_cut = bool(cut) and (
+            (self.down.source, self.down.target) in cut or (self.up.source, self.up.target) in cut
+        )
         if (
-            not directions & cut
+            not is_cut
             and target_node.powered
             and not target_node.frozen
             and self.session is not None
         ):
             self._last_response_s = now_s
+            return
         leader = self._world.all_nodes[self.down.source]
         if self.closed_by_leader or leader.process is not self.leader or leader.frozen:
             return

@@ -14,9 +14,10 @@ import os
 import socket
 import sys
 from asyncio import base_events, events
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, TypeVarTuple
 
 import grpc
 import msgspec
@@ -46,6 +47,7 @@ from reconciler.executor.rpc.messages import (
 
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 MAX_ITERATIONS_PER_PUMP = 5_000
 """The limit on loop iterations without time advancing. Exceeding it indicates a busy loop."""
@@ -85,6 +87,11 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
     `now` returns the simulation's time in seconds.
     """
 
+    # These are private to BaseEventLoop, so its type stubs lack them.
+    _closed: bool
+    _ready: deque[asyncio.Handle]
+    _scheduled: list[asyncio.TimerHandle]
+
     def __init__(self, now: Callable[[], float], on_error: Callable[[str], None]) -> None:
         super().__init__()
         self._now = now
@@ -100,17 +107,32 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
         """Return the virtual time in seconds since the simulation started."""
         return self._now()
 
+    def call_soon(
+        self,
+        callback: Callable[[*Ts], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.Handle:
+        """Queue a callback without asyncio's checks for debugging, which slow a simulation down."""
+        if self._closed:
+            raise RuntimeError("Event loop is closed")
+        handle = events.Handle(callback, args, self, context)
+        self._ready.append(handle)
+        return handle
+
     def run_due_callbacks(self) -> None:
         """Run callbacks until none is due at the current virtual time."""
+        if not self._is_due():
+            return  # true of most steps of a simulation
         hooks = sys.get_asyncgen_hooks()
         base: Any = self  # the type stubs lack its private names
         sys.set_asyncgen_hooks(base._asyncgen_firstiter_hook, base._asyncgen_finalizer_hook)
         events._set_running_loop(self)
         try:
             for _ in range(MAX_ITERATIONS_PER_PUMP):
+                base._run_once()
                 if not self._is_due():
                     return
-                base._run_once()
             raise SimulationStuckError(
                 f"the deploy simulation is stuck: it made no progress in {MAX_ITERATIONS_PER_PUMP} "
                 f"iterations at {self._now():.2f} s"
@@ -123,9 +145,7 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
         """Return the virtual time at which the next callback is due, or infinity."""
         if self._is_due():
             return self._now()
-        # private to BaseEventLoop
-        scheduled: list[asyncio.TimerHandle] = self._scheduled  # type: ignore[attr-defined]
-        return scheduled[0].when() if scheduled else float("inf")
+        return self._scheduled[0].when() if self._scheduled else float("inf")
 
     def cancel_tasks_and_close(self) -> None:
         """Cancel all remaining tasks and close the loop, after the simulation has finished."""
@@ -141,10 +161,9 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
         self.close()
 
     def _is_due(self) -> bool:
-        ready: object = self._ready  # type: ignore[attr-defined]  # private to BaseEventLoop
-        # private to BaseEventLoop
-        scheduled: list[asyncio.TimerHandle] = self._scheduled  # type: ignore[attr-defined]
-        return bool(ready) or (bool(scheduled) and scheduled[0].when() <= self._now())
+        if self._ready:
+            return True
+        return bool(self._scheduled) and self._scheduled[0].when() <= self._now()
 
     def _make_task(
         self,
