@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from reconciler.executor.rpc.messages import EncryptedSecret
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.rpc.messages import EncryptedSecret, StartRequest
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from tests.releases.forge import FORGE_URL, SOPS_FILES
 from tests.releases.ordinary_stack import FILES, PARTS, Fault, Stack, running_stack
@@ -71,6 +72,9 @@ def test_service_returns_and_a_commit_that_fixes_the_other_one_deploys(stack: St
     assert stack.list_serving("blog") == {frozenset({"v1"})}
     assert [deploy["outcome"] for deploy in list_returns(stack)] == ["deployed"]
     assert stack.show()["status"] == "failing"
+    returned, failed, *_ = stack.reader.get_json("/v1/deploys")["deploys"]
+    for deploy in (returned, failed):
+        assert "stayed on" not in stack.user.open_page(f"/deploys/{deploy['id']}").text
     assert "from a commit that was rolled back" in stack.run("mill git show prod").text
     stack.cluster.wait(120)
     (message,) = notifications
@@ -148,6 +152,41 @@ def test_new_leader_returns_the_service_once(stack: Stack, delay_s: int) -> None
     stack.cluster.wait(90)
     assert stack.list_serving("db") == {frozenset({"v2"})}
     assert len(list_returns(stack)) == 1
+
+
+@pytest.mark.parametrize(("has_migrated", "tag"), [(True, "v2"), (False, "v1")])
+def test_app_returns_only_if_its_old_image_fails_beside_a_healthy_database(
+    tmp_path: Path, has_migrated: bool, tag: str
+) -> None:
+    volume = 'volume "posts" { path = "/posts"; size = "1Gi"; backup = false }\n  route'
+    blog = STACK_FILES["blog.mill"].replace("route", volume)
+    app = FILES["app.mill"].replace('["work"]', '["work"]; depends_on = ["blog"]')
+    with running_stack(tmp_path, files={"blog.mill": blog, "app.mill": app}) as stack:
+        upgrade_database(stack)
+        (stack.checkout / "blog.mill").write_text(blog.replace("blog:v1", "blog:v2"))
+        stack.faults["blog", "v1"] = Fault("crash")
+        stack.faults["worker", "broken"] = Fault("crash")
+        stack.push("broken", "app")
+        stack.wait_until(lambda: any(d["outcome"] == "deployed" for d in list_returns(stack)), "db")
+        if not has_migrated:
+            del stack.faults["blog", "v1"]
+        stack.cluster.wait(90)
+        assert stack.list_serving("db") == {frozenset({"v2"})}
+        assert stack.list_serving("blog") == {frozenset({tag})}
+
+
+def test_node_fault_returns_nothing_and_the_alarm_names_both_ways_on(stack: Stack) -> None:
+    async def fail_blog(operation: str, request: StartRequest | None, *_: object) -> None:
+        if operation == "start" and request and request.image.endswith("blog:v1.next"):
+            raise ContainerStartError("input/output error", node_fault=True)
+
+    for runtime in stack.cluster.runtimes.values():
+        runtime.simulate_operation = fail_blog
+    upgrade_database(stack)
+    stack.push("next", "blog")
+    stack.wait_until(lambda: "db:v2 may have upgraded its data" in read_alarms(stack), "the alarm")
+    stack.cluster.wait(100)
+    assert list_returns(stack) == []
 
 
 def read_key(stack: Stack, service: str) -> str:

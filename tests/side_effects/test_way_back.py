@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
+from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.state import State
 from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
@@ -34,6 +35,7 @@ IGNORED_FACTS = (
     "watch_passed_ms",
     "vacated_ms",
     "stop_verdict",
+    "kept_specs",
     "kept_tasks",
     "task_specs",
     "unhealthy_routing",
@@ -136,6 +138,34 @@ def cancel_a_commit(world: World) -> State:
     return ledger.state
 
 
+def return_a_service(world: World) -> State:
+    """Fail a commit beside a database whose old image then does not start."""
+    cluster = world.cluster
+    manifest = (
+        'service "store" { image = "registry.test/store:TAG"; QUICK\n'
+        '  volume "rows" { path = "/data"; size = "1Gi" } }\n'
+        'service "front" { image = "registry.test/front:TAG"; depends_on = ["store"]; QUICK }\n'
+    )
+    world.write({"pair/app.mill": manifest.replace("TAG", "1")})
+    world.push("Add two services")
+    world.run(f"mill git add pair {REPOSITORY} --path pair", "mill git wait pair")
+
+    async def fail(operation: str, request: StartRequest | None, *_: object) -> None:
+        if operation == "start" and request and request.image.endswith(("store:1", "front:2")):
+            raise ContainerStartError("it cannot start", node_fault=False)
+
+    for runtime in cluster.runtimes.values():
+        runtime.simulate_operation = fail
+    world.write({"pair/app.mill": manifest.replace("TAG", "2")})
+    world.push("Bump both")
+    world.admin.run("mill git sync pair")
+    cluster.wait(30.0)
+    assert [version.tag for version in cluster.list_versions("store")] == ["2"]
+    state = cluster.processes[cluster.log.leader].node.ledger.state
+    assert state.format <= WAY_BACK_FORMAT
+    return state
+
+
 def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
     if isinstance(first, dict) and isinstance(second, dict):
         for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
@@ -173,7 +203,8 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
 
 
 @pytest.mark.parametrize(
-    "work", [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit]
+    "work",
+    [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit, return_a_service],
 )
 @pytest.mark.parametrize(
     "version",
