@@ -8,6 +8,7 @@ from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
+from reconciler.plan.releases.running_deploys import describe_activity
 
 STALL_THRESHOLD_MS = 30 * 60_000
 """Long enough for a slow image pull or a volume move."""
@@ -57,6 +58,8 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             problem = f" is still {deploy.outcome.replace('_', ' ')} long after its deadline"
             if wait := describe_wait_of_deploy(state, deploy.id):
                 problem = f": {wait}"
+            elif deploy.waiting_since_ms and deploy.outcome == "running":
+                problem = f" is still {describe_activity(state, deploy)}"
             yield make_alarm(
                 AlarmKind.DEPLOY,
                 deploy.id,

@@ -32,13 +32,18 @@ def get_shown_lines() -> set[str]:
     return context.meta.setdefault(_SHOWN_LINES_KEY, set()) if context else set()
 
 
-def confirm_plan(lines: Iterable[str], question: str) -> None:
-    """Print a plan and ask a question. Raises Conflict unless the answer is yes."""
-    to_stderr = not sys.stdout.isatty()
+def show_plan(lines: Iterable[str], *, to_stderr: bool = False) -> None:
+    """Print a plan, whose warnings the deploy's output then need not repeat."""
     for line in lines:
         click.echo(line, err=to_stderr)
         if not to_stderr:
             get_shown_lines().add(line)
+
+
+def confirm_plan(lines: Iterable[str], question: str) -> None:
+    """Print a plan and ask a question. Raises Conflict unless the answer is yes."""
+    to_stderr = not sys.stdout.isatty()
+    show_plan(lines, to_stderr=to_stderr)
     if not click.confirm(f"  {question}", err=to_stderr):
         raise Conflict(
             "the action was not confirmed: nothing was changed", hint="to go ahead, answer y"

@@ -32,6 +32,7 @@ from reconciler.fsm.state_records import (
     VolumeRecord,
     volume_dir_name,
 )
+from reconciler.fsm.upgrade_records import has_lost_its_deploy, record_backup_of_deploy
 
 MAX_SNAPSHOTS = 400
 """The maximum number of snapshots recorded per volume, which exceeds the limit of `keep`. The store
@@ -164,6 +165,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
         preview=command.preview,
         by=command.by,
         is_first_in_store=command.is_first_in_store,
+        deploy=command.deploy,
     )
     return _put_backups(
         state,
@@ -242,6 +244,12 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
     """Replace a volume's directory with the restored one, and stop the allocations that use the
     volume.
     """
+    swapped = swap_in_restored_copy(state, command)
+    return replace(swapped, allocations=_stop_allocs_using_volume(state, command.volume))
+
+
+def swap_in_restored_copy(state: State, command: c.ActivateRestoredVolume) -> State:
+    """Replace a volume's directory with the restored one. The caller must stop its containers."""
     backups = state.backups.get(command.volume, VolumeBackups())
     job = backups.job
     if job is None or job.id != command.job or job.kind != "restore" or job.swapped:
@@ -265,7 +273,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
             "restore it again",
         )
     blocking_deploy = find_deploy_blocking_restore(state, record.name)
-    if blocking_deploy:
+    if blocking_deploy not in ("", job.deploy):
         raise CommandRejectedError(
             f"cannot replace the volume's data with the restored copy: deploy {blocking_deploy} is "
             f"changing a service that uses volume {record.name}",
@@ -292,7 +300,6 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
             is_rebuild=record.recovery.is_rebuild and record.is_held,
         )
         record = replace(record, recovery=recovery)
-    allocations = _stop_allocs_using_volume(state, record.name)
     updated = replace(
         backups,
         job=replace(job, swapped=True),
@@ -301,11 +308,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         kept_secrets=command.kept_secrets,
     )
     return _put_backups(
-        replace(
-            state,
-            allocations=allocations,
-            volumes=copy_mapping_with_key(state.volumes, record.name, record),
-        ),
+        replace(state, volumes=copy_mapping_with_key(state.volumes, record.name, record)),
         record.name,
         updated,
     )
@@ -391,7 +394,8 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
                 for snapshot in updated.snapshots
             ),
         )
-    if job.kind == "backup":
+    state = record_backup_of_deploy(state, command.volume, job, command.created)
+    if job.kind == "backup" and not (command.error and has_lost_its_deploy(state, job)):
         updated = replace(
             updated, failure=command.error, failed_ms=state.time_ms if command.error else 0
         )

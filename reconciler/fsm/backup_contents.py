@@ -56,6 +56,7 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
     VolumeRecord,
 )
+from reconciler.fsm.upgrade_records import iter_task_versions_of_upgrades
 from reconciler.fsm.volume_recovery import backups_to_carry, volumes_to_carry
 from reconciler.language.spec import ServiceSpec, TaskSpec
 from reconciler.versioned_structs import (
@@ -199,6 +200,7 @@ def _extract_tasks(state: State) -> dict[str, Task]:
 def _extract_task_specs(state: State) -> dict[str, TaskSpec]:
     hashes = {task.spec_hash for task in _without_previews(state, state.tasks).values()}
     hashes.update(kept.spec_hash for source in state.sources.values() for kept in source.kept_tasks)
+    hashes.update(kept.spec_hash for kept in iter_task_versions_of_upgrades(state))
     return {key: state.task_specs[key] for key in sorted(hashes) if key in state.task_specs}
 
 

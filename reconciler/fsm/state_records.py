@@ -236,6 +236,59 @@ class MaintenanceMode(ImmutableRecord, frozen=True, since=17):
     message: str = ""
 
 
+class UpgradeBackup(ImmutableRecord, frozen=True, since=17):
+    """The backup of a volume that preceded an upgrade. It began at `at_ms`."""
+
+    volume: str
+    snapshot: str
+    at_ms: int
+
+
+class UpgradeRecord(ImmutableRecord, frozen=True, kw_only=True, since=17):
+    """An attempt by `deploy` to upgrade a service, and what is needed to undo it.
+
+    - `revisions`, `tasks`: the old versions of the service, of the services of its backed-up
+      volumes, and of the workloads that share an image with one of them.
+    - `skipped`: the volumes that could not be backed up.
+    - `is_data_suspect`: an earlier attempt may have migrated the data before these backups.
+    - `has_run`: false if the deploy failed before it started the new image or a task.
+    - `completed_by`, `undone_by`: the deploys that made the new image live, and that restored the
+      backups.
+    """
+
+    deploy: str
+    at_ms: int
+    old_image: str
+    old_digest: str
+    new_image: str
+    new_digest: str
+    revisions: tuple[tuple[str, Revision], ...]
+    tasks: tuple[KeptTaskVersion, ...] = ()
+    backups: tuple[UpgradeBackup, ...] = ()
+    skipped: tuple[str, ...] = ()
+    is_data_suspect: bool = False
+    has_run: bool = True
+    completed_by: str = ""
+    undone_by: str = ""
+
+
+class DataRollback(ImmutableRecord, frozen=True, kw_only=True, since=17):
+    """The part of a rollback that restores the `backups` from the deploy `upgrade` of a service.
+
+    `workloads` are the services and tasks that must not run once it `has_begun`.
+    """
+
+    service: str
+    upgrade: str
+    backups: tuple[UpgradeBackup, ...]
+    workloads: tuple[str, ...]
+    has_begun: bool = False
+
+    @property
+    def volumes(self) -> tuple[str, ...]:
+        return tuple(backup.volume for backup in self.backups)
+
+
 class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
     """A service and its retained revisions, oldest first.
 
@@ -253,6 +306,7 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
     source_spec_hash: str = added_in_format(3, "")
     maintenance: MaintenanceMode | None = added_in_format(17, None)
     """It is part of no revision, so it lasts through deploys and rollbacks."""
+    upgrades: tuple[UpgradeRecord, ...] = added_in_format(17, ())
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
@@ -915,7 +969,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     watch_interruption: str = added_in_format(12, "")
     """Why the watch ended early; "" if it did not, or an older format could not record it."""
     waiting_since_ms: int = added_in_format(1, 0)
-    """Since when its migration waits for a dump, or 0."""
+    """Since when it waits for a dump, a backup or a restore, or 0."""
     excess_errors: str = added_in_format(1, "")
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
     watch_passed_ms: int = added_in_format(1, 0)
@@ -936,6 +990,9 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """The revert that waits for the old version. It stays set if that version does not start."""
     kept_specs: tuple[ServiceSpec, ...] = added_in_format(1, ())
     """The new specs of the services that may return to them. No `apply` reads these."""
+    upgrade_backups: tuple[UpgradeBackup, ...] = added_in_format(17, ())
+    has_recorded_upgrades: bool = added_in_format(17, False)
+    data_rollback: DataRollback | None = added_in_format(17, None)
 
     @property
     def carried_until_ms(self) -> int:
@@ -1624,6 +1681,14 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     is_other_lineage: bool = added_in_format(10, False)
 
 
+class RestoredCopy(ImmutableRecord, frozen=True, since=17):
+    """What `ActivateRestoredVolume` must know about a restored directory that is not yet in use."""
+
+    lineage: str
+    made_ms: int
+    kept_secrets: tuple[bytes, ...]
+
+
 class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume": "like"}):
     """A backup, restore or verification. A volume has one job at a time, and a new leader resumes
     it.
@@ -1656,6 +1721,10 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     """This dump was stopped once for a migration, at `since_ms`."""
     warnings: tuple[str, ...] = added_in_format(1, ())
     """What a finished dump leaves out, or how restored data differs from its backup."""
+    deploy: str = added_in_format(17, "")
+    """The upgrade, or the rollback with data, that waits for this job."""
+    staged: RestoredCopy | None = added_in_format(17, None)
+    """Set once such a rollback's restore is complete."""
 
 
 class PreviousStoreBackups(ImmutableRecord, frozen=True, since=12):

@@ -1,4 +1,4 @@
-"""Give a service time to initialize a new volume, and warn if that was interrupted. Pure."""
+"""Give a service time to initialize or migrate a volume; warn of an interrupted start. Pure."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from reconciler.fsm.apply_volumes import deploy_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.upgrades import is_upgrade
 
 FIRST_START_FACTOR = 10
 """A multiple, so that a service with a short `deadline` still fails quickly."""
@@ -16,13 +17,28 @@ MAX_FIRST_START_MS = 30 * 60_000
 """The limit on the extension. A longer `deadline` applies as it is."""
 
 
-def get_health_deadline_ms(state: State, spec: ServiceSpec) -> int:
-    """Return the time that a service's next start has to become healthy, given its volumes."""
+def get_health_deadline_ms(state: State, spec: ServiceSpec, digest: str | None = None) -> int:
+    """Return the time that a service's next start has to become healthy. It gets more time on a
+    new volume, and in an upgrade. `digest` is its image, by default that of its running deploy.
+    """
+    if _is_upgraded(state, spec, digest):
+        return extend_deadline_for_first_start_ms(spec.health.deadline_ms)
     records = [state.volumes.get(v.name) for v in persistent_volumes(spec) if not v.read_only]
     deadline_ms = spec.health.deadline_ms
     if any(record is None or record.first_start or not record.node for record in records):
         return extend_deadline_for_first_start_ms(deadline_ms)
     return deadline_ms
+
+
+def _is_upgraded(state: State, spec: ServiceSpec, digest: str | None = None) -> bool:
+    if digest is not None:
+        return is_upgrade(state, spec, digest)
+    deploy = state.running_deploy_for_workload(spec.name) if spec.upgrade else None
+    if deploy is None or deploy.outcome != "running":
+        return False
+    change = deploy.find_service_change(spec.name)
+    is_new_spec = change is not None and state.specs.get(change.spec_hash) == spec
+    return is_new_spec and change is not None and is_upgrade(state, spec, change.digest)
 
 
 def extend_deadline_for_first_start_ms(deadline_ms: int) -> int:
@@ -44,11 +60,12 @@ def describe_slow_first_start(state: State, spec: ServiceSpec, run_s: float) -> 
     """Return a warning if a service has passed its usual deadline, but gets more time."""
     records = list_unproven_volumes(state, spec)
     usual_ms, extended_ms = spec.health.deadline_ms, get_health_deadline_ms(state, spec)
-    if not records or not usual_ms <= 1000 * run_s < extended_ms:
+    if not usual_ms <= 1000 * run_s < extended_ms or not (records or _is_upgraded(state, spec)):
         return []
+    cause = f"Its volume {records[0].name} is new" if records else "This is an upgrade"
     return [
-        f"{spec.name} is not healthy after {usual_ms / 1000:g} s. Its volume {records[0].name} is "
-        f"new, so it gets {extended_ms / 1000:g} s; see its progress with: mill logs {spec.name}"
+        f"{spec.name} is not healthy after {usual_ms / 1000:g} s. {cause}, so it gets "
+        f"{extended_ms / 1000:g} s; see its progress with: mill logs {spec.name}"
     ]
 
 

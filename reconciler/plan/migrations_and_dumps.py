@@ -7,7 +7,7 @@ A deploy also waits for a restore, which would undo its migration.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from reconciler.fsm.apply_volumes import deploy_using_volumes
@@ -16,6 +16,7 @@ from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, p
 from reconciler.language.spec import Volume
 from reconciler.plan.backups import find_backup_policy
 from reconciler.plan.needed_services import iter_needed_services
+from reconciler.plan.upgrades import list_missing_backups
 
 DUMP_WAIT_FORMAT = 13
 """The first format version whose agents can stop a dump, so that it gives way."""
@@ -24,7 +25,9 @@ GIVE_WAY_AFTER_MS = 120_000
 
 
 class _Migration(NamedTuple):
-    """An unfinished `before` task. `id` is its deploy's, or else its run's."""
+    """An unfinished `before` task. `id` is its deploy's, or else its run's. `missing_backups` are
+    the volumes that its deploy backs up first.
+    """
 
     id: str
     task: str
@@ -32,6 +35,7 @@ class _Migration(NamedTuple):
     requested_ms: int
     waiting_since_ms: int
     has_started: bool
+    missing_backups: Sequence[str] = ()
 
 
 def find_migrated_volumes(state: State, task: Task | TaskChange, deploy_id: str) -> set[str]:
@@ -104,7 +108,7 @@ def describe_run_wait_for_dump(state: State, run: TaskRun) -> str:
 def find_migration_ahead_of_dump(state: State, volume: str, job: BackupJob) -> str:
     """Return the task that a dump must wait for, or ""."""
     for migration in _iter_migrations(state):
-        if volume in migration.volumes and _goes_first(migration, job):
+        if volume in migration.volumes and _goes_first(migration, volume, job):
             return migration.task
     return ""
 
@@ -123,7 +127,9 @@ def _is_dumped(volume: Volume) -> bool:
     return volume.backup is not None and bool(volume.backup.dump or volume.backup.command)
 
 
-def _goes_first(migration: _Migration, job: BackupJob) -> bool:
+def _goes_first(migration: _Migration, volume: str, job: BackupJob) -> bool:
+    if migration.missing_backups and (job.deploy or volume in migration.missing_backups):
+        return False  # its deploy may be waiting for this job
     return migration.has_started or migration.requested_ms < job.since_ms
 
 
@@ -139,7 +145,7 @@ def _iter_waits(state: State) -> Iterator[tuple[_Migration, str, BackupJob]]:
         if job is None or job.kind != "backup" or not _may_hold_locks(state, volume):
             continue
         for migration in _iter_migrations(state):
-            if volume in migration.volumes and not _goes_first(migration, job):
+            if volume in migration.volumes and not _goes_first(migration, volume, job):
                 yield migration, volume, job
 
 
@@ -183,4 +189,5 @@ def _iter_migrations(state: State) -> Iterator[_Migration]:
                 deploy.started_ms,
                 last_run.scheduled_ms if last_run else deploy.waiting_since_ms,
                 bool(last_run and last_run.started_ms),
+                list_missing_backups(state, deploy),
             )

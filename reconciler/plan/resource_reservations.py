@@ -11,6 +11,7 @@ from itertools import chain
 import msgspec
 
 from reconciler.fsm.apply_volumes import spec_of_container
+from reconciler.fsm.commands import StartDeploy
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -30,6 +31,7 @@ from reconciler.language.spec import (
     referenced_resources,
     referenced_service_names,
 )
+from reconciler.plan.upgrades import needs_backup
 
 ADDRESSES_PER_NODE = 253
 """The number of container addresses in a node's /24 (.2 to .254)."""
@@ -457,10 +459,32 @@ def running_deploy_resource_claims(deploy: Deploy, state: State) -> DeployResour
 
     Once it has switched traffic to the new version, it no longer requires its dependencies.
     """
+    specs: dict[str, Workload] = {**state.specs, **state.task_specs}
     result = compute_deploy_resource_claims(
-        deploy.changes, deploy.tasks, {**state.specs, **state.task_specs}, state, deploy.secrets
+        deploy.changes, deploy.tasks, specs, state, deploy.secrets
     )
+    result = with_claims_on_data(result, deploy, specs, state)
     return msgspec.structs.replace(result, required=frozenset()) if deploy.committed else result
+
+
+def with_claims_on_data(
+    claims: DeployResourceClaims,
+    deploy: Deploy | StartDeploy,
+    specs: Mapping[str, Workload],
+    state: State,
+) -> DeployResourceClaims:
+    """Add the volumes that a deploy backs up or restores, and the tasks that it keeps stopped."""
+    names: set[str] = set()
+    for change in deploy.changes:
+        spec = specs.get(change.spec_hash)
+        if isinstance(spec, ServiceSpec) and needs_backup(
+            state, deploy.origin, spec, change.digest
+        ):
+            names.update(f"volume {name}" for name in spec.upgrade_volume_names)
+    if rollback := deploy.data_rollback:
+        names.update(f"volume {name}" for name in rollback.volumes)
+        names.update(f"task {name}" for name in rollback.workloads if name in state.tasks)
+    return msgspec.structs.replace(claims, exclusive=claims.exclusive | names)
 
 
 def resource_claims_for_reverting_deploy(deploy: Deploy, state: State) -> DeployResourceClaims:

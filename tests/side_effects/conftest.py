@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.side_effects.migrating_apps import AppWorld, running_apps
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import World
 
@@ -17,3 +18,9 @@ def world(tmp_path: Path) -> Iterator[World]:
         world.set_up()
         yield world
         assert not cluster.loop.errors
+
+
+@pytest.fixture
+def apps(tmp_path: Path) -> Iterator[AppWorld]:
+    with running_apps(tmp_path) as world:
+        yield world

@@ -80,6 +80,7 @@ ROWS = (
     Row("mill git rollback prod", "db:*", STATUS),
     Row("mill deploy db.mill --var cache=c", "db:*", STATUS),
     Row("mill rollback db --to 1", "db:*", STATUS),
+    Row("POST /v1/services/db/rollback-with-data {}", error="no upgrade of it has a backup"),
     Row(f"mill git add other {REPOSITORY} --suspended", "other:sources.*"),
     Row("mill git remove other", "other:sources.*"),
     Row("mill secret set spare value", "spare:secrets.*", again="spare:secrets.version*"),

@@ -24,6 +24,7 @@ from reconciler.api.types.rows import (
     ScaleServiceRequest,
 )
 from reconciler.api.types.sources import RollbackSourceRequest
+from reconciler.api.types.upgrades import RollbackWithDataRequest
 
 PruneParam = Annotated[bool, Query("Remove the owner's services that are not in the manifest")]
 StrategyParam = Annotated[
@@ -182,6 +183,21 @@ class RollbackServices(DeployCall, frozen=True):
     body: RollbackServiceRequest
     also: _Also = ()
     strategy: StrategyParam = ""
+
+
+class RollbackServiceWithData(DeployCall, frozen=True):
+    """Undo a service's upgrade, and restore the backups that preceded it."""
+
+    route = Route(
+        "POST",
+        "/v1/services/{name}/rollback-with-data",
+        role="admin",
+        status=202,
+        idempotent=True,
+        streams="deploy",
+    )
+    name: str
+    body: RollbackWithDataRequest
 
 
 class RollbackSource(DeployCall, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route
+from reconciler.api.calls import MAX_INDEX, Call, Query, Route
 from reconciler.api.calls.deploys import (
     MANIFEST_HEADERS,
     EnvironmentParam,
@@ -22,6 +22,7 @@ from reconciler.api.types.plans import (
     SourceRollbackPlanResponse,
 )
 from reconciler.api.types.rows import ManifestFilesRequest
+from reconciler.api.types.upgrades import RollbackWithDataPlanResponse
 
 
 class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
@@ -51,9 +52,21 @@ class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
     route = Route("GET", "/v1/services/{name}/rollback", role="read")
     name: str
     also: Annotated[tuple[str, ...], Query("Another service to roll back in the same deploy")] = ()
-    to: Annotated[int | None, Query("Revision to go to instead of the previous one")] = None
+    to: Annotated[
+        int | None, Query("Revision to go to instead of the previous one", maximum=MAX_INDEX)
+    ] = None
     hold: Annotated[bool, Query("Plan to hold the services' source")] = False
     strategy: StrategyParam = ""
+
+
+class PlanRollbackWithData(Call[RollbackWithDataPlanResponse], frozen=True):
+    """Plan the rollback of a service with its data."""
+
+    route = Route("GET", "/v1/services/{name}/rollback-with-data", role="read")
+    name: str
+    to: Annotated[
+        int | None, Query("Revision from before an earlier upgrade", maximum=MAX_INDEX)
+    ] = None
 
 
 class PlanSourceResume(Call[SourceResumePlanResponse], frozen=True):

@@ -115,7 +115,8 @@ class VolumeCopyRow(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     """A backup of a volume. `verified` is the time of its last test restore, and `fault` explains
     why that failed. `other_lineage` is true for a backup of an earlier volume with this name, or of
-    another cluster."""
+    another cluster. `upgraded_service` is set if the backup is kept for the upgrade of that service
+    from `image`, which its `revision` has."""
 
     id: str
     at: str | None
@@ -123,6 +124,9 @@ class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     verified: str | None = None
     fault: str = ""
     other_lineage: bool = False
+    upgraded_service: str | UnsetType = UNSET
+    image: str | UnsetType = UNSET
+    revision: int | UnsetType = UNSET
 
 
 class VolumeJobRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -23,10 +23,12 @@ from reconciler.api.client import DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.rows import RollbackServiceRequest
+from reconciler.api.types.upgrades import RollbackWithDataRequest
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options, get_shown_lines
+from reconciler.cli.data_rollback import confirm_rollback_with_data
 from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base, list_build_contexts
 from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.cli.options import (
@@ -318,10 +320,23 @@ def rehearse_deploy(
     metavar="TEXT",
     help="With --hold: the reason for pausing the git source, shown in its status",
 )
+@click.option(
+    "--with-data",
+    is_flag=True,
+    help="Undo the service's last upgrade, and restore the backups that preceded it",
+)
+@click.option(
+    "--volume",
+    "volumes",
+    multiple=True,
+    metavar="NAME",
+    help="With --with-data: a volume of another service that may be restored too (repeatable)",
+)
 @strategy_option
 @confirmation_options
 @pass_settings
 @accept_short_names("workload", "changes", "service", "also")
+@accept_short_names("volume", "changes", "volumes")
 def roll_back_services(
     settings: CliSettings,
     service: str,
@@ -329,6 +344,8 @@ def roll_back_services(
     to: int | None,
     hold: bool | None,
     reason: str,
+    with_data: bool,
+    volumes: tuple[str, ...],
     strategy: str | None,
     dry_run: bool,
     yes: bool,
@@ -341,6 +358,9 @@ def roll_back_services(
     Without --hold, the next commit that changes a service replaces its rollback. On a terminal, it
     shows the plan and asks first.
 
+    With --with-data, all writes since the upgrade are lost. It also rolls back the other workloads
+    with the service's image, and holds the source. It needs an admin, and --yes in a script.
+
     Arguments:
       SERVICE: Services to roll back in one deploy
 
@@ -348,7 +368,21 @@ def roll_back_services(
       mill rollback web
       mill rollback web --to 3 --dry-run
       mill rollback web worker --hold
+      mill rollback gitea --with-data --volume db
     """
+    if with_data:
+        if also or strategy or hold is False:
+            raise click.UsageError(
+                "--with-data takes one service, and neither --strategy nor --no-hold; name the "
+                "volumes of other services with --volume"
+            )
+        request = RollbackWithDataRequest(to=to, volumes=volumes, reason=reason)
+        confirmed = confirm_rollback_with_data(settings, service, request, dry_run=dry_run, yes=yes)
+        if confirmed is None:
+            return 0
+        return follow_deploy_stream(settings, lambda client: client.start_deploy(confirmed))
+    if volumes:
+        raise click.UsageError("--volume requires --with-data")
     if reason and not hold:
         raise click.UsageError("--reason requires --hold")
     asks = can_ask(settings) and not (yes or dry_run)

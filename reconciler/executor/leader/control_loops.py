@@ -74,6 +74,7 @@ class LeaderLoops(msgspec.Struct):
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
     failures: FailureTracker | None = None
     restore_volumes: Callable[[DeployContext], Awaitable[None]] | None = None
+    prepare_data: Callable[[DeployContext], Awaitable[None]] | None = None
 
     async def run(self, term: int) -> None:
         """Run all loops for `term` until cancelled."""
@@ -140,6 +141,7 @@ class LeaderLoops(msgspec.Struct):
                 build,
                 self.probe_forward_auth,
                 self.restore_volumes,
+                self.prepare_data,
             )
             while not self._is_deploy_finished(deploy):
                 with contain("deploy", deploy):

@@ -723,6 +723,8 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     files: tuple[ContainerFile, ...] = added_in_format(1, ())
     """Those of `alloc`. The backup records their digests, to recognize a changed password."""
     is_built_in_dump: bool = added_in_format(1, False)
+    pinned: tuple[str, ...] = added_in_format(17, ())
+    """The backups that upgrades keep. `keep` does not count them."""
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
@@ -797,6 +799,8 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     """The backup is of another environment's volume."""
     deployed_ms: int = added_in_format(1, 0)
     """Since when the volume has had the service of `trial`, or 0 if that is unknown."""
+    claimed_bytes: int | None = added_in_format(17, None)
+    """With `only_find`: fail unless the backup fits on the disk beside this many bytes."""
 
 
 class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):
@@ -876,6 +880,8 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """The clusters that run the same workloads, if the cluster backups were listed."""
     has_existed: bool = added_in_format(1, False)
     """The store that was opened is not new."""
+    needed_bytes: int = added_in_format(1, 0)
+    """The room that a restore needs, if the request had `claimed_bytes`."""
     write_error: str = added_in_format(1, "")
     """Why the store that was opened can only be read."""
     is_conclusive: bool | None = added_in_format(1, None)

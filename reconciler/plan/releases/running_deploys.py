@@ -9,6 +9,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Deploy
 from reconciler.plan.releases.hotfixes import MAX_CHANGES_IN_ADVICE, join_with_limit
 from reconciler.plan.releases.versions import list_changes
+from reconciler.plan.upgrades import list_missing_backups
 
 
 def find_unswitched_deploy(
@@ -46,6 +47,10 @@ def describe_activity(state: State, deploy: Deploy) -> str:
         return "still building"
     if not deploy.pulls_done:
         return "pulling images"
+    if deploy.data_rollback:
+        return f"restoring the data of {deploy.data_rollback.service}"
+    if volumes := list_missing_backups(state, deploy):
+        return f"backing up volume {volumes[0]} before an upgrade"
     if deploy.waiting_since_ms:
         return "waiting for a dump before its migration"
     names = [change.service for change in deploy.changes if change.action in ("create", "update")]

@@ -139,6 +139,7 @@ class BackupTestNode:
         anew: bool = False,
         known: bool = False,
         pause: bool = True,
+        pinned: tuple[str, ...] = (),
     ) -> BackupJobReport:
         return await self.run_job(
             VolumeBackupRequest(
@@ -153,6 +154,7 @@ class BackupTestNode:
                 holders=("db-aaaaaa",),
                 known=known,
                 pause=pause,
+                pinned=pinned,
             )
         )
 

@@ -235,6 +235,29 @@ async def test_restore_on_full_disk_leaves_volume_unchanged(
     assert list((small / ".restoring").iterdir()) == []
 
 
+@pytest.mark.parametrize("small", ["volumes"], indirect=True)
+async def test_check_before_a_rollback_counts_the_room_of_its_other_volumes(
+    node: BackupTestNode, small: Path
+) -> None:
+    populate_volume(node.volumes / "db.1")
+    (node.volumes / "db.1/large").write_bytes(os.urandom(1 << 20))
+    await node.back_up("one")
+    alone = await node.restore("two", only_find=True, claimed_bytes=0)
+    assert (alone.error, alone.needed_bytes >> 20) == ("", 1)
+    second = await node.restore("three", only_find=True, claimed_bytes=alone.needed_bytes)
+    assert "no space left on this node's disk" in second.error
+    assert [entry.name for entry in small.iterdir()] == ["db.1"]
+
+
+async def test_keep_neither_counts_nor_removes_the_backups_of_upgrades(
+    node: BackupTestNode,
+) -> None:
+    populate_volume(node.volumes / "db.1")
+    first, _, third = [(await node.back_up(job)).snapshot for job in ("one", "two", "three")]
+    last = await node.back_up("four", keep=1, pinned=(first, third))
+    assert [item.id for item in last.snapshots] == [first, third, last.snapshot]
+
+
 async def test_unmounted_store_is_reported_and_not_written_to(empty_node: BackupTestNode) -> None:
     node = empty_node
     node.init_repositories("volumes/db")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls import volumes as calls
@@ -47,6 +49,7 @@ from reconciler.plan.unprotected_volumes import (
     mounts_by_volume,
     needs_backup,
 )
+from reconciler.plan.upgrades import find_upgrades_by_backup
 from reconciler.plan.volume_recovery import describe_holds
 from reconciler.plan.volumes import (
     advise_on_volume_of_down_node,
@@ -121,18 +124,26 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
             *warn_about_secrets_newer_than_backup(state, name),
             *warn_about_migrations_newer_than_data(state, name),
         ),
-        backups=tuple(
-            VolumeBackupRow(
-                id=snapshot.id,
-                at=responses.format_optional_timestamp(snapshot.at_ms),
-                bytes=snapshot.bytes,
-                verified=responses.format_optional_timestamp(snapshot.verified_ms),
-                fault=snapshot.fault,
-                other_lineage=snapshot.is_other_lineage,
-            )
-            for snapshot in backups.snapshots
-        ),
+        backups=tuple(_iter_backup_rows(state, name, backups)),
     )
+
+
+def _iter_backup_rows(state: State, name: str, backups: VolumeBackups) -> Iterator[VolumeBackupRow]:
+    upgrades = find_upgrades_by_backup(state, name)
+    for snapshot in backups.snapshots:
+        row = VolumeBackupRow(
+            id=snapshot.id,
+            at=responses.format_optional_timestamp(snapshot.at_ms),
+            bytes=snapshot.bytes,
+            verified=responses.format_optional_timestamp(snapshot.verified_ms),
+            fault=snapshot.fault,
+            other_lineage=snapshot.is_other_lineage,
+        )
+        if snapshot.id in upgrades:
+            service, upgrade = upgrades[snapshot.id]
+            number = dict(upgrade.revisions)[service].number
+            row = replace(row, upgraded_service=service, image=upgrade.old_image, revision=number)
+        yield row
 
 
 def _describe_job(ctx: RequestContext, backups: VolumeBackups) -> str:

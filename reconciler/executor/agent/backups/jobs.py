@@ -65,7 +65,7 @@ from reconciler.executor.agent.container_runtime_interface import (
     ContainerRuntime,
     ContainerStartError,
 )
-from reconciler.executor.agent.volumes import sync_filesystem
+from reconciler.executor.agent.volumes import measure_disk_usage, sync_filesystem
 from reconciler.executor.containerd.cgroups import freeze_cgroups
 from reconciler.executor.containerd.client import RuntimeUnavailableError, ShimDiedError
 from reconciler.executor.rpc.messages import (
@@ -361,10 +361,11 @@ class BackupJobRunner:
                 *snapshots,
                 restic.ResticSnapshot(snapshot_id, snapshot_id, datetime.now(UTC), tags),
             ]
+        unpinned = [item for item in snapshots if not item.id.startswith(request.pinned)]
         expired_ids = backup_lineage.find_expired_snapshots(
-            snapshots, request.line, request.keep, request.spared
+            unpinned, request.line, request.keep, request.spared
         )
-        expired_ids |= await self._find_expired_lineages(request, snapshots)
+        expired_ids |= await self._find_expired_lineages(request, unpinned)
         snapshots = await self._prune_snapshots(repository, snapshots, expired_ids)
         return BackupJobReport(
             done=True,
@@ -477,7 +478,12 @@ class BackupJobRunner:
                 done=True, error=_describe_missing_backup(request, snapshots), no_backup=no_backup
             )
         if request.only_find:
-            return BackupJobReport(done=True, snapshot=snapshot.short_id, no_backup=no_backup)
+            return BackupJobReport(
+                done=True,
+                snapshot=snapshot.short_id,
+                no_backup=no_backup,
+                needed_bytes=await self._restorer.check_room(request, repository, snapshot),
+            )
         job.report_progress(
             f"restoring {snapshot.short_id} from {snapshot.time:%Y-%m-%d %H:%M} UTC"
         )
@@ -671,6 +677,26 @@ class VolumeRestorer:
             staging_dir.rename(trash_dir / secrets.token_hex(4))
         if trash_dir.is_dir():
             threading.Thread(target=shutil.rmtree, args=(trash_dir, True), daemon=True).start()
+
+    async def check_room(
+        self,
+        request: VolumeRestoreRequest,
+        repository: restic.ResticRepository,
+        snapshot: restic.ResticSnapshot,
+    ) -> int:
+        """Return the room that a restore needs, or 0 if the request does not ask for it.
+
+        Raises NoRoomForRestoreError if the disk lacks that room.
+        """
+        if request.claimed_bytes is None:
+            return 0
+        size_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
+        if DUMP_TAG in snapshot.tags and not request.file:
+            # Only the load shows the size. The dump may be much smaller, or much larger.
+            used_bytes = await measure_disk_usage(self._volumes_dir / request.like)
+            size_bytes = min(size_bytes, max(0, used_bytes))
+        await self._room.wait_for_room(request.claimed_bytes + size_bytes)
+        return size_bytes
 
     async def restore(
         self,

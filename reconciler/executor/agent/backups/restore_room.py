@@ -48,9 +48,7 @@ class RestoreRoomGuard:
 
         Raises NoRoomForRestoreError if the data cannot fit, or once a disk reaches its reserve.
         """
-        if find_file_system(self._directory).type == "zfs":
-            min_bytes = 0  # it compresses files, so their size proves nothing
-        await self._wait_for_room(min_bytes)
+        await self.wait_for_room(min_bytes)
         watched = [self._directory]
         with contextlib.suppress(FileNotFoundError):
             if not _describe_shortage([scratch_dir]):
@@ -70,10 +68,14 @@ class RestoreRoomGuard:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    async def _wait_for_room(self, size_bytes: int) -> None:
+    async def wait_for_room(self, size_bytes: int) -> None:
         """Wait for the restores that may need the same space. restic allocates a large file at
         once, so it could not be stopped in time.
+
+        Raises NoRoomForRestoreError if the data cannot fit.
         """
+        if find_file_system(self._directory).type == "zfs":
+            return  # it compresses files, so their size proves nothing
         while size_bytes:
             released = self._released
             free_bytes = await asyncio.to_thread(measure_free_bytes, self._directory)

@@ -52,6 +52,22 @@ class RollbackRequest(ChangeOptions, frozen=True):
     expected_to: int | None = None
 
 
+class DataRollbackRequest(ChangeOptions, frozen=True):
+    """A request to undo a service's last upgrade, or the one from revision `to`, with its data.
+
+    `volumes` names those of other services that may be restored. `expected_upgrade` is the deploy
+    whose backups the user has reviewed.
+    """
+
+    name: str
+    to: int | None
+    origin: DeployTrigger
+    key: str = ""
+    volumes: Sequence[str] = ()
+    reason: str = ""
+    expected_upgrade: str = ""
+
+
 class SourceRollbackRequest(ChangeOptions, frozen=True):
     """A request to roll a git source back to a commit or a release ("" is the previous one), and to
     pause its deploys. `expected_release` is the live release that the user has reviewed.
@@ -77,6 +93,11 @@ class RemovalRequest(ChangeOptions, frozen=True):
 
 
 ChangeRequest = (
-    ScaleRequest | RestartRequest | RollbackRequest | SourceRollbackRequest | RemovalRequest
+    ScaleRequest
+    | RestartRequest
+    | RollbackRequest
+    | DataRollbackRequest
+    | SourceRollbackRequest
+    | RemovalRequest
 )
 AnyDeployRequest = DeployRequest | ChangeRequest

@@ -36,6 +36,7 @@ from reconciler.plan.resource_reservations import (
     is_preview_workload,
     overcommitted_nodes,
     resource_claims_for_reverting_deploy,
+    with_claims_on_data,
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.same_version import normalize_spec
@@ -102,7 +103,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         plan.time_limit_ms(manifest.request.pull_budget_ms if manifest else DEFAULT_PULL_BUDGET_MS)
         + min(len({spec.image for spec in unbuilt}), MAX_BUDGETED_BUILDS) * BUILD_BUDGET_MS
         + sum(
-            get_health_deadline_ms(state, spec) - spec.health.deadline_ms
+            get_health_deadline_ms(state, spec, change.digest) - spec.health.deadline_ms
             for change in changes
             if change.slots and (spec := specs[change.service])
         )
@@ -120,6 +121,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         stack=plan.stack,
         inputs=manifest.inputs if manifest else None,
         hold=planned.intent.hold,
+        data_rollback=planned.intent.data_rollback,
         watched_workers=select_workers_to_watch(state, origin, changes, specs),
         unhealthy_at_start=list_services_failing_probes(state, changes),
         hotfixes=planned.hotfixes,
@@ -143,6 +145,7 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
             + [f"secret {pin.name}" for pin in plan.secret_versions]
         ),
     )
+    deploy_claims = with_claims_on_data(deploy_claims, start, specs_by_hash, state)
     if state.all_nodes_support_format(SOURCE_STATE_FORMAT):
         held = source.hold.services if source and source.hold else ()
         is_retry = manifest is not None and manifest.request.retry

@@ -60,6 +60,7 @@ from reconciler.plan.resource_reservations import (
     running_deploy_resource_claims,
     state_without_deploying_services,
 )
+from reconciler.plan.upgrades import list_missing_backups
 from reconciler.util.asyncio_helpers import completes_within
 
 log = structlog.get_logger()
@@ -450,8 +451,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         """Roll back one blocking deploy that will be retried anyway, and return True if it finished
         in time.
 
-        Candidates are previews and, with `include_sources`, git deploys that are still building or
-        pulling.
+        Candidates are previews and, with `include_sources`, git deploys that are still building,
+        pulling or backing up.
         """
         state = self.ledger.state
         deploy = next(
@@ -466,7 +467,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
                         and candidate.origin.kind == "git"
                         and candidate.outcome == "running"
                         and not candidate.committed
-                        and not candidate.pulls_done
+                        and (not candidate.pulls_done or list_missing_backups(state, candidate))
                     )
                 )
             ),

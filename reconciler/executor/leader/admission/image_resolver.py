@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -56,6 +57,7 @@ VOLUME_LOOKUP_TIMEOUT_S = 5.0
 """The time limit for reading all images of a plan. It is short, since only warnings depend on it.
 """
 MAX_CACHED_IMAGES = 1_000
+_NO_DIGESTS: Mapping[str, str] = MappingProxyType({})
 
 
 class UnresolvedImage(msgspec.Struct, frozen=True):
@@ -87,18 +89,20 @@ async def resolve_images(
     timeout_s: float = RESOLVE_TIMEOUT_S,
     *,
     is_commit: bool = False,
+    kept_digests: Mapping[str, str] = _NO_DIGESTS,
 ) -> ResolvedImages:
     """Resolve each spec's image, querying registries only if the state has no digest for it.
 
     The digest is "" for an image that must be built first. If a registry is unreachable, the
     running digest or else the last one used for the image is taken, with a warning. Secrets named
-    by `registry_auth` must exist. If `unseal` is None, no credentials are sent.
+    by `registry_auth` must exist. If `unseal` is None, no credentials are sent. `kept_digests`
+    has the workloads that keep an image although their settings may be new.
     """
     digests: dict[str, str] = {}
     queries: dict[str, _DigestQuery] = {}
     lost_digests: dict[str, str] = {}
     for spec in sorted(specs, key=lambda s: s.name):
-        pinned = known_image_digest(spec, state, is_commit=is_commit)
+        pinned = kept_digests.get(spec.name) or known_image_digest(spec, state, is_commit=is_commit)
         if not pinned and spec.build is None:
             pinned = find_reverted_task_digest(spec, specs, state)
         if spec.build is not None:  # with `always`, rebuild: its base images may be newer
@@ -162,6 +166,7 @@ async def moved_tag_warnings(
     unseal: UnsealSecret | None,
     *,
     is_restart: bool = False,
+    kept_digests: Mapping[str, str] = _NO_DIGESTS,
 ) -> tuple[str, ...]:
     """Return a warning for each pinned image whose tag now points to a different digest.
 
@@ -176,7 +181,7 @@ async def moved_tag_warnings(
         and (
             digest := live_revision_image_digest(state, spec.name)
             if is_restart
-            else known_image_digest(spec, state)
+            else kept_digests.get(spec.name) or known_image_digest(spec, state)
         )
         and not _is_local_image_lost(spec, digest, state)
     }

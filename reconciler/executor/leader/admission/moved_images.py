@@ -41,9 +41,10 @@ def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeplo
     tags = {item.spec.image: item for name, item in moving.items() if name in deploy.looked_up}
     chosen = deploy.looked_up | deploy.promoted
     announced = moving.keys() & chosen
+    settled = chosen | deploy.kept
     tasks, warnings = [], list(deploy.warnings)
     for task in deploy.tasks:
-        if task.spec.run != "before" or task.spec.build or task.spec.name in chosen:
+        if task.spec.run != "before" or task.spec.build or task.spec.name in settled:
             tasks.append(task)
         elif (tag := tags.get(task.spec.image)) and tag.digest != task.digest:
             tasks.append(replace(task, digest=tag.digest, replaces_hotfix=True))

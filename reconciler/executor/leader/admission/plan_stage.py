@@ -30,6 +30,7 @@ from reconciler.plan.maintenance import list_maintenance_warnings
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
+from reconciler.plan.upgrades import describe_upgrade, needs_backup
 
 
 def plan(
@@ -50,9 +51,15 @@ def plan(
     changed = [diff for diff in planned.diffs if diff.action != "unchanged"]
     if intent.error_if_unchanged is not None and not has_rollback_effect(state, planned):
         raise intent.error_if_unchanged
-    if intent.origin.kind == "rollback":
+    if intent.origin.kind == "rollback" and intent.data_rollback is None:
         planned = add_rollback_warnings(state, planned, intent.undone)
     planned = announce_changed_digests(deploy, planned)
+    upgrades = (
+        describe_upgrade(state, diff.spec, diff.digest)
+        for diff in changed
+        if diff.spec and needs_backup(state, intent.origin, diff.spec, diff.digest)
+    )
+    planned = replace(planned, warnings=(*upgrades, *planned.warnings))
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
     warnings = merge_warnings(planned.warnings, {*names, *state.services, *state.tasks})
     warnings += tuple(list_maintenance_warnings(state, planned))

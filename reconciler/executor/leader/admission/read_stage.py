@@ -12,12 +12,14 @@ from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.leader.admission.authorization import check_manifest_in_caller_project
 from reconciler.executor.leader.admission.change_requests import (
     AnyDeployRequest,
+    DataRollbackRequest,
     RemovalRequest,
     RestartRequest,
     RollbackRequest,
     ScaleRequest,
     SourceRollbackRequest,
 )
+from reconciler.executor.leader.admission.data_rollbacks import read_data_rollback
 from reconciler.executor.leader.admission.declared_secrets import (
     describe_release_inputs,
     plan_declared_secrets,
@@ -82,6 +84,8 @@ async def read(
             return _read_restart(request, state)
         case RollbackRequest():
             return read_service_rollback(request, state)
+        case DataRollbackRequest():
+            return read_data_rollback(request, state)
         case SourceRollbackRequest():
             return read_source_rollback(request, state)
         case RemovalRequest():

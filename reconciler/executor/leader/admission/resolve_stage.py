@@ -51,6 +51,7 @@ from reconciler.plan.diff import (
     with_default_seccomp_profile,
 )
 from reconciler.plan.tasks import DesiredTask
+from reconciler.plan.upgrades import find_kept_digests
 from reconciler.plan.volumes import data_hidden_by_new_volume_warnings, unpersisted_data_warnings
 
 _Spec = TypeVar("_Spec", bound=Workload)
@@ -77,8 +78,9 @@ async def resolve(
     manifest, declared = intent.manifest, intent.manifest.reading.manifest
     unseal = None if manifest.request.is_untrusted else dependencies.unseal
     ingress_warnings = _check_ingress(manifest, deploy, dependencies)
+    kept = find_kept_digests(intent.specs, state)
     digests, image_warnings, looked_up, promoted = await _choose_images(
-        manifest, deploy, dependencies, built_digests
+        manifest, deploy, dependencies, built_digests, kept
     )
     images = dependencies.image_volumes
     volumes = await images.volumes_by_service(
@@ -104,7 +106,9 @@ async def resolve(
     for workload in (*(item.spec for item in services), *(item.spec for item in tasks)):
         warnings += filter(None, [new_seccomp_profile_warning(workload, state)])
     warnings += list_log_export_warnings(declared, state)
-    return ResolvedDeploy(intent, state, tuple(warnings), services, tasks, looked_up, promoted)
+    return ResolvedDeploy(
+        intent, state, tuple(warnings), services, tasks, looked_up, promoted, frozenset(kept)
+    )
 
 
 def _with_defaults(spec: _Spec, digests: Mapping[str, str], state: State) -> _Spec:
@@ -142,6 +146,7 @@ async def _choose_images(
     deploy: AuthorizedDeploy,
     dependencies: AdmissionDependencies,
     built_digests: Mapping[str, str],
+    kept_digests: Mapping[str, str],
 ) -> _ChosenImages:
     """Return the image digest of each workload, and warnings."""
     specs, state, request = deploy.intent.specs, deploy.state, manifest.request
@@ -154,6 +159,7 @@ async def _choose_images(
         lookup,
         None if request.is_untrusted else unseal,
         is_commit=origin.kind == "git",
+        kept_digests=kept_digests,
     )
     digests = (
         resolved.digests
@@ -175,7 +181,9 @@ async def _choose_images(
         raise Unavailable(f"cannot resolve image {first.image}: {first.reason}", hint=first.hint)
     raise_if_problems(unresolved_image_problems(manifest.reading, resolved.unresolved))
     if origin.kind == "manual":
-        warnings += await moved_tag_warnings(specs, state, lookup, unseal)
+        warnings += await moved_tag_warnings(
+            specs, state, lookup, unseal, kept_digests=kept_digests
+        )
     reused = [spec for spec in unpromoted if spec.image not in built_digests]
     warnings += await outdated_image_reuse_warnings(reused, digests, state, origin, lookup, unseal)
     return _ChosenImages(digests, warnings, resolved.looked_up, frozenset(promoted.digests))

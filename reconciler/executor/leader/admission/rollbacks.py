@@ -27,6 +27,7 @@ from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, SourceDeployHold
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data_rollback import advise_on_data
 from reconciler.plan.declared_secrets import (
     plan_secret_rollback,
     secret_versions_for_service_rollback,
@@ -101,7 +102,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
     passed = list({deploy.id: deploy for deploys in undone for deploy in deploys}.values())
     undoes_commit = any(deploy.origin.kind == "git" and deploy.committed for deploy in passed)
     notes = [
-        _format_hold_notice(source, advises_revert=undoes_commit)
+        format_hold_notice(source, advises_revert=undoes_commit)
         if hold or state.sources[source].hold
         else f"the next commit to {source} that changes a rolled-back service will replace "
         f"this rollback; use --hold to prevent that"
@@ -110,8 +111,12 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
     intent = DeployIntent(
         origin,
         services=desired_services,
-        hold=_build_hold(state, sources[0], origin, request.reason) if hold else None,
-        warnings=(*list_kept_task_warnings(state, passed), *notes),
+        hold=build_hold(state, sources[0], origin, request.reason) if hold else None,
+        warnings=(
+            *list_kept_task_warnings(state, passed),
+            *advise_on_data(state, desired_services),
+            *notes,
+        ),
         undone=passed,
         error_if_unchanged=Conflict(
             f"nothing to roll back: {name} already runs the version of that revision",
@@ -192,7 +197,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
         remove=rollback_plan.remove,
         secrets=secrets,
         hold=replace(
-            _build_hold(state, name, origin, request.reason),
+            build_hold(state, name, origin, request.reason),
             # Also those that an earlier rollback has already taken back to this release.
             services=tuple(
                 service
@@ -218,7 +223,8 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
             f"rolling {name} back to {target}",
             *skipped,
             *rollback_plan.warnings,
-            _format_hold_notice(name, advises_revert=not (only_undoes_hotfix or release.base)),
+            *advise_on_data(state, rollback_plan.desired_services),
+            format_hold_notice(name, advises_revert=not (only_undoes_hotfix or release.base)),
         ),
     )
     return keep_running_secrets(state, intent)
@@ -280,7 +286,7 @@ def _rollback_desired_state(
     return DesiredService(spec, target.digest, secrets=pins), subject, target, undone
 
 
-def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:
+def build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:
     check_all_nodes_support_format(DataFormatRequirement(HOLDS_FORMAT, "holding a source"), state)
     if source in state.preview_sources:
         raise Unprocessable(
@@ -295,7 +301,7 @@ def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -
     )
 
 
-def _format_hold_notice(source: str, *, advises_revert: bool) -> str:
+def format_hold_notice(source: str, *, advises_revert: bool) -> str:
     if not advises_revert:
         return f"after this rollback, source {source} is held until mill git release {source}"
     return (

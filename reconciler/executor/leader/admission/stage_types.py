@@ -18,6 +18,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import SecretEncryptor
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
+    DataRollback,
     Deploy,
     DeployTrigger,
     HotfixRecord,
@@ -98,6 +99,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     error_if_unchanged: Conflict | None = None
     undone: Sequence[Deploy] = ()
     warnings: tuple[str, ...] = ()
+    data_rollback: DataRollback | None = None
 
     @property
     def specs(self) -> list[ServiceSpec | TaskSpec]:
@@ -120,13 +122,14 @@ class ResolvedDeploy(AuthorizedDeploy, frozen=True):
     """The result of `resolve`. The digest of an image that must be built first is "".
 
     The workloads in `looked_up` have the image that their tag names now, and those in `promoted`
-    have the image of the earlier stage.
+    have the image of the earlier stage. Those in `kept` stay on the image of an `upgrade` block.
     """
 
     services: Sequence[DesiredService]
     tasks: Sequence[DesiredTask]
     looked_up: frozenset[str] = frozenset()
     promoted: frozenset[str] = frozenset()
+    kept: frozenset[str] = frozenset()
 
 
 class PlannedDeploy(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
+from reconciler.executor.leader.deploy.restored_services import wait_for_restored_services
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.leader.deploy.worker_reports import make_worker_warnings
@@ -44,6 +45,7 @@ from reconciler.plan.upgraded_data_advice import (
     add_advice_on_downgrade,
     advise_on_service_left_down,
 )
+from reconciler.plan.upgrades import list_unrecorded_upgrades
 from reconciler.plan.watches import awaits_revert, review_built_deploy
 from reconciler.util.asyncio_helpers import completes_within
 
@@ -160,6 +162,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             if self.ctx.replica_slots_to_start():
                 await self._wait_for_agents()
                 await ImagePullStage(self.ctx).run()
+            await self._prepare_data(timeout)
+            if self.ctx.current_deploy_record.data_rollback:
+                return  # it has switched, and healing starts its containers
             await ContainerStartStage(self.ctx).run()
         except BaseExceptionGroup as group:
             # Not `except*`: before Python 3.11.4 it wraps an exception raised in its handler in a
@@ -197,6 +202,23 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             timeout.reschedule(now() + remaining_s)
         if self.ctx.current_deploy_record.waiting_since_ms:
             await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, False))
+
+    async def _prepare_data(self, timeout: asyncio.Timeout) -> None:
+        """Back up the volumes of an upgrade, or restore those of a rollback with data. The deploy's
+        `timeout` stands still meanwhile.
+        """
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        if self.ctx.prepare_data and (
+            deploy.data_rollback or list_unrecorded_upgrades(state, deploy)
+        ):
+            now = asyncio.get_running_loop().time
+            remaining_s = (timeout.when() or 0.0) - now()
+            timeout.reschedule(None)
+            await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, True))
+            await self.ctx.prepare_data(self.ctx)
+            await self.ctx.try_propose_command(c.SetDeployWaiting(deploy.id, False))
+            if not self.ctx.current_deploy_record.committed:
+                timeout.reschedule(now() + remaining_s)
 
     async def _warn_about_lasting_effects(self) -> None:
         """Name the tasks and workers that a failed deploy has run, and its unfinished volumes."""
@@ -340,6 +362,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await self._run_post_deploy_tasks()
             await self._wait_for_old_allocs()
             await self._wait_for_reverted_services()
+            if self.ctx.current_deploy_record.data_rollback:
+                await wait_for_restored_services(self.ctx)
         await self.ctx.try_propose_command(finish)
 
     async def _warn_about_forward_auth(self) -> None:

@@ -68,7 +68,8 @@ class DeployContext(msgspec.Struct, frozen=True):
 
     `new_id` generates an allocation id. `confirm` probes, from the leader, an allocation that its
     agent reports as healthy. `build` builds the images that the deploy lacks. `restore_volumes`
-    restores the data that its new volumes had in a lost cluster.
+    restores the data that its new volumes had in a lost cluster. `prepare_data` backs up the
+    volumes of an upgrade, or restores those of a rollback with data.
     """
 
     ledger: Ledger
@@ -79,6 +80,7 @@ class DeployContext(msgspec.Struct, frozen=True):
     build: Callable[[DeployContext], Awaitable[None]]
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
     restore_volumes: Callable[[DeployContext], Awaitable[None]] | None = None
+    prepare_data: Callable[[DeployContext], Awaitable[None]] | None = None
     _proposal_slots: asyncio.Semaphore = msgspec.field(
         default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_PROPOSALS)
     )

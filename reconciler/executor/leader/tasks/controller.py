@@ -48,6 +48,7 @@ from reconciler.fsm.state_records import (
     TaskRunPhase,
 )
 from reconciler.fsm.unknown_runs import UNKNOWN_CONTAINERS_FORMAT, find_late_result, may_be_running
+from reconciler.fsm.upgrade_records import find_data_rollback_that_stops
 from reconciler.language.spec import TaskSpec
 from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -508,6 +509,9 @@ class TaskScheduleController(msgspec.Struct):
             return
         if overlap and spec.overlap == "queue":
             self._blocked_reasons[task.name] = overlap
+            return
+        if rollback := find_data_rollback_that_stops(state, spec):
+            self._blocked_reasons[task.name] = f"deploy {rollback.id} was restoring its data"
             return
         node = choose_node_for_run(state, self.agents, spec, task.digest)
         if not isinstance(node, str):

@@ -68,9 +68,11 @@ from reconciler.fsm.state_records import (
     BackupJob,
     BackupSnapshot,
     BackupStore,
+    RestoredCopy,
     VolumeBackups,
     persistent_volumes,
 )
+from reconciler.fsm.upgrade_records import has_lost_its_deploy
 from reconciler.language.backups import RestoreMethod
 from reconciler.language.dump_scripts import build_dump_command, describe_command
 from reconciler.language.spec import ServiceSpec
@@ -100,6 +102,7 @@ from reconciler.plan.cluster_rebuild import find_start_obstacle
 from reconciler.plan.migrations_and_dumps import find_migration_ahead_of_dump, must_dump_give_way
 from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.plan.tasks import latest_due_time_ms
+from reconciler.plan.upgrades import list_pinned_backups
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, find_requested_restores
 from reconciler.util.containment import contain, describe_error
 
@@ -343,14 +346,23 @@ class BackupLoop(msgspec.Struct):
         report = loaded = BackupJobReport(done=True)
         if volume == IMAGES_BACKUP_KEY:
             report = await self._run_image_job(job)
+        elif job.staged is not None:
+            report = replace(report, error=await self._wait_for_switch(volume, job))
         elif not job.swapped:
             report = loaded = await self._run_on_agent(volume, job)
-            if job.kind == "restore" and not report.error:
+            if job.kind == "restore" and not report.error and job.deploy:
+                report = await self._stage_restored_data(volume, job, report)
+            elif job.kind == "restore" and not report.error:
                 report = await self._swap_in_restored_data(volume, job, report)
             elif volume == CLUSTER_BACKUP_KEY and self._needs_another_node(job.node, report):
                 report = await self._run_on_agent(volume, replace(job, node=self.local_node))
         store = self.ledger.state.store
-        if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
+        # A rollback with data waits for its services itself.
+        if (
+            volume != IMAGES_BACKUP_KEY
+            and job.kind == "restore"
+            and not (report.error or job.deploy)
+        ):
             report = replace(report, error=await self._wait_until_healthy(volume, job))
         await self._record_rivals(report)
         if _get_location(store) != _get_location(self.ledger.state.store):
@@ -426,6 +438,8 @@ class BackupLoop(msgspec.Struct):
             self.job_progress[job.id] = report.doing
 
         while True:
+            if has_lost_its_deploy(self.ledger.state, job):
+                return await self._abandon(job)
             try:
                 if must_dump_give_way(self.ledger.state, volume, clock.wall_ms()):
                     await self._give_way(volume, job)
@@ -450,6 +464,13 @@ class BackupLoop(msgspec.Struct):
                 return BackupJobReport(done=True, error=_format_error(error))
             await asyncio.sleep(RETRY_DELAY_S)
 
+    async def _abandon(self, job: BackupJob) -> BackupJobReport:
+        """Stop the job of a deploy that has ended, so that the next deploy need not wait for it."""
+        cancel = CancelBackupJobRequest(term=self.ledger.raft_term, job=job.id)
+        with contextlib.suppress(Unavailable):  # nothing uses the job's result
+            await self.jobs.run_to_completion(job.node, cancel)
+        return BackupJobReport(done=True, error=_describe_abandonment(job))
+
     async def _give_way(self, volume: str, job: BackupJob) -> None:
         """Stop a dump, and only then let the waiting migration start."""
         cancel = CancelBackupJobRequest(term=self.ledger.raft_term, job=job.id)
@@ -463,8 +484,8 @@ class BackupLoop(msgspec.Struct):
         request: BackupJobRequest,
         on_report: Callable[[BackupJobReport], None],
     ) -> BackupJobReport | None:
-        """Return the job's final report, or None once the job is replaced, must give way, or its
-        store changes.
+        """Return the job's final report, or None once the job is replaced, must give way, or loses
+        its store or its deploy.
         """
         store = self.ledger.state.store
 
@@ -476,7 +497,12 @@ class BackupLoop(msgspec.Struct):
 
         async def wait_until_outdated() -> None:
             while not await self.ledger.wait_until_or_timeout(
-                RETRY_DELAY_S, lambda s: s.store != store or not _is_current(s, volume, job)
+                RETRY_DELAY_S,
+                lambda s: (
+                    s.store != store
+                    or not _is_current(s, volume, job)
+                    or has_lost_its_deploy(s, job)
+                ),
             ):
                 if must_dump_give_way(self.ledger.state, volume, self.ledger.clock.wall_ms()):
                     return
@@ -511,6 +537,26 @@ class BackupLoop(msgspec.Struct):
             return replace(report, error=_format_error(rejection))
         return report
 
+    async def _stage_restored_data(
+        self, volume: str, job: BackupJob, report: BackupJobReport
+    ) -> BackupJobReport:
+        """Hand the restored data to a rollback, which switches all of its volumes at once."""
+        activation = _activation_command(self.ledger.state, volume, job, report)
+        copy = RestoredCopy(activation.line, activation.made_ms, activation.kept_secrets)
+        await self.ledger.propose_command(c.StageRestoredVolume(volume, job.id, copy))
+        return replace(report, error=await self._wait_for_switch(volume, job))
+
+    async def _wait_for_switch(self, volume: str, job: BackupJob) -> str:
+        """Wait until a rollback uses the restored data. Return an error if it ends without it."""
+
+        def is_swapped(state: State) -> bool:
+            current = state.backups[volume].job
+            return current is not None and current.swapped
+
+        self.job_progress[job.id] = f"waiting for the rest of deploy {job.deploy}"
+        state = await self.ledger.wait_until(lambda s: is_swapped(s) or has_lost_its_deploy(s, job))
+        return "" if is_swapped(state) else _describe_abandonment(job)
+
     async def _wait_until_healthy(self, volume: str, job: BackupJob) -> str:
         """Wait until the volume's services are healthy. Return an error message on a timeout, or
         "".
@@ -529,6 +575,10 @@ class BackupLoop(msgspec.Struct):
             next(filter(None, unhealthy.values()), "")
             or "check mill logs; the previous data is still listed in mill volume show"
         )
+
+
+def _describe_abandonment(job: BackupJob) -> str:
+    return f"it was stopped, because deploy {job.deploy} has ended"
 
 
 def _is_current(state: State, volume: str, job: BackupJob) -> bool:
@@ -623,6 +673,7 @@ def _end_job_command(
         error=report.error,
         snapshots=None if job.seed_volume else report.snapshots,  # they belong to another volume
         checked=report.snapshot if was_verified else "",
+        created=report.snapshot if job.deploy and job.kind == "backup" and not report.error else "",
         warnings=report.warnings if state.all_nodes_support_format(EXACT_RESTORE_FORMAT) else (),
     )
     if not state.all_nodes_support_format(LINEAGE_FORMAT):
@@ -872,7 +923,9 @@ def _build_backup_request(
         place=place,
         folder=record.folder,
         line=volume_data_lineage_id(state, volume),
-        keep=config.backup.keep if config else 7,
+        # An upgrade's backup is pinned only once it exists, and must displace none until then.
+        keep=(config.backup.keep if config else 7) + bool(job.deploy),
+        pinned=list_pinned_backups(state, volume),
         command=command,
         alloc=alloc,
         holders=holder_ids,
@@ -908,7 +961,7 @@ def _build_restore_request(
     # password. A new preview has no service yet, and borrows the one of the original volume.
     loaded_as = job.seed_volume if job.preview else volume
     config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
-    if config is None or is_volume_held(state, loaded_as):
+    if config is None or job.deploy or is_volume_held(state, loaded_as):
         config = find_backup_policy_in_deploys(state, loaded_as) or config
     if config and not config.deploy and config.service in services_awaiting_image_restore(state):
         raise ImageRestorePendingError(

@@ -1,5 +1,5 @@
 """Handlers that plan, start, follow, cancel and list deploys."""
 
-from reconciler.api.server.handlers.deploys import history, plans, start
+from reconciler.api.server.handlers.deploys import data_rollbacks, history, plans, start
 
-CALLS = (*start.CALLS, *history.CALLS, *plans.CALLS)
+CALLS = (*start.CALLS, *history.CALLS, *plans.CALLS, *data_rollbacks.CALLS)

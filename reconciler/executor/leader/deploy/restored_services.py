@@ -1,0 +1,30 @@
+"""Wait until the old version serves, after a rollback with data has made it live."""
+
+from __future__ import annotations
+
+from reconciler.executor.leader.deploy.stage_context import DeployContext
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import DeployFailure
+from reconciler.plan.data_rollback import list_unhealthy_services
+
+START_ALLOWANCE_S = 60.0
+"""The time for restarts, such as that of an app which started before its database."""
+
+
+async def wait_for_restored_services(ctx: DeployContext) -> None:
+    """End the deploy as failed unless its services, which may start in turn, become healthy."""
+    ledger, deploy_id = ctx.ledger, ctx.deploy_id
+    waiting = list_unhealthy_services(ledger.state, deploy_id)
+    limit_ms = sum(spec.health.deadline_ms + spec.stop_timeout_ms for spec in waiting)
+    await ledger.wait_until_or_timeout(
+        START_ALLOWANCE_S + limit_ms / 1000,
+        lambda state: not list_unhealthy_services(state, deploy_id),
+    )
+    if unhealthy := list_unhealthy_services(ledger.state, deploy_id):
+        name = unhealthy[0].name
+        reason = (
+            f"the data is restored and the old version is deployed, but {name} is not healthy. See "
+            f"why with `mill logs {name}`; repeating the command restarts it, and restores nothing"
+        )
+        failure = DeployFailure(reason=reason, service=name)
+        await ctx.try_propose_command(c.FailDataRollback(deploy_id, failure))

@@ -1,0 +1,336 @@
+"""Choose the backups and versions of `mill rollback SERVICE --with-data`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.fsm.apply_volumes import describe_held_volume, services_using_volumes
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
+from reconciler.fsm.images import strip_cluster_registry_prefix
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    DataRollback,
+    Revision,
+    UpgradeBackup,
+    UpgradeRecord,
+    persistent_volumes,
+)
+from reconciler.language.spec import ServiceSpec, TaskSpec, referenced_service_names
+from reconciler.language.spec_rewriter import WorkloadT
+from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE
+from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.tasks import DesiredTask
+from reconciler.plan.upgrades import (
+    find_first_attempt,
+    list_kept_upgrades,
+    list_workloads_with_image,
+)
+from reconciler.plan.volumes import advise_on_volume_of_down_node
+
+
+class RestoredVolume(NamedTuple):
+    """A volume that a rollback restores, the `services` that mount it, and their `clients`.
+
+    It `is_foreign` if no workload with the upgraded image mounts it.
+    """
+
+    backup: UpgradeBackup
+    services: tuple[str, ...]
+    clients: tuple[str, ...]
+    is_foreign: bool
+
+
+class DataRollbackPlan(NamedTuple):
+    """The way back past `upgrade`. Without `rollback`, the service has already gone that way."""
+
+    upgrade: UpgradeRecord
+    rollback: DataRollback | None = None
+    volumes: tuple[RestoredVolume, ...] = ()
+    services: tuple[DesiredService, ...] = ()
+    tasks: tuple[DesiredTask, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def plan_data_rollback(state: State, name: str, to: int | None) -> DataRollbackPlan:
+    """Plan the way back past a live service's last upgrade, or past the one from revision `to`.
+
+    Raises Conflict if a backup or an old version is missing.
+    """
+    attempts = _select_attempts(state, name, to)
+    upgrade, last = find_first_attempt(attempts), attempts[-1]
+    if last.undone_by and workload_image_and_digest(state, name)[1] == upgrade.old_digest:
+        return DataRollbackPlan(upgrade, services=_list_services_to_restart(state, last.undone_by))
+    _check_backups(state, name, upgrade)
+    new_digests = [record.new_digest for record in state.services[name].upgrades]
+    own = _list_affected_workloads(state, name, upgrade, new_digests)
+    volumes = tuple(_describe_volume(state, backup, own) for backup in upgrade.backups)
+    origins = dict.fromkeys(own, name)
+    for other in (service for volume in volumes for service in volume.services):
+        # A database that was upgraded too must not open its restored data either.
+        old = dict(upgrade.revisions).get(other)
+        if other not in own and old and old.digest != workload_image_and_digest(state, other)[1]:
+            origins = (
+                dict.fromkeys(_list_affected_workloads(state, other, upgrade), other) | origins
+            )
+    services, tasks = [], []
+    for workload, origin in sorted(origins.items()):
+        fallback = _require_old_revision(state, upgrade, origin)
+        if workload in state.tasks:
+            tasks.append(_restore_task(state, upgrade, workload, fallback))
+        else:
+            services.append(_restore_service(state, upgrade, workload, fallback))
+    rollback = DataRollback(
+        service=name, upgrade=upgrade.deploy, backups=upgrade.backups, workloads=(*sorted(origins),)
+    )
+    warnings = tuple(_list_warnings(state, rollback, services, last))
+    return DataRollbackPlan(upgrade, rollback, volumes, tuple(services), tuple(tasks), warnings)
+
+
+def _list_affected_workloads(
+    state: State, service: str, upgrade: UpgradeRecord, digests: Sequence[str] = ()
+) -> set[str]:
+    """Return a service, and the workloads of its stack with its image or one of `digests`.
+
+    A second instance with data of its own is left out, because its old image might not start.
+    """
+    restored = {backup.volume for backup in upgrade.backups}
+    servers = {*services_using_volumes(state, restored)}
+
+    def is_independent(name: str) -> bool:
+        spec = state.live_spec(name)
+        if name == service or spec is None or spec.upgrade is None:
+            return False
+        data = {*spec.upgrade_volume_names, *(item.name for item in persistent_volumes(spec))}
+        return bool(data) and data.isdisjoint(restored) and not _is_client(spec, servers)
+
+    return set(filterfalse(is_independent, list_workloads_with_image(state, service, digests)))
+
+
+def _is_client(spec: ServiceSpec | TaskSpec, services: Iterable[str]) -> bool:
+    return not {*spec.depends_on, *referenced_service_names(spec)}.isdisjoint(services)
+
+
+def advise_on_data(state: State, services: Iterable[DesiredService]) -> Iterator[str]:
+    """Yield a warning for each service that a plain rollback takes back past an upgrade."""
+    for desired in services:
+        name = desired.spec.name
+        records = state.services[name].upgrades if name in state.services else ()
+        step = (desired.digest, workload_image_and_digest(state, name)[1])
+        if any(item.backups and (item.old_digest, item.new_digest) == step for item in records):
+            yield (
+                f"the old image of {name} may not read its upgraded data; to restore that too, "
+                f"run: mill rollback {name} --with-data"
+            )
+
+
+def _select_attempts(state: State, name: str, to: int | None) -> Sequence[UpgradeRecord]:
+    """Return a service's upgrades up to the one that the rollback undoes."""
+    records = list_kept_upgrades(state, name)
+    if not records:
+        raise Conflict(
+            f"cannot roll back {name} with its data: no upgrade of it has a backup",
+            hint="only a deploy that changes the image of a service with an `upgrade` block makes "
+            f"one; to go back without the data, run: mill rollback {name}",
+        )
+    numbers = [dict(record.revisions)[name].number for record in records]
+    choices = {
+        number: f"--to {number} ({record.old_image})"
+        for number, record in zip(numbers, records, strict=True)
+        if record.backups and not record.skipped
+    }
+    hint = f"choose an upgrade's backup with {' or '.join(choices.values())}" if choices else ""
+    if to is not None:
+        if to not in numbers:
+            raise Conflict(
+                f"cannot roll back {name} with its data: no backup belongs to revision {to}",
+                hint=hint or _advise_on_manual_way(name),
+            )
+        return records[: len(numbers) - numbers[::-1].index(to)]
+    last, digest = records[-1], workload_image_and_digest(state, name)[1]
+    attempted = [
+        record.new_digest
+        for record in records
+        if record.old_digest == last.old_digest and not record.undone_by
+    ]
+    if digest not in (last.old_digest, *attempted):
+        raise Conflict(
+            f"cannot roll back {name} with its data: it got its current image without a backup",
+            hint=hint or _advise_on_manual_way(name),
+        )
+    return records
+
+
+def _advise_on_manual_way(name: str) -> str:
+    return (
+        f"to use an older backup, run `mill scale {name}=0`, restore it with `mill volume restore "
+        "VOLUME --at ID`, and deploy the old image"
+    )
+
+
+def _check_backups(state: State, name: str, upgrade: UpgradeRecord) -> None:
+    """Raise Conflict if the state shows that one of an upgrade's volumes cannot be restored."""
+    refusal = f"cannot roll back {name} with its data"
+    if upgrade.skipped or not upgrade.backups:
+        subject = f" of volume {upgrade.skipped[0]}" if upgrade.skipped else ""
+        raise Conflict(
+            f"{refusal}: its upgrade to {upgrade.new_image} in {upgrade.deploy} has no "
+            f"backup{subject}",
+            hint=_advise_on_manual_way(name),
+        )
+    if state.store is None:
+        raise Conflict(f"{refusal}: {NO_STORE_MESSAGE}", hint=NO_STORE_HINT)
+    for volume in (backup.volume for backup in upgrade.backups):
+        record = state.volumes.get(volume)
+        if record is None or not record.node:
+            is_held = record is not None and record.is_held
+            cause = describe_held_volume(volume) if is_held else f"volume {volume} has no data"
+            raise Conflict(f"{refusal}: {cause}", hint=_advise_on_manual_way(name))
+        node = state.nodes.get(record.node)
+        if node is None or node.status == "down":
+            raise Conflict(
+                f"{refusal}: volume {volume} is on {record.node}, which is down",
+                hint=advise_on_volume_of_down_node(volume, node),
+            )
+        if record.move is not None:
+            raise Conflict(
+                f"{refusal}: volume {volume} is moving to {record.move.to}",
+                hint="try again after the move",
+            )
+
+
+def _describe_volume(state: State, backup: UpgradeBackup, own: set[str]) -> RestoredVolume:
+    services = services_using_volumes(state, [backup.volume])
+    specs: list[ServiceSpec | TaskSpec] = [*filter(None, map(state.live_spec, state.services))]
+    specs += [state.task_specs[task.spec_hash] for task in state.tasks.values()]
+    clients = (s.name for s in specs if s.name not in services and _is_client(s, services))
+    is_foreign = bool(services) and own.isdisjoint(services)
+    return RestoredVolume(backup, tuple(services), tuple(sorted(clients)), is_foreign)
+
+
+def _find_old_revision(state: State, upgrade: UpgradeRecord, name: str) -> Revision | None:
+    """Return the revision that a service had before an upgrade, if it is still kept."""
+    old = dict(upgrade.revisions).get(name)
+    # Not only by number: the numbers start again if a service is removed and comes back.
+    kept = state.services[name].find_revision(old.number) if old else None
+    is_same = old and kept and (kept.spec_hash, kept.digest) == (old.spec_hash, old.digest)
+    return kept if is_same else None
+
+
+def _require_old_revision(state: State, upgrade: UpgradeRecord, name: str) -> Revision:
+    revision = _find_old_revision(state, upgrade, name)
+    if revision is None:
+        raise Conflict(
+            f"cannot roll back {name} with its data: its version from before {upgrade.deploy} is "
+            "no longer kept",
+            hint=_advise_on_manual_way(name),
+        )
+    image = state.spec_of_revision(revision).image
+    if strip_cluster_registry_prefix(image) and revision.digest not in state.images:
+        raise Conflict(
+            f"cannot roll back {name} with its data: the cluster no longer has its old image "
+            f"{image}",
+            hint="push that image again with `mill push`",
+        )
+    return revision
+
+
+def _restore_service(
+    state: State, upgrade: UpgradeRecord, name: str, fallback: Revision
+) -> DesiredService:
+    """Return a service's old version at its current scale.
+
+    A service that is newer than the upgrade keeps its settings, with the image of `fallback`.
+    """
+    live = state.live_revision(name)
+    assert live is not None, "it has an image"
+    running, old = state.spec_of_revision(live), _find_old_revision(state, upgrade, name)
+    if (old or fallback).digest == live.digest:  # the upgrade has failed, or was rolled back
+        return DesiredService(running, live.digest, live.secrets, restart=True)
+    if old is None:
+        return DesiredService(_with_image_of(state, running, fallback), fallback.digest)
+    spec = state.spec_of_revision(old)
+    is_single = spec.forbids_concurrent_containers or spec.hostname
+    if not (spec.per_node or running.per_node):
+        spec = replace(spec, replicas=min(1, running.replicas) if is_single else running.replicas)
+    return DesiredService(spec, old.digest, secret_versions_for_service_rollback(spec, old, state))
+
+
+def _restore_task(
+    state: State, upgrade: UpgradeRecord, name: str, fallback: Revision
+) -> DesiredTask:
+    """Return a task's old version, by the rules for a service."""
+    task = state.tasks[name]
+    current = state.task_specs[task.spec_hash]
+    for version in upgrade.tasks:
+        old = state.task_specs.get(version.spec_hash)
+        if old is not None and old.name == name:
+            spec = current if version.digest == task.digest else old
+            return DesiredTask(spec, version.digest, restores_to=task.owner)
+    spec = _with_image_of(state, current, fallback)
+    return DesiredTask(spec, fallback.digest, restores_to=task.owner)
+
+
+def _with_image_of(state: State, spec: WorkloadT, revision: Revision) -> WorkloadT:
+    other = state.spec_of_revision(revision)
+    return replace(spec, image=other.image, build=other.build)
+
+
+def list_unhealthy_services(state: State, deploy_id: str) -> list[ServiceSpec]:
+    """Return the unhealthy services among those of a rollback with data and of its volumes."""
+    deploy = state.deploys.get(deploy_id)
+    if deploy is None or deploy.data_rollback is None:
+        return []
+    names = {change.service for change in deploy.changes}
+    names.update(services_using_volumes(state, deploy.data_rollback.volumes))
+    return [
+        spec
+        for spec in map(state.live_spec, sorted(names))
+        if spec is not None
+        and state.desired_replicas(spec)
+        > sum(a.live and a.status == "healthy" for a in state.active_allocs_of_service(spec.name))
+    ]
+
+
+def _list_services_to_restart(state: State, deploy_id: str) -> tuple[DesiredService, ...]:
+    """Return the services that have not come back after a failed rollback replaced their data."""
+    deploy = state.deploys.get(deploy_id)
+    if deploy is None or deploy.outcome == "deployed":
+        return ()
+    return tuple(
+        DesiredService(spec, live.digest, live.secrets, restart=True)
+        for spec in list_unhealthy_services(state, deploy_id)
+        if (live := state.live_revision(spec.name))
+    )
+
+
+def _list_warnings(
+    state: State, rollback: DataRollback, services: Sequence[DesiredService], last: UpgradeRecord
+) -> Iterator[str]:
+    if last.deploy != rollback.upgrade:
+        yield (
+            f"the backups of the later attempt {last.deploy} are not used, because "
+            f"{rollback.upgrade} may already have migrated their data"
+        )
+    for desired in services:
+        for volume in persistent_volumes(desired.spec):
+            if volume.name not in rollback.volumes and not volume.read_only:
+                yield (
+                    f"volume {volume.name} of {desired.spec.name} is not restored, because the "
+                    "upgrade did not back it up"
+                )
+    users = services_using_volumes(state, rollback.volumes)
+    taken_ms = min(backup.at_ms for backup in rollback.backups)
+    for name, service in sorted(state.services.items()):
+        later = (item for item in service.upgrades if item.at_ms >= taken_ms and not item.undone_by)
+        shares_data = any(b.volume in rollback.volumes for item in later for b in item.backups)
+        if shares_data and name not in (*rollback.workloads, *users):
+            yield f"{name} keeps its new image, although it was upgraded after these backups"
+    for backup in rollback.backups:
+        yield from warn_about_secrets_newer_than_backup(state, backup.volume, backup.snapshot)

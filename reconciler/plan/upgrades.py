@@ -1,0 +1,251 @@
+"""Recognize upgrades, and decide which backups and old versions they keep. Pure.
+
+An upgrade is a deploy that changes the digest of a service with an `upgrade` block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
+
+from reconciler.fsm.apply_volumes import services_using_volumes
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    Deploy,
+    DeployTrigger,
+    KeptTaskVersion,
+    ServiceChange,
+    UpgradeRecord,
+)
+from reconciler.fsm.upgrade_records import MANIFEST_ORIGINS
+from reconciler.language.spec import ServiceSpec, Workload
+
+KEPT_UPGRADES = 2
+"""How many of a service's completed upgrades keep their backups."""
+
+
+def is_upgrade(state: State, spec: Workload | None, digest: str) -> bool:
+    """Return True if a service would be upgraded to `digest`, which is "" before a build."""
+    if not isinstance(spec, ServiceSpec) or spec.upgrade is None:
+        return False
+    live = state.live_revision(spec.name)
+    return live is not None and live.digest != digest
+
+
+def needs_backup(state: State, origin: DeployTrigger, spec: Workload | None, digest: str) -> bool:
+    """Return True for an upgrade that a backup precedes. Rollbacks and previews take none."""
+    is_preview = spec is not None and spec.preview_alias is not None
+    return origin.kind in MANIFEST_ORIGINS and not is_preview and is_upgrade(state, spec, digest)
+
+
+def list_unrecorded_upgrades(state: State, deploy: Deploy) -> list[ServiceChange]:
+    """Return the changes of a deploy that must not start until their backups are done."""
+    if deploy.has_recorded_upgrades or deploy.committed or deploy.outcome != "running":
+        return []
+    return [
+        change
+        for change in deploy.changes
+        if change.action == "update"
+        and needs_backup(state, deploy.origin, state.specs.get(change.spec_hash), change.digest)
+    ]
+
+
+def list_volumes_to_back_up(state: State, spec: ServiceSpec) -> list[str]:
+    """Return the volumes that precede a service's upgrade. A new volume has nothing to save."""
+    records = (state.volumes.get(name) for name in spec.upgrade_volume_names)
+    return [record.name for record in records if record and (record.has_data or record.is_held)]
+
+
+def list_missing_backups(state: State, deploy: Deploy) -> list[str]:
+    """Return the volumes that a deploy has yet to back up."""
+    names = {
+        name
+        for change in list_unrecorded_upgrades(state, deploy)
+        for name in list_volumes_to_back_up(state, state.specs[change.spec_hash])
+    }
+    return sorted(names - {backup.volume for backup in deploy.upgrade_backups})
+
+
+def describe_upgrade(state: State, spec: ServiceSpec, digest: str) -> str:
+    """Return the line of a plan that announces an upgrade and its backups."""
+    verb = "is" if digest else "may be"
+    subject = f"this {verb} an upgrade of {spec.name}, whose new image may migrate its data"
+    names = list_volumes_to_back_up(state, spec)
+    if not names:
+        return f"{subject}; no volume is backed up first"
+    if state.store is None:
+        return f"{subject}; nothing is backed up first, because the cluster has no backup store"
+    return f"{subject}; first, mill backs up {', '.join(f'volume {name}' for name in names)}"
+
+
+# -- the stack, and the digests that it keeps ------------------------------------------------------
+
+
+def list_stack_workloads(state: State, name: str) -> set[str]:
+    """Return the services and tasks of the source, or else of the manifest, that has a workload."""
+    workloads = state.services | state.tasks
+    if name not in workloads:
+        return set()
+    owner = workloads[name].owner
+    if owner in state.sources:
+        return {other for other, record in workloads.items() if record.owner == owner}
+    stack = next((stack.workloads for stack in state.stacks if name in stack.workloads), (name,))
+    return {*stack} & workloads.keys()
+
+
+def list_workloads_with_image(
+    state: State, service: str, digests: Collection[str] = ()
+) -> set[str]:
+    """Return a service, and the workloads of its stack that have its image or one of `digests`."""
+    image, digest = workload_image_and_digest(state, service)
+    return {
+        name
+        for name in list_stack_workloads(state, service)
+        if (other := workload_image_and_digest(state, name))[0] == image
+        or other[1] in (digest, *digests)
+    }
+
+
+def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]:
+    """Return the digest of each workload of a manifest that an `upgrade` block keeps from following
+    its tag.
+    """
+    declared = {spec.name for spec in specs}
+    candidates = [*specs]
+    for name in state.services.keys() - declared:  # a hotfix may have only a part of its stack
+        live = state.live_spec(name)
+        if live and live.upgrade and not declared.isdisjoint(list_stack_workloads(state, name)):
+            candidates.append(live)
+    digest_by_image = {}
+    for spec in sorted(candidates, key=lambda spec: spec.name):
+        image, digest = workload_image_and_digest(state, spec.name)
+        has_block = isinstance(spec, ServiceSpec) and spec.upgrade is not None
+        if has_block and image == spec.image and _keeps_digest(spec):
+            digest_by_image[image] = digest
+    kept = {}
+    for spec in specs:
+        if spec.image in digest_by_image and _keeps_digest(spec):
+            image, digest = workload_image_and_digest(state, spec.name)
+            kept[spec.name] = digest if image == spec.image else digest_by_image[spec.image]
+    return kept
+
+
+def _keeps_digest(spec: Workload) -> bool:
+    return spec.build is None and spec.pull != "always"
+
+
+# -- the records -----------------------------------------------------------------------------------
+
+
+def add_upgrade_record(
+    state: State, deploy: Deploy, change: ServiceChange, now_ms: int
+) -> tuple[UpgradeRecord, ...]:
+    """Return the upgrades that a service keeps once a deploy has made its backups.
+
+    A return to an earlier image adds none, so that the way back still leads past the upgrade.
+    """
+    name, spec = change.service, state.specs[change.spec_hash]
+    kept = list_kept_upgrades(state, name)
+    if _is_return(state, change):
+        return kept
+    volumes = list_volumes_to_back_up(state, spec)
+    backups = tuple(backup for backup in deploy.upgrade_backups if backup.volume in volumes)
+    services = {name, *services_using_volumes(state, volumes)}
+    workloads = sorted({item for key in services for item in list_workloads_with_image(state, key)})
+    tasks = (state.tasks[item] for item in workloads if item in state.tasks)
+    image, digest = workload_image_and_digest(state, name)
+    record = UpgradeRecord(
+        deploy=deploy.id,
+        at_ms=now_ms,
+        old_image=image,
+        old_digest=digest,
+        new_image=spec.image,
+        new_digest=change.digest,
+        revisions=tuple((key, live) for key in workloads if (live := state.live_revision(key))),
+        tasks=tuple(KeptTaskVersion(task.spec_hash, task.digest) for task in tasks),
+        backups=backups,
+        skipped=tuple(sorted({*volumes} - {backup.volume for backup in backups})),
+        is_data_suspect=bool(kept) and _may_have_migrated_data(state, name, kept[-1]),
+    )
+    return (*kept, record)
+
+
+def _is_return(state: State, change: ServiceChange) -> bool:
+    """Return True if the service had the change's image before it first had its live one."""
+    digests = [revision.digest for revision in state.services[change.service].revisions]
+    live = workload_image_and_digest(state, change.service)[1]
+    return change.digest in digests[: digests.index(live)]
+
+
+def _may_have_migrated_data(state: State, service: str, attempt: UpgradeRecord) -> bool:
+    """Return True if an attempt may have left data that the live image cannot read.
+
+    A container that has kept running proves nothing, because apps check their data at the start.
+    """
+    digest = workload_image_and_digest(state, service)[1]
+    if attempt.old_digest != digest or attempt.undone_by:
+        return False
+    has_started_since = any(
+        (alloc.service, alloc.digest) == (service, digest)
+        and alloc.healthy_ms >= alloc.started_ms > attempt.at_ms
+        for alloc in state.allocations.values()
+    )
+    return (attempt.has_run or attempt.is_data_suspect) and not has_started_since
+
+
+def find_first_attempt(records: Sequence[UpgradeRecord]) -> UpgradeRecord:
+    """Return the last of these upgrades, or the earlier attempt that has the old image's data."""
+    return next((item for item in reversed(records) if not item.is_data_suspect), records[-1])
+
+
+def list_kept_upgrades(state: State, service: str) -> tuple[UpgradeRecord, ...]:
+    """Return the upgrades of a service whose backups and old versions stay, oldest first.
+
+    All attempts from one old image count as one upgrade, and only once one of them has succeeded.
+    """
+    records = state.services[service].upgrades
+    watched = {deploy.id for deploy in state.deploys_in_post_deploy_watch()}
+
+    def list_completed(attempts: Iterable[UpgradeRecord]) -> list[UpgradeRecord]:
+        return [item for item in attempts if item.completed_by and item.completed_by not in watched]
+
+    upgrades = [list(group) for _, group in groupby(records, key=lambda item: item.old_digest)]
+    kept: list[UpgradeRecord] = []
+    for attempts in (*list(filter(list_completed, upgrades))[-KEPT_UPGRADES:], *upgrades[-1:]):
+        kept += (attempts[0], attempts[-1], find_first_attempt(attempts))
+        for completed in list_completed(attempts)[-KEPT_UPGRADES:]:
+            kept += (completed, find_first_attempt(attempts[: attempts.index(completed) + 1]))
+    return tuple(record for record in records if record in kept)
+
+
+def _iter_kept_upgrades(state: State) -> Iterator[tuple[str, UpgradeRecord]]:
+    for name, service in state.services.items():
+        if service.upgrades:
+            yield from ((name, record) for record in list_kept_upgrades(state, name))
+
+
+def find_upgrades_by_backup(state: State, volume: str) -> dict[str, tuple[str, UpgradeRecord]]:
+    """Map the id of each of a volume's backups that an upgrade keeps to its service and record."""
+    return {
+        backup.snapshot: (name, record)
+        for name, record in _iter_kept_upgrades(state)
+        for backup in record.backups
+        if backup.volume == volume
+    }
+
+
+def list_pinned_backups(state: State, volume: str) -> tuple[str, ...]:
+    """Return the ids of a volume's backups that `keep` must neither count nor remove."""
+    unrecorded = (item for deploy in state.running_deploys() for item in deploy.upgrade_backups)
+    ids = {backup.snapshot for backup in unrecorded if backup.volume == volume}
+    return tuple(sorted(ids | find_upgrades_by_backup(state, volume).keys()))
+
+
+def find_pinned_revisions(state: State) -> dict[str, set[int]]:
+    """Map services to the numbers of the revisions that belong to the backups of upgrades."""
+    numbers: dict[str, set[int]] = {}
+    for _, record in _iter_kept_upgrades(state):
+        for name, revision in record.revisions if record.backups else ():
+            numbers.setdefault(name, set()).add(revision.number)
+    return numbers
