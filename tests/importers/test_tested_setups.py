@@ -32,6 +32,7 @@ def test_soak_has_an_app_that_gets_each_row_without_a_todo(case: str, tmp_path: 
     [
         (npm("mysql"), "Replace it with mysql2"),
         (npm("mysql mysql2"), "Replace it with mysql2"),
+        (npm("typeorm mysql2"), "extra: { allowPublicKeyRetrieval: true }"),
         (npm("knex mariadb"), "not tested its URL of MySQL for knex with mariadb"),
         (npm("prisma") | {"schema.prisma": 'provider = "mysql"'}, "URL of MySQL for prisma"),
         (npm("prisma") | {"schema.prisma": 'provider = "mongodb"'}, "replica set"),

@@ -76,6 +76,12 @@ def _describe_login_obstacle(
         return ""
     if language == "node" and "mysql" in packages:
         return "the package mysql cannot log in to MySQL 8. Replace it with mysql2."
+    code = "\n".join(project.sources.values())
+    if packages >= {"typeorm", "mysql2"} and "allowPublicKeyRetrieval" not in code:
+        return (
+            "TypeORM drops the URL's options, and so cannot log in after a start of MySQL. Add to "
+            "its own: extra: { allowPublicKeyRetrieval: true }"
+        )
     drivers = packages & {"pymysql", "aiomysql"}
     if drivers and not re.search(r"cryptography|\[rsa\]", read_requirements(project.directory)):
         return (

@@ -100,7 +100,9 @@ class DatabasePlan(msgspec.Struct):
         self.may_be_external |= server.is_primary
         need = self._require_url(server, variable)
         if self.may_connect:
-            need = f"--databases skipped {server.name}, because {reason}. But {need}"
+            need = (
+                f"--databases skipped {server.name}, because {reason}. {need[0].upper()}{need[1:]}"
+            )
         if blocks:
             settings = format_step(
                 f'Then add depends_on = ["{name}"] to the app\'s processes, and in their `env`',

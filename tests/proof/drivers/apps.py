@@ -70,9 +70,10 @@ _NODE_START = """const url =
   process.env.DATABASE_URL || process.env.MONGODB_URI || process.env.REDIS_URL;
 const end = (error) => { if (error) console.error(error); process.exit(error ? 1 : 0); };
 """
+_PATIENT_URL = "url + '&connectTimeout=9000'"  # mariadb's own second is short on a busy machine
 _SEQUELIZE = "new (require('sequelize'))(url).query('select 1')"
 _KNEX = "require('knex')({{client: '{}', connection: url}}).raw('select 1')"
-_TYPEORM = "new (require('typeorm').DataSource)({{type: '{}', url}}).initialize()"
+_TYPEORM = "new (require('typeorm').DataSource)({{type: '{}', url, {}}}).initialize()"
 _DRIZZLE = "import('drizzle-orm/{}').then(orm => orm.drizzle(url).execute('select 1'))"
 _PRISMA = (
     "new (require('@prisma/adapter-{}').{})({}).connect()"
@@ -85,18 +86,18 @@ _NODE_CLIENTS = {
     "postgres": "import('postgres').then(driver => driver.default(url)`select 1`)",
     "sequelize pg": _SEQUELIZE,
     "sequelize mysql2": _SEQUELIZE,
-    "sequelize mariadb": _SEQUELIZE,
+    "sequelize mariadb": _SEQUELIZE.replace("url", _PATIENT_URL),
     "knex pg": _KNEX.format("pg"),
     "knex mysql2": _KNEX.format("mysql2"),
-    "typeorm pg": _TYPEORM.format("postgres"),
-    "typeorm mysql2": _TYPEORM.format("mysql"),
+    "typeorm pg": _TYPEORM.format("postgres", ""),
+    "typeorm mysql2": _TYPEORM.format("mysql", "extra: {allowPublicKeyRetrieval: true}"),
     "drizzle-orm pg": _DRIZZLE.format("node-postgres"),
     "drizzle-orm postgres": _DRIZZLE.format("postgres-js"),
     "drizzle-orm mysql2": _DRIZZLE.format("mysql2"),
     "prisma": _PRISMA.format("pg", "PrismaPg", "{connectionString: url}"),
-    "prisma @prisma/adapter-mariadb": _PRISMA.format("mariadb", "PrismaMariaDb", "url"),
+    "prisma @prisma/adapter-mariadb": _PRISMA.format("mariadb", "PrismaMariaDb", _PATIENT_URL),
     "mysql2": "require('mysql2/promise').createConnection(url)",
-    "mariadb": "import('mariadb').then(driver => driver.createConnection(url))",
+    "mariadb": f"import('mariadb').then(driver => driver.createConnection({_PATIENT_URL}))",
     "mongodb": "new (require('mongodb').MongoClient)(url).db().collection('notes').findOne()",
     "mongoose": "require('mongoose').connect(url).then(m => m.connection.listCollections())",
     "redis": "require('redis').createClient({url}).connect().then(client => client.get('a'))",
