@@ -19,6 +19,7 @@ from reconciler.plan.releases.next_step import describe_undone_rollback
 from reconciler.plan.releases.service_returns import describe_exceptions_to_rollback, is_return
 from reconciler.plan.releases.watch_results import describe_interruption, list_interrupted_watches
 from reconciler.plan.rollback import list_lasting_effects
+from reconciler.plan.worker_order import add_dependency_advice
 from reconciler.util.containment import contain
 
 ROLLBACK_ALARM_DURATION_MS = 24 * 3_600_000
@@ -70,7 +71,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
                     who=_describe_impact(state, deploy),
-                    hint=f"fix the cause and {step}",
+                    hint=add_dependency_advice(f"fix the cause and {step}", deploy),
                     line=f"mill deploy-show {deploy.id}",
                 )
             if deploy.is_finished and deploy.outcome != "cancelled" and not is_return(deploy):

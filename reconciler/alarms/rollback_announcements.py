@@ -43,6 +43,7 @@ from reconciler.plan.releases.service_returns import (
 )
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.rollback import list_lasting_effects
+from reconciler.plan.worker_order import add_dependency_advice
 from reconciler.util.containment import contain
 
 ANNOUNCEMENT_LIFETIME_MS = 3_600_000
@@ -133,6 +134,7 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         what = f"{describe_commit(deploy.origin)} was rolled back by {deploy.id}: {reason}"
         if deploy.origin.commit == source.head:
             hint = add_retry_notice_to_hint(state, source, hint)
+        hint = add_dependency_advice(hint, deploy)
         who = describe_impact_of_failure(state, source)
     else:
         return None
