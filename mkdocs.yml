@@ -63,6 +63,7 @@ nav:
   - Guides:
       - Staging and production: guides/staging-and-production.md
       - Databases and backups: guides/databases-and-backups.md
+      - Everyday tasks: guides/everyday-tasks.md
       - Import from Compose: guides/import.md
       - HTTPS: guides/https.md
       - Secrets: guides/secrets.md
