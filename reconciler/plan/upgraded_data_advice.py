@@ -32,7 +32,7 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     source = state.sources.get(state.services[name].owner)
     if source is not None and source.head in source.quarantined:
         forward += f" (push a fix, or run: mill git sync {source.name} --retry)"
-    back = _describe_way_back(spec, is_old_version_live=True)
+    back = _describe_way_back(state, spec, is_old_version_live=True)
     return f"{new.image} may have upgraded its data: either {forward}, or {back}"
 
 
@@ -53,12 +53,15 @@ def add_advice_on_downgrade(state: State, deploy: Deploy, failure: DeployFailure
     ]
     if digests[:1] != [change.digest]:
         return failure
-    back = _describe_way_back(spec, is_old_version_live=False)
+    back = _describe_way_back(state, spec, is_old_version_live=False)
     advice = f"{spec.image} may have upgraded its data: either keep that image, or {back}"
     return replace(failure, reason=f"{failure.reason}; {advice}")
 
 
-def _describe_way_back(spec: ServiceSpec, *, is_old_version_live: bool) -> str:
+def _describe_way_back(state: State, spec: ServiceSpec, *, is_old_version_live: bool) -> str:
+    upgrades = state.services[spec.name].upgrades
+    if upgrades and upgrades[-1].backups:
+        return f"go back with the data (mill rollback {spec.name} --with-data)"
     volumes = persistent_volumes(spec)
     if not volumes:
         return "restore a backup of its data from before the upgrade"
