@@ -7,6 +7,7 @@ import re
 _DEVELOPMENT_SERVER_RE = re.compile(
     r"(?<![\w.-])(runserver(_plus)?|flask( +--\S+( +[^-\s]\S*)?)* +run|artisan serve|dotnet watch"
     r"|(astro|fastapi|next|nux[ti]|remix|react-router|turbo|wrangler) dev|bin/dev"
+    r"|([\w.-]+[._-])?dev\.sh"
     r"|(npm|pnpm|yarn|bun)( run)? (start:)?dev|nodemon|ts-node-dev|tsx watch|cargo watch"
     r"|docusaurus start|gatsby develop|react-scripts start|webpack-dev-server"
     r"|(ng|webpack|vue-cli-service|jekyll|mkdocs) serve|hugo server"

@@ -35,7 +35,7 @@ def has_sync_workers(
     path = named[1] if named else "gunicorn.conf.py"
     if path.startswith("python:"):
         path = f"{path.removeprefix('python:').replace('.', '/')}.py"
-    config = _read_image_file(directory, context, path)
+    config = read_image_file(directory, context, path)
     return not _CONCURRENT_WORKER_RE.search(f"{options}\n{config}")
 
 
@@ -52,7 +52,7 @@ def add_sync_workers_todo(service: ImportedService, dockerfile: str, context: st
         command = command or defaults.get("CMD", "")
     start = f"{entrypoint} {command}"
     directory = service.project.beside
-    scripts = [_read_image_file(directory, context, word) for word in start.split()[:3]]
+    scripts = [read_image_file(directory, context, word) for word in start.split()[:3]]
     settings = f"{dockerfile}\nGUNICORN_CMD_ARGS {service.variables.get('GUNICORN_CMD_ARGS')}"
     if has_sync_workers("\n".join((start, *scripts)), settings, directory, context):
         service.block.add_todo(SYNC_WORKERS_TODO)
@@ -63,7 +63,7 @@ def _to_plain_words(text: str) -> str:
     return re.sub(r"""\\\r?\n|["',\[\]]""", " ", text)
 
 
-def _read_image_file(directory: ProjectDirectory, context: str, path: str) -> str:
+def read_image_file(directory: ProjectDirectory, context: str, path: str) -> str:
     """Return the code of the project's file whose path is the longest end of a path in an image."""
     parts = posixpath.normpath(path).strip("/").split("/")
     paths = (posixpath.normpath(posixpath.join(context, *parts[i:])) for i in range(len(parts)))

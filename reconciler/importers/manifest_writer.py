@@ -670,6 +670,24 @@ class ImportOptions(msgspec.Struct, frozen=True):
     mill_project: str | None = None
     adjust_block: Callable[[ManifestOutputBlock], None] | None = None
     """Changes each converted service or task before it is written."""
+    development: Literal["convert", "hide", "omit"] = "convert"
+    """What becomes of a Compose file for development: all is converted; all is converted, but
+    nothing is public; or only its backing services are converted, and nothing is public. Unless it
+    is "convert", no database console or mail catcher of any file is public.
+    """
+
+
+class OmittedService(NamedTuple):
+    """A service of a Compose file for development that was not converted.
+
+    `reason` is a predicate. If the service runs the app, `context` is the directory of its code and
+    `variables` its environment.
+    """
+
+    name: str
+    reason: str
+    context: str
+    variables: Mapping[str, str]
 
 
 class ImportResult(msgspec.Struct, frozen=True):
@@ -684,6 +702,7 @@ class ImportResult(msgspec.Struct, frozen=True):
     skipped: tuple[str, ...] = msgspec.field(default=())
     reservations: str = ""
     """What the services reserve in total, such as `0.5 cores, 768M of memory`."""
+    omitted: tuple[OmittedService, ...] = ()
 
     @property
     def todo_count(self) -> int:
@@ -806,6 +825,8 @@ class ImportedService(msgspec.Struct):
     public_urls: tuple[PublicUrl, ...] = ()
     used_labels: set[str] = msgspec.field(default_factory=set)
     """The keys of the labels that were converted, in lower case."""
+    is_private: bool = False
+    """Whether it gets no `route` or `listen`, although the file publishes it."""
     routed_host_ports: list[int] = msgspec.field(default_factory=list)
     """The published ports that a route with a placeholder host replaces."""
     is_own_image: bool = False

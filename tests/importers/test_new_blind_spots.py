@@ -134,6 +134,8 @@ RULES = [
         "app.py can still fall back to SQLite",
         DATABASES | pip("psycopg", "url = environ['DATABASE_URL'] if LIVE else 'sqlite:///a.db'"),
         pip("psycopg", "url = getenv('DATABASE_URL') or 'sqlite:///a.db'"),
+        pip("psycopg", "url = getenv('DATABASE_URL').strip(\n) or \\\n  'sqlite:///a.db'"),
+        pip("psycopg", "url = getenv('DATABASE_URL', 'sqlite:///a.db')"),
     ),
     rule(
         "ALLOWED_HOSTS in a/",
@@ -144,6 +146,29 @@ RULES = [
         "`nodemon` is a development server",
         npm(start="nodemon a.js"),
         npm(start="node a.js", dev="nodemon a.js"),
+    ),
+    rule("nothing runs src/start.sh", FLASK | {"src/start.sh": ""}, {"Procfile": "web: a"}),
+    rule("dependencies in src/pyproject.toml", FLASK | {"src/pyproject.toml": ""}),
+    rule("asks for KEY (in bin/www)", npm() | {"bin/www": "env('KEY')"}),
+    rule(
+        'NODE_ENV = "production"',
+        npm() | {"Dockerfile": "FROM node"},
+        {"Dockerfile": "FROM node\nENV NODE_ENV=staging"},
+    ),
+    rule(
+        'DJANGO_SETTINGS_MODULE = "a.django.production"',
+        {
+            "manage.py": '"DJANGO_SETTINGS_MODULE", "a.django.base"',
+            "a/django/base.py": "DEBUG = True",
+            "a/django/production.py": "DEBUG = False",
+        },
+        {"a/django/base.py": "DEBUG = True\nif LIVE:\n  from .production import *"},
+        {"a/django/production.py": None},
+    ),
+    rule(
+        "nothing runs collectstatic",
+        dockerfile() | make_django_project("A = 'contrib.staticfiles ManifestStaticFilesStorage'"),
+        dockerfile("RUN ./manage.py collectstatic"),
     ),
     rule("$PORT 'Home Page.py'\n", pip("streamlit") | {"Home Page.py": "import streamlit"}),
     rule("$PORT 'a;b:app'\n", pip("fastapi") | {"a;b.py": "app = FastAPI()"}),

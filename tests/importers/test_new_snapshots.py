@@ -21,7 +21,7 @@ def test_project_gets_its_snapshot_and_a_valid_manifest(name: str, tmp_path: Pat
     read_manifest({"app.mill": (directory / "app.mill").read_bytes()}).require_valid()
 
 
-@pytest.mark.parametrize("name", [name for name in PROJECT_NAMES if "compose" not in name])
+@pytest.mark.parametrize("name", PROJECT_NAMES)
 def test_second_run_with_force_gives_the_same_result(name: str, tmp_path: Path) -> None:
     results = [render_snapshot(name, tmp_path / "shop", "--force") for _ in range(2)]
     assert len({re.sub(r"  wrote .*", "", result) for result in results}) == 1

@@ -8,7 +8,6 @@ import os
 import re
 import shlex
 import sys
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -266,6 +265,8 @@ def _print_import_summary(result: ImportResult, output: str | None, settings: Cl
         click.echo(f"  reserves: {result.reservations} in total", err=True)
     for name in result.skipped:
         warn(f"{sanitize_line(name)} was not imported: see the comment in the manifest", settings)
+    for service in result.omitted:
+        click.echo(sanitize_line(f"  omitted: {service.name}, which {service.reason}"), err=True)
     for secret in result.secrets:
         click.echo(f"  {sanitize_line(secret.secret_set_command)}", err=True)
 
@@ -311,26 +312,26 @@ def generate_project_manifest(
     See also:
       docs/reference/new.md
     """
-    from reconciler.importers.project.beside_compose import complete_import
+    from reconciler.importers.project.beside_compose import ComposeProject
     from reconciler.importers.project.detection import describe_undetected_project
     from reconciler.importers.project.repeated_runs import generate_repeatably
-    from reconciler.importers.project.scaffold import (
-        MANIFEST_FILENAME,
-        ScaffoldOptions,
-        generate_scaffold,
-    )
+    from reconciler.importers.project.scaffold import MANIFEST_FILENAME, ScaffoldOptions
 
     options = ScaffoldOptions(domain, databases, tls)
     files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
     compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
-    imported = None if compose is None else _import_for_new(folder / compose, options)
-    result = (
-        generate_repeatably(
-            lambda d, o: generate_scaffold(d, folder.resolve().name, o), files, options
+    directory_name = folder.resolve().name
+    result: ProjectScaffold | None
+    if compose is None:
+        imported = None
+        result = generate_repeatably(files, directory_name, options)
+    else:
+        source = (compose, _read_input(str(folder / compose)))
+        stack = _compose_project_name(folder.absolute())
+        project = ComposeProject(
+            LocalProjectDirectory(folder), files, directory_name, source, stack
         )
-        if imported is None
-        else complete_import(imported, files, folder.resolve().name, options)
-    )
+        imported, result = project.convert(options)
     if result is None:
         raise NotFound(
             f"cannot generate a Dockerfile: {describe_undetected_project(files)[0]}",
@@ -354,21 +355,6 @@ def generate_project_manifest(
     _print_scaffold_summary(result, folder, options)
 
 
-def _import_for_new(compose: Path, scaffold_options: ScaffoldOptions) -> ImportResult:
-    from reconciler.importers.kamal.importer import import_compose_or_kamal
-    from reconciler.importers.manifest_writer import ImportOptions
-    from reconciler.importers.project.beside_compose import apply_options
-
-    root = compose.absolute().parent
-    options = ImportOptions(
-        scaffold_options.domain,
-        project=_compose_project_name(root),
-        adjust_block=partial(apply_options, LocalProjectDirectory(root), scaffold_options),
-    )
-    texts = [(compose.name, _read_input(str(compose)))]
-    return import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
-
-
 def _print_scaffold_summary(
     result: ProjectScaffold, directory: Path, options: ScaffoldOptions
 ) -> None:
@@ -384,7 +370,7 @@ def _print_scaffold_summary(
         click.echo(f"  {TODO_PREFIX}{sanitize_line(todo)}")
     if result.new_databases:
         click.echo(f"  note: new databases start empty: {', '.join(result.new_databases)}")
-    elif options.databases and result.has_read_dependencies:
+    elif options.databases and result.needs_no_other_database:
         click.echo("  note: --databases found no database to add")
     hints = [] if options.databases else ["--databases to add the app's databases"]
     hints += [] if options.tls else ["--tls for HTTPS"]

@@ -344,7 +344,9 @@ def missing_route_comments(services: list[ImportedService]) -> list[str]:
     is it a TODO.
     """
     blocks = [service.block for service in services if not service.is_task]
-    if not blocks or any(
+    if not blocks or any(service.is_private for service in services):
+        return []
+    if any(
         any(inner.kind in ("route", "listen") for inner in block.blocks)
         or any('route "' in note for note in block.notes)
         for block in blocks

@@ -15,6 +15,7 @@ from reconciler.importers.compose.container_settings import (
     interpolate_variables,
     parse_dotenv,
 )
+from reconciler.importers.compose.development import select_for_production
 from reconciler.importers.compose.docker_assumptions import allow_slow_start
 from reconciler.importers.compose.dockerfiles import (
     build_context,
@@ -106,6 +107,7 @@ def import_compose(
         _inherit_build(service, selected)
         _resolve_volumes_from(service, selected)
         service.public_urls = tuple(public_urls.get(service.name, ()))
+    selected, omitted = select_for_production(selected)
     _register_hostnames(selected)
     _register_derived_hostnames(project, selected, as_mapping(config.entries.get("networks")))
     choose_project(project, selected, project.given["COMPOSE_PROJECT_NAME"])
@@ -117,7 +119,8 @@ def import_compose(
         *loader.missing_file_comments(),
         *unconverted_keys.unconverted_file_key_comments(config, project, selected),
     ]
-    return assemble_manifest(project, selected, notes, skipped)
+    result = assemble_manifest(project, selected, notes, skipped)
+    return msgspec.structs.replace(result, omitted=omitted)
 
 
 def _add_compose_file_todo(project: ProjectImportContext, imported: list[str]) -> None:

@@ -78,6 +78,8 @@ _DIRECTORY_SUFFIXES = (".ms", ".git", ".data", ".io", ".com", ".org", ".net")
 _DRUPAL_ROOT_RE = re.compile(r"^/opt/drupal(/web|$)")
 """In Drupal's image, /var/www/html is a link to this directory."""
 _MAX_DIRECTORY_DEPTH = 8
+_MAX_SEARCHED_FILES = 500
+_SOURCE_FILE_RE = re.compile(r".*\.(py|rb|go|[cm]?[jt]sx?|vue|svelte|php|java|kt|cs|rs|exs?)")
 _TRUE_VALUES = ("true", "yes", "on")
 
 
@@ -598,6 +600,12 @@ def is_code_mount(service: ImportedService, mount: ComposeMount) -> bool:
     return is_directory_mount(service, mount) and (
         _is_project_root(service, posixpath.normpath(mount.source)) or _is_in_image(service, mount)
     )
+
+
+def has_source_code(service: ImportedService, path: str) -> bool:
+    """Return True if a directory of the project, which is not named like data, holds code."""
+    names = islice(_walk_directory(service, path), _MAX_SEARCHED_FILES)
+    return not _is_data_directory(service, path) and any(map(_SOURCE_FILE_RE.fullmatch, names))
 
 
 def is_data_or_empty_directory(service: ImportedService, mount: ComposeMount) -> bool:

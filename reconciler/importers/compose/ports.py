@@ -359,7 +359,7 @@ def convert_ingress(service: ImportedService) -> None:
 
     Each HTTP host gets a `route`, and each other public port a `listen` block.
     """
-    if service.is_task:
+    if service.is_task or service.is_private:
         return
     published = _parse_published_ports(service)
     host_paths = _proxy_routes(service) | coolify.convert_public_urls(service)

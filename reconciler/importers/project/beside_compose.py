@@ -1,17 +1,24 @@
-"""Complete an imported Compose file with the application that it leaves out, for `mill new`.
+"""Turn a project with a Compose file into a manifest, for `mill new`.
 
-A project's Compose file often holds only the databases for development.
+Such a file is often for development, or holds only the databases. The app is then generated.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Literal
 
 from reconciler.errors import NotFound
+from reconciler.importers.compose.development import LANGUAGE_IMAGES, find_tool
 from reconciler.importers.compose.to_manifest import comment_out_invalid_manifest_parts
+from reconciler.importers.gunicorn_workers import read_image_file
+from reconciler.importers.kamal.importer import import_compose_or_kamal
 from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
+    ImportOptions,
     ImportResult,
     ManifestOutputBlock,
     render_manifest,
@@ -19,75 +26,185 @@ from reconciler.importers.manifest_writer import (
 )
 from reconciler.importers.project.databases import omit_queue_backup
 from reconciler.importers.project.detection import describe_undetected_project, detect_app
+from reconciler.importers.project.directory import (
+    NormalizedDirectory,
+    ProjectDirectory,
+    read_code,
+    walk_app_directories,
+)
+from reconciler.importers.project.languages.django import find_debug_settings
+from reconciler.importers.project.repeated_runs import generate_repeatably
 from reconciler.importers.project.scaffold import (
     MANIFEST_FILENAME,
     ProjectScaffold,
     ScaffoldOptions,
-    generate_scaffold,
     inspect_storage,
 )
+from reconciler.importers.project.settings import PROVIDED_VARIABLES, DeclaredVariable
 from reconciler.importers.project.storage import uses_sqlite
 from reconciler.importers.yaml_loader import ProjectFiles
+from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import ServiceSpec
 
-_LANGUAGE_IMAGES = ("node", "bun", "python", "ruby", "golang", "php")
-"""A service with such an image runs code that is mounted from the project."""
+_MIGRATION_DIRECTORY_RE = re.compile(r"(.*/)?(migrations|alembic|db/migrate)")
+_MIGRATION_COMMAND_RE = re.compile(r"(?i)migrat|db:prepare|db upgrade|alembic upgrade")
+_PLAIN_PLACEHOLDER_RE = re.compile(r".* is a placeholder\. Replace it .* on port \d+\.")
 
 
-def apply_options(
-    directory: ProjectFiles, options: ScaffoldOptions, block: ManifestOutputBlock
-) -> None:
-    """Apply the options of `mill new` to an imported service."""
-    if options.databases:
-        omit_queue_backup(block, directory)
-    for route in block.blocks:
-        if options.tls and route.kind == "route":
-            route.attributes["tls"] = True
+class ComposeProject:
+    """A project directory with a Compose file.
 
-
-def complete_import(
-    imported: ImportResult, directory: ProjectFiles, directory_name: str, options: ScaffoldOptions
-) -> ProjectScaffold:
-    """Return the files for an imported project, with its app if no service runs it.
-
-    Raises NotFound if there are only databases, and no Dockerfile can be generated for the app.
+    `files` gives the importer the files that a manifest may refer to, and `directory` gives the
+    generator all files. `compose` is the file's name and text, and `stack` its default project.
     """
-    reading = comment_out_invalid_manifest_parts(imported.text, directory, "")[1]
-    manifest = reading.manifest
-    services, name = manifest.services, to_valid_mill_name(directory_name)
-    has_only_databases = all(
-        service.port in DATASTORE_PORTS and not service.build for service in services
-    )
-    builders = [spec for spec in services if spec.build and spec.build.context == "."]
-    if builders:
-        has_volume = any(spec.volumes for spec in builders)
-        if has_volume or not uses_sqlite(inspect_storage(directory, "", "")):
-            return _add_todo(imported, name, "")
-        return _add_todo(
-            imported,
-            name,
-            f"the app can use SQLite, but {builders[0].name} has no volume. If it does, add one "
-            "for the database's directory, or each deploy loses the database.",
+
+    def __init__(
+        self,
+        files: ProjectFiles,
+        directory: ProjectDirectory,
+        directory_name: str,
+        compose: tuple[str, str],
+        stack: str,
+    ) -> None:
+        self._files = files
+        self._directory = NormalizedDirectory(directory)
+        self._directory_name = directory_name
+        self._compose = compose
+        self._stack = stack
+
+    def convert(self, options: ScaffoldOptions) -> tuple[ImportResult, ProjectScaffold]:
+        """Return the import, and all files for the project.
+
+        Raises NotFound if there are only databases, and no Dockerfile can be generated for the app.
+        """
+        imported = self._import(options, "omit")
+        if not imported.omitted:
+            return imported, self._complete(imported, options)
+        if scaffold := self._replace_omitted_services(imported, options):
+            return imported, scaffold
+        imported = self._import(options, "hide")
+        todo = (
+            f"{self._compose[0]} is for development, and the app could not be generated instead. "
+            "So nothing has a route. Prepare each service for production, and then add one."
         )
-    may_run_app = any(
-        (spec.build and spec.port not in DATASTORE_PORTS)
-        or re.fullmatch("|".join((name, *_LANGUAGE_IMAGES)), image_base_name(spec.image))
-        for spec in services
-        if spec.port not in DATASTORE_PORTS
-    )
-    missing = (
-        "no service builds this directory. If the Compose file does not run its application, add a "
-        "Dockerfile and a service with `build { }`."
-    )
-    if may_run_app:
-        return _add_todo(imported, name, missing if detect_app(directory) else "")
-    neighbours: dict[str, ServiceSpec | None] = {
-        **{task.name: None for task in manifest.tasks},
-        **{volume.name: None for spec in services for volume in spec.volumes},
-        **{spec.name: spec for spec in services},
-    }
-    scaffold = generate_scaffold(directory, directory_name, options, neighbours)
-    if scaffold is None:
+        return imported, self._add_todos(imported, [todo])
+
+    def _import(
+        self, options: ScaffoldOptions, development: Literal["hide", "omit"]
+    ) -> ImportResult:
+        import_options = ImportOptions(
+            options.domain,
+            project=self._stack,
+            adjust_block=partial(self._apply_options, options),
+            development=development,
+        )
+        return import_compose_or_kamal([self._compose], self._files, import_options)
+
+    def _apply_options(self, options: ScaffoldOptions, block: ManifestOutputBlock) -> None:
+        if options.databases:
+            omit_queue_backup(block, self._directory)
+        if options.domain != ImportOptions().domain:
+            block.notes = [n for n in block.notes if not _PLAIN_PLACEHOLDER_RE.fullmatch(n)]
+        for route in block.blocks:
+            if options.tls and route.kind == "route":
+                route.attributes["tls"] = True
+
+    def _read(self, imported: ImportResult) -> ManifestReadResult:
+        return comment_out_invalid_manifest_parts(imported.text, self._files, "")[1]
+
+    def _replace_omitted_services(
+        self, imported: ImportResult, options: ScaffoldOptions
+    ) -> ProjectScaffold | None:
+        """Return the backing services with the generated app, or None if that is not possible."""
+        contexts = {service.context for service in imported.omitted} - {""}
+        try:
+            app = detect_app(self._directory)
+        except NotFound:
+            return None
+        if app is None or app.lacks_entry_point:
+            return None
+        # Beside apps in subdirectories, the root's files are usually only tools.
+        if app.dockerfile and contexts and "." not in contexts:
+            return None
+        file = self._compose[0]
+        variables = {
+            name: DeclaredVariable(file, value)
+            for service in imported.omitted
+            for name, value in service.variables.items()
+            if re.fullmatch(r"[A-Za-z_]\w*", name) and name not in PROVIDED_VARIABLES
+        }
+        omissions = [f"omitted {item.name}, which {item.reason}" for item in imported.omitted]
+        header = [f"{file} is for development, so only its backing services were imported."]
+        header += [f"  {omission}" for omission in omissions]
+        # The app's own processes are generated, but those of other directories are not.
+        todos = [
+            f"{item.name} was omitted, and nothing builds {item.context}. If production needs it, "
+            "add a service for it."
+            for item in imported.omitted
+            if item.context not in ("", ".")
+        ]
+        header += [TODO_PREFIX + todo for todo in todos]
+        scaffold = self._add_app(imported, options._replace(development_env=variables), header)
+        return scaffold and scaffold._replace(
+            assumptions=[f"{file} is for development", *scaffold.assumptions],
+            todos=[*todos, *scaffold.todos],
+        )
+
+    def _add_app(
+        self, imported: ImportResult, options: ScaffoldOptions, header: list[str]
+    ) -> ProjectScaffold | None:
+        reading = self._read(imported)
+        services = reading.manifest.services
+        neighbours: dict[str, ServiceSpec | None] = {
+            **{task.name: None for task in reading.manifest.tasks},
+            **{volume.name: None for spec in services for volume in spec.volumes},
+            **{spec.name: spec for spec in services},
+        }
+        scaffold = generate_repeatably(self._directory, self._directory_name, options, neighbours)
+        if scaffold is None:
+            return None
+        parts = [render_manifest([], header)] if header else []
+        parts += [imported.text, scaffold.files[MANIFEST_FILENAME]]
+        return scaffold._replace(
+            secrets=list(map(reading.project.secret_name, scaffold.secrets)),
+            files=scaffold.files | {MANIFEST_FILENAME: "\n".join(parts)},
+        )
+
+    def _complete(self, imported: ImportResult, options: ScaffoldOptions) -> ProjectScaffold:
+        """Return the files for a production stack, with the app if the stack lacks it."""
+        directory = self._directory
+        name = to_valid_mill_name(self._directory_name)
+        services = [
+            spec
+            for spec in self._read(imported).manifest.services
+            if not find_tool(image_base_name(spec.image) or spec.name)
+        ]
+        builders = [spec for spec in services if spec.build and spec.build.context == "."]
+        if builders:
+            return self._add_todos(imported, list(self._check_built_app(imported, builders)))
+        has_only_databases = all(
+            service.port in DATASTORE_PORTS and not service.build for service in services
+        )
+        may_run_app = any(
+            spec.build or image_base_name(spec.image) in (name, *LANGUAGE_IMAGES)
+            for spec in services
+            if spec.port not in DATASTORE_PORTS
+        )
+        missing = [
+            "no service builds this directory. If the Compose file does not run its application, "
+            "add a Dockerfile and a service with `build { }`."
+        ]
+        if may_run_app:
+            return self._add_todos(imported, missing if detect_app(directory) else [])
+        if scaffold := self._add_app(imported, options, []):
+            if imported.skipped:  # one of those may run it
+                return scaffold
+            return scaffold._replace(
+                assumptions=[
+                    "the Compose file does not run this application",
+                    *scaffold.assumptions,
+                ]
+            )
         reason, is_app = describe_undetected_project(directory)
         if is_app and has_only_databases:
             raise NotFound(
@@ -95,17 +212,36 @@ def complete_import(
                 hint="write a Dockerfile and try again, or convert only the databases with: "
                 f"mill import -o {MANIFEST_FILENAME}",
             )
-        return _add_todo(imported, name, missing if is_app or has_only_databases else "")
-    text = f"{imported.text}\n{scaffold.files[MANIFEST_FILENAME]}"
-    return scaffold._replace(
-        secrets=list(map(reading.project.secret_name, scaffold.secrets)),
-        files=scaffold.files | {MANIFEST_FILENAME: text},
-        assumptions=["the Compose file does not run this application", *scaffold.assumptions],
-    )
+        return self._add_todos(imported, missing if is_app or has_only_databases else [])
 
+    def _check_built_app(
+        self, imported: ImportResult, builders: list[ServiceSpec]
+    ) -> Iterator[str]:
+        """Yield the TODOs for an app that the Compose file builds and runs."""
+        directory = self._directory
+        project = inspect_storage(directory, "", "")
+        if not any(spec.volumes for spec in builders) and uses_sqlite(project):
+            yield (
+                f"the app can use SQLite, but {builders[0].name} has no volume. If it does, add "
+                "one for the database's directory, or each deploy loses the database."
+            )
+        if path := find_debug_settings(project.sources):
+            yield f"DEBUG is on in {path}, so error pages show the code. Turn it off."
+        parents = (parent for parent, _ in walk_app_directories(directory))
+        migrations = next(filter(_MIGRATION_DIRECTORY_RE.fullmatch, parents), "")
+        commands = [re.sub(r"(?m)^ *#.*", "", imported.text)]
+        commands += [read_code(directory, spec.build.dockerfile) for spec in builders if spec.build]
+        scripts = re.findall(r"[\w./-]*(?:\.sh|entrypoint)\b", "\n".join(commands))
+        commands += [read_image_file(directory, ".", script) for script in scripts]
+        if migrations and not _MIGRATION_COMMAND_RE.search("\n".join(commands)):
+            yield (
+                f"no command applies the migrations in {migrations}. Unless the app does that "
+                'itself, add a `task` with run = "before".'
+            )
 
-def _add_todo(imported: ImportResult, name: str, todo: str) -> ProjectScaffold:
-    """Return the imported manifest as the only file, with a TODO at its top unless that is ""."""
-    header = f"{render_manifest([], [TODO_PREFIX + todo])}\n" if todo else ""
-    files = {MANIFEST_FILENAME: header + imported.text}
-    return ProjectScaffold("", name, files, [], [todo] if todo else [], [])
+    def _add_todos(self, imported: ImportResult, todos: list[str]) -> ProjectScaffold:
+        """Return the imported manifest as the only file, with TODOs at its top."""
+        header = [TODO_PREFIX + todo for todo in todos]
+        text = f"{render_manifest([], header)}\n{imported.text}" if todos else imported.text
+        name = to_valid_mill_name(self._directory_name)
+        return ProjectScaffold("", name, {MANIFEST_FILENAME: text}, [], todos, [])

@@ -15,7 +15,7 @@ from reconciler.importers.project.directory import (
     read_json_object,
     walk_app_directories,
 )
-from reconciler.importers.project.procfiles import list_unread_procfile_lines
+from reconciler.importers.project.procfiles import list_unread_procfile_lines, read_procfile
 
 _UNSUPPORTED_LANGUAGE_BY_FILE = {
     r"composer\.json|index\.php": "PHP",
@@ -37,6 +37,7 @@ _DOCKERFILE_RE = re.compile(r"(.+\.)?(Docker|Container)file([.-](?!.*dockerignor
 _NON_PRODUCTION_PATH_RE = re.compile(
     r"(?i)(^|/)\.|\b(dev\w*|local|tests?|e2e|ci|docs?|examples?|gitpod|node_modules|vendor|venv)\b"
 )
+_START_SCRIPT_RE = re.compile(r"(\w+/)?((docker-)?entrypoint|(pre)?start(up)?|boot)\.sh")
 _MAX_DOCKERFILE_DEPTH = 3
 _MAX_NAMED_PATHS = 5
 _UNKNOWN_NEEDS = (
@@ -60,6 +61,18 @@ def list_blind_spots(directory: ProjectDirectory, app: DetectedApp) -> Iterator[
             f"the build does not use {format_paths(unused)}. If the app needs steps or processes "
             "from there, add them, or set `context` and `dockerfile` in `build`."
         )
+    if app.dockerfile and app.command and "web" not in read_procfile(directory):
+        scripts = [
+            path
+            for _, paths in walk_app_directories(directory)
+            for path in paths
+            if _START_SCRIPT_RE.fullmatch(path)
+        ]
+        if unused := [path for path in scripts if path not in _read_commands(directory, app)]:
+            yield (
+                f"nothing runs {format_paths(unused)}. If the app needs steps from there, such as "
+                "one that creates its tables, add them to the Dockerfile's CMD."
+            )
     for line in list_unread_procfile_lines(directory):
         yield f"this line of the Procfile is not `NAME: COMMAND`, and was skipped: {line}"
     if unread := describe_unread_dependencies(directory, app):
@@ -71,6 +84,10 @@ def list_blind_spots(directory: ProjectDirectory, app: DetectedApp) -> Iterator[
         )
 
 
+def _read_commands(directory: ProjectDirectory, app: DetectedApp) -> str:
+    return app.command + read_code(directory, "package.json")
+
+
 def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) -> str:
     """Return a TODO if the app may have dependencies that `list_dependencies` misses, or ""."""
     if app.is_static:
@@ -80,7 +97,7 @@ def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) 
         return f"the dependencies of {language} ({name}) cannot be read. {_UNKNOWN_NEEDS}"
     root_files = list_project_root(directory)
     has_readable_file = any(map(_READABLE_FILE_RE.fullmatch, root_files))
-    if not has_readable_file or _is_workspace(directory):
+    if not has_readable_file or _has_several_packages(directory):
         nested = [
             path
             for parent, paths in walk_app_directories(directory)
@@ -103,11 +120,12 @@ def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) 
     return ""
 
 
-def _is_workspace(directory: ProjectDirectory) -> bool:
+def _has_several_packages(directory: ProjectDirectory) -> bool:
     return (
         "workspaces" in read_json_object(directory, "package.json")
         or "packages:" in read_code(directory, "pnpm-workspace.yaml")
         or "[tool.uv.workspace]" in read_code(directory, "pyproject.toml")
+        or "pyproject.toml" in (directory.list_directory("src") or ())
         or "go.work" in list_project_root(directory)
     )
 

@@ -20,6 +20,7 @@ from reconciler.importers.project.directory import (
     SOURCE_SUFFIXES,
     ProjectDirectory,
     get_section,
+    list_project_root,
     read_code,
     read_json_object,
 )
@@ -81,6 +82,8 @@ def fill_checklist(
     if not app.is_static:
         for check in (check_django, check_ruby, check_python, check_javascript, check_go):
             check(checklist)
+    if app.needs_init and project.dockerfile and "package.json" in list_project_root(directory):
+        checklist.set_default("NODE_ENV", "production", "Otherwise, error pages show the code.")
     return checklist
 
 

@@ -108,7 +108,10 @@ def _walk(directory: ProjectDirectory) -> Iterator[tuple[str, list[str]]]:
 
 def _list_sources(directory: ProjectDirectory, suffixes: tuple[str, ...]) -> list[str]:
     paths = [path for _, paths in walk_app_directories(directory) for path in paths]
-    return sorted((path for path in paths if path.endswith(suffixes)), key=_count_depth)
+    # Express's generator puts the server in bin/www.
+    return sorted(
+        (path for path in paths if path.endswith(suffixes) or path == "bin/www"), key=_count_depth
+    )
 
 
 def _count_depth(path: str) -> int:

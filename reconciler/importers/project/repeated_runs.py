@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Mapping
 
 from reconciler.errors import NotFound
 from reconciler.importers.project.detected_app import DOCKERFILE_HEADER
 from reconciler.importers.project.directory import NormalizedDirectory, ProjectDirectory
-from reconciler.importers.project.scaffold import ProjectScaffold, ScaffoldOptions
-
-ScaffoldGenerator = Callable[[ProjectDirectory, ScaffoldOptions], ProjectScaffold | None]
+from reconciler.importers.project.scaffold import (
+    ProjectScaffold,
+    ScaffoldOptions,
+    generate_scaffold,
+)
+from reconciler.language.spec import ServiceSpec
 
 
 def generate_repeatably(
-    generate: ScaffoldGenerator, directory: ProjectDirectory, options: ScaffoldOptions
+    directory: ProjectDirectory,
+    directory_name: str,
+    options: ScaffoldOptions,
+    neighbours: Mapping[str, ServiceSpec | None] | None = None,
 ) -> ProjectScaffold | None:
-    """Call `generate` without the files of an earlier run, if they are as it would write them.
+    """Call `generate_scaffold` without the files of an earlier run, if they are unchanged.
 
     A Dockerfile that was edited is the project's own, and is never replaced.
     """
+
+    def generate(view: ProjectDirectory, chosen: ScaffoldOptions) -> ProjectScaffold | None:
+        return generate_scaffold(view, directory_name, chosen, neighbours)
+
     current = NormalizedDirectory(directory)
     if not (current.read_text("Dockerfile") or "").startswith(DOCKERFILE_HEADER):
         return generate(current, options)

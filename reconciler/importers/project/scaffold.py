@@ -94,8 +94,7 @@ class ProjectScaffold(NamedTuple):
     todos: list[str]
     secrets: list[str]
     new_databases: tuple[str, ...] = ()
-    has_read_dependencies: bool = False
-    """Whether the app is known to need no other databases."""
+    needs_no_other_database: bool = False
 
 
 def generate_scaffold(
@@ -222,7 +221,7 @@ class _ScaffoldBuilder:
             todos,
             self._required_secrets,
             tuple(self._databases.services) if self._options.databases else (),
-            not describe_unread_dependencies(self._directory, app),
+            not (self._databases.todos or describe_unread_dependencies(self._directory, app)),
         )
 
     def _reserve_name(self, suffix: str) -> str:

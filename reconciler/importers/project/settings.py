@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -28,7 +29,7 @@ _REQUIRED_READ_RE = re.compile(
     r"(?!\s*(?:\{|do\b|=[^=]))"
 )
 """A read without a default, which raises an error if the variable is unset."""
-_PROVIDED_VARIABLES = ("PORT", "NODE_ENV", "RAILS_ENV", "PATH", "HOME")
+PROVIDED_VARIABLES = ("PORT", "NODE_ENV", "RAILS_ENV", "PATH", "HOME")
 _ROOT_ROUTE_RE = re.compile(
     r"""(?m)(?:\bapp\.(?:get|route)\(|\bHandle(?:Func)?\(|^get[ (])\s*"""
     r"""["'](?:GET )?/(?:\{\$\})?["']"""
@@ -70,7 +71,7 @@ def find_declared_variables(
     for path, code in sources.items():
         for name in _REQUIRED_READ_RE.findall(code):
             variables.setdefault(name, DeclaredVariable(path))
-    return {name: row for name, row in variables.items() if name not in _PROVIDED_VARIABLES}
+    return {name: row for name, row in variables.items() if name not in PROVIDED_VARIABLES}
 
 
 def list_read_variables(sources: Mapping[str, str]) -> list[str]:
@@ -113,8 +114,18 @@ def find_django_settings(sources: Mapping[str, str]) -> dict[str, str]:
     """Return the code of Django's settings files by path."""
     if "manage.py" not in sources:
         return {}
+    default_path = f"{find_django_settings_module(sources).replace('.', '/')}.py"
+    parent = posixpath.dirname(default_path) if "settings" not in default_path else None
     return {
         path: code
         for path, code in sources.items()
-        if "settings" in path and path.endswith(".py") and re.search(r"(?m)^[A-Z_]+ *=", code)
+        if ("settings" in path or posixpath.dirname(path) == parent != "")
+        and path.endswith(".py")
+        and re.search(r"(?m)^[A-Z_]+ *=", code)
     }
+
+
+def find_django_settings_module(sources: Mapping[str, str]) -> str:
+    """Return the settings module that manage.py uses by default, or ""."""
+    module = re.search(r"""SETTINGS_MODULE["'],\s*["']([\w.]+)""", sources["manage.py"])
+    return module[1] if module else ""

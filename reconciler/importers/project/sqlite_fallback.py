@@ -14,7 +14,10 @@ def find_sqlite_fallback(sources: Mapping[str, str], variables: Iterable[str]) -
     reader = "|".join((*variables, r"dj_database_url\.config", r"\benv\.db\w*"))
     condition_re = re.compile(rf"(?m)^[ \t]*if\b(?!.*(\band\b|&&)).*({reader})")
     assignment_re = re.compile(rf"(?m)^DATABASES\b.*({reader})")
-    default_re = re.compile(rf"""({reader})["'\])]*\s*(,|\(|\|\||\?\?|or)\s*(default ?= ?)?f?$""")
+    # The default in the variable's read, or the last operand of an `or` that starts with it.
+    default_re = re.compile(
+        rf"""({reader})(["']?[,(]\s*(default ?= ?)?|([^\n]|[(,\\]\n)*(\|\||\?\?|\bor)[\s\\]*)f?$"""
+    )
     for path, code in sources.items():
         if _DEVELOPMENT_PATH_RE.search(path) or condition_re.search(code):
             continue

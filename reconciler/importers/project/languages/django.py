@@ -9,7 +9,11 @@ import re
 from collections.abc import Iterable, Mapping
 
 from reconciler.importers.project.checklist import Checklist, format_step
-from reconciler.importers.project.settings import VARIABLE_READ_PATTERN, find_django_settings
+from reconciler.importers.project.settings import (
+    VARIABLE_READ_PATTERN,
+    find_django_settings,
+    find_django_settings_module,
+)
 
 _DEVELOPMENT_FILE_RE = re.compile(r"[/._](dev\w*|local|test\w*)(_settings)?\.py$")
 _ONLY_DEFAULT_QUEUE_RE = re.compile(r"""RQ_QUEUES *= *\{\s*["']default["']: *\{[^{}]*\}[,\s]*\}""")
@@ -128,8 +132,7 @@ class _DjangoSettings:
 
     def __init__(self, sources: Mapping[str, str]) -> None:
         self.files = find_django_settings(sources)
-        module = re.search(r"""SETTINGS_MODULE["'],\s*["']([\w.]+)""", sources["manage.py"])
-        self.module = module[1] if module else ""
+        self.module = find_django_settings_module(sources)
         default_path = f"{self.module.replace('.', '/')}.py"
         paths = [path for path in self.files if not _DEVELOPMENT_FILE_RE.search(path)]
         paths = paths or list(self.files)
@@ -192,7 +195,14 @@ def _check_host(checklist: Checklist, settings: _DjangoSettings) -> None:
 
 def _check_production_mode(checklist: Checklist, settings: _DjangoSettings) -> None:
     is_chosen = "DJANGO_SETTINGS_MODULE" in checklist.project.dockerfile
-    if not is_chosen and _DEVELOPMENT_FILE_RE.search(f"{settings.module}.py"):
+    default_path = f"{settings.module.replace('.', '/')}.py"
+    # A default module that imports the one for production chooses by itself.
+    skips_production = (
+        default_path in settings.files
+        and settings.path != default_path
+        and not re.search(r"(?m)^\s*(from|import) .*prod", settings.files[default_path])
+    )
+    if not is_chosen and (_DEVELOPMENT_FILE_RE.search(default_path) or skips_production):
         module = settings.path.removesuffix(".py").replace("/", ".")
         checklist.add_todo(
             f"manage.py uses {settings.module}. Set DJANGO_SETTINGS_MODULE for production.",
@@ -239,7 +249,14 @@ def _check_files(checklist: Checklist, settings: _DjangoSettings) -> None:
             lines.append(f"MIDDLEWARE = [{middleware}]")
             lines.append("WHITENOISE_MAX_AGE = 0  # revalidate files without a hash in their name")
         is_collected = "collectstatic" in checklist.start + checklist.project.dockerfile
-        if not is_collected and "_USE_FINDERS" not in settings.code:
+        if not is_collected and "ManifestStaticFilesStorage" in settings.code:
+            checklist.add_todo(
+                "nothing runs collectstatic, so pages that name a static file respond with 500.",
+                format_step(
+                    "Add to the Dockerfile", "RUN python manage.py collectstatic --noinput"
+                ),
+            )
+        elif not is_collected and "_USE_FINDERS" not in settings.code:
             lines.append("WHITENOISE_USE_FINDERS = True  # needs no collectstatic")
         if lines:
             checklist.add_todo(
