@@ -121,6 +121,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _module("tests.proof.real_programs --nodes 1"),
             _module("tests.proof.real_programs --nodes 3"),
         ],
+        "incidents": [_module("tests.proof.incidents")],
         "frameworks": [_module("tests.proof.frameworks")],
         "witness": [_module(f"tests.witness --pairs --sample {size['witness']}")],
         "false-alarms": [_module(f"tests.witness --quiet {size['false-alarms']}")],

@@ -63,9 +63,7 @@ class Baseline:
             code = shutil.copytree(checkout, self.directory / replica.name)
             replica.task = asyncio.create_task(self._keep_running(replica, code))
         for replica in replicas:
-            async with asyncio.timeout(240):
-                while not _is_listening(replica.port):
-                    await asyncio.sleep(0.2)
+            await _wait_for_port(replica.port)
         return replicas
 
     async def switch_to(self, replicas: list[Replica]) -> None:
@@ -76,6 +74,7 @@ class Baseline:
         if self._nginx is None:
             options = ["-p", str(self.directory), "-c", "nginx.conf", "-e", "error.log"]
             self._nginx = await asyncio.create_subprocess_exec("nginx", *options)
+            await _wait_for_port(self.port)
         else:
             self._nginx.send_signal(signal.SIGHUP)
         for old in self.replicas:
@@ -108,6 +107,12 @@ class Baseline:
                         os.killpg(process.pid, signal.SIGKILL)
                     await process.wait()
                 await asyncio.sleep(1)
+
+
+async def _wait_for_port(port: int) -> None:
+    async with asyncio.timeout(240):
+        while not _is_listening(port):
+            await asyncio.sleep(0.2)
 
 
 def _is_listening(port: int) -> bool:

@@ -67,7 +67,7 @@ class Pair:
         added = f"\\g<0>\n  replicas = {self.replicas}"
         if self.app == "spring":
             self._edit("app.mill", r"(?ms)^  health \{.*?^  \}\n", "")
-            added += '\n  health { path = "/actuator/health" }'
+            added += '\n  health { path = "/actuator/health"; deadline = "3m" }'
         self._edit("app.mill", r'(?m)^service ".*', added)
         await self.mill("git", "add", self.name)
         await self._run(*self.machines.argv("git", "remote", self.name))

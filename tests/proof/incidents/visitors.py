@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 PATIENCE_S = 30
 SLOW_S = 4.5
-DOWNLOAD_BYTES_PER_S = 500_000
+DOWNLOAD_BYTES_PER_S = 700_000
 
 
 class Address(NamedTuple):
