@@ -983,7 +983,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
     unhealthy_at_start: tuple[str, ...] = added_in_format(1, ())
-    """The watched services whose old version was failing its probes when the deploy began."""
+    """The updated services whose old version was failing its probes when the deploy began."""
     worker_excuses: WorkerExcuses | None = added_in_format(1, None)
     carried_watch: CarriedWatch | None = added_in_format(1, None)
     pending_revert: PendingRevert | None = added_in_format(16, None)

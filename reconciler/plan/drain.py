@@ -11,6 +11,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, ServiceChange
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import CapacityShortage
+from reconciler.plan.restart_policy import is_routed_while_unhealthy
+from reconciler.plan.worker_failures import list_replicas
 
 # These functions depend only on the state, so every leader reaches the same result.
 #
@@ -121,17 +123,24 @@ def is_drain_move_overdue(state: State, move: DrainMove, now_ms: int) -> bool:
     return move.survivor.status != "healthy" and now_ms - move.survivor.scheduled_ms > deadline_ms
 
 
-def can_stop_old_alloc_early(state: State, move: DrainMove, now_ms: int) -> bool:
+def can_stop_old_alloc_early(
+    state: State, move: DrainMove, now_ms: int, *, responds: bool = False
+) -> bool:
     """Return True if the allocation that a drain move replaces may stop before its replacement is
     healthy.
 
-    It may if it is not healthy either, and is surplus or has waited long enough.
+    It may if it is not healthy either, and is surplus or has waited long enough. But one that
+    still `responds` to its probes stays for as long as it gets traffic.
     """
     if move.retiring.status == "healthy":
         return False
-    return move.retiring.node not in draining_nodes(state) or is_drain_move_overdue(
-        state, move, now_ms
-    )
+    if move.retiring.node not in draining_nodes(state):
+        return True
+    has_healthy = any(a.status == "healthy" for a in list_replicas(state, move.retiring.service))
+    is_last_resort = is_routed_while_unhealthy(move.retiring) and not has_healthy
+    if responds and (is_last_resort or move.retiring.is_busy):
+        return False
+    return is_drain_move_overdue(state, move, now_ms)
 
 
 def _choose_survivor(allocs: Iterable[Allocation], draining: frozenset[str]) -> Allocation:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.apply_deploys import is_standby_allocation
+from reconciler.fsm.commands import SetPendingRevert
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange
 from reconciler.language.spec import referenced_service_names
@@ -105,8 +106,9 @@ def select_changes_to_start_first(
 ) -> list[ServiceChange]:
     """Return the changes of a revert whose old version must be healthy before the switch.
 
-    These are the routed services with `standby = false`. The list is empty if none of them is
-    healthy or among the `running`, or if a service with a standby has no healthy replica.
+    These are the routed services with `standby = false`, and the `running` that fail their probes
+    and have lost their standbys. The list is empty if none of them is healthy or among the
+    `running`, or if a service with a standby has no healthy replica.
     """
     selected = []
     for change in changes:
@@ -116,7 +118,10 @@ def select_changes_to_start_first(
         spec = state.specs[change.spec_hash]
         # Only a deploy's `--strategy` lets such a service run beside another version.
         runs_alone = spec.stops_old_before_starting_new and spec.strategy in ("auto", "recreate")
-        if watched.keeps_standby:
+        has_standby = watched.keeps_standby and not (
+            change.service in running and _lacks_standby(state, deploy, change)
+        )
+        if has_standby:
             if change.action == "update" and not _is_serving(state, change.service):
                 return []
         elif spec.routes and not runs_alone:
@@ -125,6 +130,17 @@ def select_changes_to_start_first(
         change.service in running or _is_serving(state, change.service) for change in selected
     )
     return selected if has_something_to_lose else []
+
+
+def _lacks_standby(state: State, deploy: Deploy, change: ServiceChange) -> bool:
+    """Return True if only a new start can show whether the old version passes the probes that the
+    new one fails.
+    """
+    if not state.all_nodes_support_format(SetPendingRevert.__since__):
+        return False
+    if list_started_standbys(state, deploy, change):
+        return True
+    return not any(slot.keep for slot in change.slots) and not _is_serving(state, change.service)
 
 
 def list_down_services(state: State, deploy: Deploy) -> list[str]:

@@ -70,13 +70,13 @@ def was_excused_since_start(state: State, alloc: Allocation) -> bool:
 
 
 def list_services_failing_probes(state: State, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
-    """Return the services that a deploy will watch, and whose live replicas mostly fail probes."""
+    """Return the services that a deploy updates, and whose live replicas mostly fail probes."""
     counts = {
         change.service: sum(
             is_probe_failure(a.reason) for a in list_replicas(state, change.service)
         )
         for change in changes
-        if change.watch_ms
+        if change.action == "update"
     }
     return tuple(name for name, count in counts.items() if is_most_of_service(state, name, count))
 

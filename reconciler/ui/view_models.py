@@ -104,7 +104,7 @@ def services_waiting_for_volume(state: ClusterSnapshot) -> dict[str, str]:
 
 
 class RouteView(msgspec.Struct, frozen=True):
-    """A route. `fault` is "down" or "failing requests" if its service is, or "closed"."""
+    """A route. `fault` is "closed", or a state of its service, such as "down" or "slow"."""
 
     row: RouteRow
     fault: str
@@ -119,9 +119,15 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
+    serving = {
+        row.subject: "slow" if row.what.startswith(f"{row.subject} is slow") else "unhealthy"
+        for row in state.alarms
+        if row.what.startswith((f"{row.subject} is slow", f"{row.subject} is unhealthy"))
+    }
     faults = {
         **{row.subject: "failing requests" for row in state.alarms if row.kind == AlarmKind.ERRORS},
         **{service.name: "down" for service in state.services if not service.replicas.healthy},
+        **serving,
     }
     return [
         RouteView(route, "closed" if route.closed else faults.get(route.service, ""))

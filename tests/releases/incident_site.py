@@ -21,8 +21,6 @@ from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from tests.releases.event_loop import StoryEventLoop
 from tests.releases.ordinary_stack import FILES, HEALTH, Stack, _FaultyRuntime, running_stack
 
-HTTP_HEALTH = 'health { path = "/"; deadline = "15s" }'
-
 
 class Behaviour(NamedTuple):
     """How a container responds. A `page` of 0 means that the visitor gives up."""
@@ -115,8 +113,8 @@ class _ProbeSocket(socket.socket):
 
 
 @contextlib.contextmanager
-def running_site(directory: Path, settings: str = "") -> Iterator[Site]:
-    """Yield a site that runs `v1`. `settings` are further attributes of `web`."""
+def running_site(directory: Path, settings: str = "", health: str = "") -> Iterator[Site]:
+    """Yield a site that runs `v1`. `settings` and `health` are further attributes of `web`."""
     site = Site()
     get_target = _FaultyRuntime.get_health_probe_target
 
@@ -136,7 +134,8 @@ def running_site(directory: Path, settings: str = "") -> Iterator[Site]:
         await asyncio.sleep(min(behaviour.probe_delay_s, 10_000))
         return b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % behaviour.probe
 
-    app = FILES["app.mill"].replace(HEALTH, f"{HTTP_HEALTH}\n  {settings}", 1)
+    block = f'health {{\npath = "/"; deadline = "15s"\n{health}\n}}'
+    app = FILES["app.mill"].replace(HEALTH, f"{block}\n{settings}", 1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_FaultyRuntime, "get_health_probe_target", get_target_with_alloc)
         patch.setattr(StoryEventLoop, "sock_recv", receive)

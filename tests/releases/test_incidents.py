@@ -54,6 +54,61 @@ def test_busy_replicas_keep_their_share_and_broken_ones_lose_it(tmp_path: Path) 
         assert site.list_routed() == [healthy]
 
 
+@pytest.mark.parametrize("stops_serving", [False, True])
+def test_replica_whose_probes_hang_is_busy_while_it_completes_requests(
+    tmp_path: Path, stops_serving: bool
+) -> None:
+    with running_site(tmp_path, "replicas = 2") as site:
+        healthy, starved = site.list_routed()
+        site.wait(20)
+        site.behaviours[starved] = FROZEN._replace(page=0 if stops_serving else 200)
+        site.wait(UNHEALTHY_S)
+        for _ in range(30):
+            assert site.list_routed() == ([healthy] if stops_serving else [healthy, starved])
+            site.wait(2)
+        site.behaviours[starved] = FROZEN
+        site.wait(60)
+        assert site.list_routed() == [healthy]
+
+
+def test_busy_replica_keeps_its_share_between_the_passes_that_it_needs(tmp_path: Path) -> None:
+    with running_site(tmp_path, "replicas = 2", health="healthy = 3") as site:
+        site.rate = 0
+        allocs = site.list_routed()
+        site.behaviours[allocs[0]] = BUSY
+        site.wait(UNHEALTHY_S)
+        site.behaviours.clear()
+        for _ in range(UNHEALTHY_S):
+            site.wait(1)
+            assert site.list_routed() == allocs
+
+
+def test_drain_keeps_the_last_replica_that_serves_until_another_is_healthy(tmp_path: Path) -> None:
+    with running_site(tmp_path) as site:
+        (old,) = site.list_routed()
+        site.behaviours["*"] = HEALTH_PATH_FAILS
+        site.wait(UNHEALTHY_S)
+        site.stack.run(f"mill drain {site.state.allocations[old].node} --timeout 30s")
+        assert set(site.wait(30)) == {200}
+        site.behaviours.clear()
+        site.stack.wait_until(lambda: old not in site.list_containers(), "the drain goes on")
+
+
+@pytest.mark.parametrize("was_slow", [True, False])
+def test_rolling_deploy_accepts_busy_replicas_only_if_the_old_ones_were_unhealthy(
+    tmp_path: Path, was_slow: bool
+) -> None:
+    with running_site(tmp_path, 'replicas = 3; strategy = "rolling"; bake = "25s"') as site:
+        site.behaviours["v1"] = BUSY if was_slow else Behaviour()
+        site.wait(UNHEALTHY_S)
+        old = set(site.list_routed())
+        site.stack.push("v2", "app")
+        site.stack.wait_until(lambda: set(site.list_routed()) - old, "a new replica serves")
+        site.behaviours |= dict.fromkeys(set(site.list_routed()) - old, BUSY)
+        site.stack.settle()
+        assert site.stack.is_serving("web", "v2") == was_slow
+
+
 def test_alarm_of_a_peak_gives_the_rates_and_a_command_that_shares_the_load(tmp_path: Path) -> None:
     with running_site(tmp_path, "replicas = 2") as site:
         site.wait(90)
@@ -66,6 +121,7 @@ def test_alarm_of_a_peak_gives_the_rates_and_a_command_that_shares_the_load(tmp_
             assert "12.0 requests a second now, 3.0 before" in text
             assert "mill scale web=4" in text
         assert "web is slow" in site.stack.run("mill alarms").text
+        assert "slow" in site.stack.user.open_page("/routes").text
         assert not site.stack.run("mill scale web=4").code
         assert len(site.list_routed()) == 4
 
@@ -74,7 +130,7 @@ def test_alarm_names_a_running_migration_and_calls_only_a_hung_service_down(tmp_
     with running_site(tmp_path) as site:
         site.stack.faults["migrate", "v2"] = Fault("hang")
         site.stack.push("v2", "app")
-        site.behaviours["*"] = FROZEN._replace(page=200)
+        site.behaviours["*"] = HEALTH_PATH_FAILS
         site.wait(UNHEALTHY_S)
         text = site.stack.run("mill alarms").text
         assert "web is unhealthy, but still serves requests" in text
@@ -82,7 +138,7 @@ def test_alarm_names_a_running_migration_and_calls_only_a_hung_service_down(tmp_
         assert "the migration migrate is running" in text
         assert f"mill cancel {deploy.id}" in text
         site.behaviours["*"] = FROZEN
-        site.wait(30)
+        site.wait(60)
         assert "web is down" in site.stack.run("mill alarms").text
         assert not site.stack.run(f"mill cancel {deploy.id}").code
 
@@ -160,6 +216,23 @@ def test_outside_fault_during_a_watch_leaves_the_serving_version(tmp_path: Path,
         assert get_watch(site)["result"] == "interrupted"
         assert site.stack.is_serving("web", "v2")
         assert set(site.statuses) <= {200}
+
+
+def test_old_version_starts_first_if_it_was_too_unhealthy_for_a_standby(tmp_path: Path) -> None:
+    with running_site(tmp_path) as site:
+        site.stack.faults["migrate", "v2"] = Fault("hang")
+        site.stack.push("v2", "app")
+        site.wait(10)
+        site.behaviours["v1"] = HEALTH_PATH_FAILS
+        site.wait(UNHEALTHY_S)
+        site.stack.faults.clear()
+        site.stack.wait_until(lambda: site.stack.is_serving("web", "v2"), "v2 serves")
+        site.wait(10)
+        site.behaviours["*"] = HEALTH_PATH_FAILS
+        wait_for_watch(site)
+        site.wait(10)
+        assert get_watch(site)["result"] == "interrupted"
+        assert set(site.statuses) == {200}
 
 
 @pytest.mark.parametrize(

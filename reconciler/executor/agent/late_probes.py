@@ -32,6 +32,7 @@ class LateProbeTracker:
     ) -> None:
         self._now = now
         self._on_late_response = on_late_response
+        self._needs_several_passes = probe.healthy > 1
         period_s = (probe.interval_ms + probe.timeout_ms) / 1000
         self._recent_s = max(MIN_RECENT_S, RECENT_PROBES * period_s)
         self._open_since: dict[asyncio.Task[ProbeResult], float] = {}
@@ -58,9 +59,12 @@ class LateProbeTracker:
             self._has_timely_response = False
             self._keep_open(task)
             raise
+        was_busy = self.is_busy
         self.reset()
         result = task.result()
         self._has_timely_response = result.has_response
+        if was_busy and result.passed and self._needs_several_passes:
+            self._has_passed_late = True  # one pass must not cost it its traffic
         return result
 
     def reset(self) -> None:

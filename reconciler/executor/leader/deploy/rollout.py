@@ -505,7 +505,9 @@ class ContainerStartStage(msgspec.Struct):
                 if report.phase == "error"
                 else f"{label} {describe_container_exit(report, spec)}",
             )
-        if current == "sick" and alloc.status == "healthy":
+        # A rolling deploy's replica shares the load that had already made the old version slow.
+        was_slow = alloc.service in self.ctx.current_deploy_record.unhealthy_at_start
+        if current == "sick" and alloc.status == "healthy" and not (report.is_busy and was_slow):
             raise self._alloc_failure_error(
                 alloc, report, f"{label} became unhealthy: {report.detail}"
             )

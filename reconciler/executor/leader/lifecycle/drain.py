@@ -176,7 +176,11 @@ class DrainController(msgspec.Struct):
             return False  # a building deploy must first revise its plan to keep the replacement
         if pair.survivor.status != "healthy":
             self._healthy_since.pop(pair.survivor.id, None)
-            return can_stop_old_alloc_early(state, pair, self.ledger.clock.wall_ms())
+            agent = self.agents.get_if_connected(pair.retiring.node)
+            report = agent.allocs.get(pair.retiring.id) if agent else None
+            responds = report is not None and report.responds
+            now_ms = self.ledger.clock.wall_ms()
+            return can_stop_old_alloc_early(state, pair, now_ms, responds=responds)
         now = self.ledger.clock.monotonic()
         since, index = self._healthy_since.setdefault(pair.survivor.id, (now, state.index))
         edges = self.agents.agents_serving_traffic()

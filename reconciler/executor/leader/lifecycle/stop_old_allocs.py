@@ -249,7 +249,7 @@ def _is_service_down(state: State, service: str) -> bool:
         spec is not None
         and state.desired_replicas(spec) > 0
         and not any(
-            (alloc.live or alloc.is_routed_early) and alloc.status == "healthy"
+            alloc.is_busy or ((alloc.live or alloc.is_routed_early) and alloc.status == "healthy")
             for alloc in find_allocs_of_service(state.allocations, service)
         )
     )
