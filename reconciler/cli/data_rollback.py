@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from reconciler.api.calls.deploys import RollbackServiceWithData
 from reconciler.api.calls.plans import PlanRollbackWithData
-from reconciler.api.types.upgrades import RollbackWithDataPlanResponse, RollbackWithDataRequest
+from reconciler.api.types.plans import RollbackWithDataPlanResponse
+from reconciler.api.types.upgrades import RollbackWithDataRequest
 from reconciler.cli.api_requests import send_call
 from reconciler.cli.confirmation import can_ask, confirm_plan, show_plan
 from reconciler.cli.output import format_age, print_result, sanitize_line
@@ -28,7 +29,7 @@ def confirm_rollback_with_data(
 
     Raises Conflict unless the user confirms the plan.
     """
-    plan, raw = send_call(settings, PlanRollbackWithData(service, request.to))
+    plan, raw = send_call(settings, PlanRollbackWithData(service, request.to, request.volumes))
     lines = [sanitize_line(line) for line in _format_plan(plan)]
     if dry_run or not (plan.volumes or plan.services or plan.running):
         print_result(settings, raw, lambda: lines)

@@ -15,6 +15,7 @@ from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     DataRollback,
+    Deploy,
     Revision,
     UpgradeBackup,
     UpgradeRecord,
@@ -164,7 +165,26 @@ def _select_attempts(state: State, name: str, to: int | None) -> Sequence[Upgrad
             f"cannot roll back {name} with its data: it got its current image without a backup",
             hint=hint or _advise_on_manual_way(name),
         )
+    if digest != last.old_digest and (failed := _find_attempt_without_backup(state, name)):
+        # The user may mean that attempt, and would lose all writes since the upgrade before it.
+        raise Conflict(
+            f"cannot roll back {name} with its data: its upgrade in {failed.id} failed before it "
+            "made a backup or changed any data",
+            hint=f"to undo an earlier upgrade, {hint}" if hint else _advise_on_manual_way(name),
+        )
     return records
+
+
+def _find_attempt_without_backup(state: State, name: str) -> Deploy | None:
+    """Return a deploy of a new image that has failed early, since the service last changed."""
+    revisions = state.services[name].revisions
+    known = {revision.digest for revision in revisions}
+    for deploy in state.deploys.values():
+        change = deploy.find_service_change(name) if deploy.failure else None
+        is_later = deploy.started_ms > revisions[-1].at_ms
+        if change and change.digest not in known and is_later and not deploy.has_recorded_upgrades:
+            return deploy
+    return None
 
 
 def _advise_on_manual_way(name: str) -> str:

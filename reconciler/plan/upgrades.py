@@ -17,6 +17,7 @@ from reconciler.fsm.state_records import (
     KeptTaskVersion,
     ServiceChange,
     UpgradeRecord,
+    persistent_volumes,
 )
 from reconciler.fsm.upgrade_records import MANIFEST_ORIGINS
 from reconciler.language.spec import ServiceSpec, Workload
@@ -76,7 +77,7 @@ def describe_upgrade(state: State, spec: ServiceSpec, digest: str) -> str:
         return f"{subject}; no volume is backed up first"
     if state.store is None:
         return f"{subject}; nothing is backed up first, because the cluster has no backup store"
-    return f"{subject}; first, mill backs up {', '.join(f'volume {name}' for name in names)}"
+    return f"{subject}; the deploy first backs up {', '.join(f'volume {name}' for name in names)}"
 
 
 # -- the stack, and the digests that it keeps ------------------------------------------------------
@@ -113,9 +114,14 @@ def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]
     """
     declared = {spec.name for spec in specs}
     candidates = [*specs]
-    for name in state.services.keys() - declared:  # a hotfix may have only a part of its stack
+    volumes = {volume.name for spec in specs for volume in persistent_volumes(spec)}
+    # A hotfix may have only a part of its stack, and a service may have been renamed.
+    for name in state.services.keys() - declared:
         live = state.live_spec(name)
-        if live and live.upgrade and not declared.isdisjoint(list_stack_workloads(state, name)):
+        if live is None or live.upgrade is None:
+            continue
+        shares_data = any(volume.name in volumes for volume in persistent_volumes(live))
+        if shares_data or not declared.isdisjoint(list_stack_workloads(state, name)):
             candidates.append(live)
     digest_by_image = {}
     for spec in sorted(candidates, key=lambda spec: spec.name):
@@ -225,14 +231,14 @@ def _iter_kept_upgrades(state: State) -> Iterator[tuple[str, UpgradeRecord]]:
             yield from ((name, record) for record in list_kept_upgrades(state, name))
 
 
-def find_upgrades_by_backup(state: State, volume: str) -> dict[str, tuple[str, UpgradeRecord]]:
-    """Map the id of each of a volume's backups that an upgrade keeps to its service and record."""
-    return {
-        backup.snapshot: (name, record)
-        for name, record in _iter_kept_upgrades(state)
-        for backup in record.backups
-        if backup.volume == volume
-    }
+def find_upgrades_by_backup(state: State, volume: str) -> dict[str, dict[str, UpgradeRecord]]:
+    """Map the id of each of a volume's kept backups to the upgrades that keep it, by service."""
+    upgrades: dict[str, dict[str, UpgradeRecord]] = {}
+    for name, record in _iter_kept_upgrades(state):
+        for backup in record.backups:
+            if backup.volume == volume:
+                upgrades.setdefault(backup.snapshot, {})[name] = record
+    return upgrades
 
 
 def list_pinned_backups(state: State, volume: str) -> tuple[str, ...]:

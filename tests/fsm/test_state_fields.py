@@ -268,6 +268,7 @@ ACTIONS = {
     "POST /v1/restore/finish",
     "POST /v1/store/restore",
     "POST /v1/store/restore-volumes",
+    "POST /v1/services/{name}/rollback-with-data",
     "POST /v1/volumes/{name}/recover",
     "POST /v1/volumes/{name}/backup",
     "POST /v1/volumes/{name}/restore",

@@ -44,6 +44,21 @@ service "wiki" {{
   upgrade {{ }}
 }}
 """
+WATCHED_WIKI = f"""\
+service "wiki" {{
+  image = "registry.test/wiki:1"
+  depends_on = ["db"]
+  watch = "10s"
+  {HEALTH}
+  env {{ DATA = "rows" }}
+  upgrade {{ backup = ["rows"] }}
+}}
+service "db" {{
+  image = "registry.test/db:1"
+  {HEALTH}
+  volume "rows" {{ path = "/data"; size = "1Gi"; backup {{ keep = 1 }} }}
+}}
+"""
 STACK = f"""\
 service "wiki" {{
   image = "registry.test/wiki:1"
@@ -244,6 +259,12 @@ class AppWorld(World):
 
     def get_allocs(self) -> dict[str, str]:
         return {name: request.alloc for name, request in self.list_running().items()}
+
+    def crash(self, service: str) -> None:
+        for runtime in self.cluster.runtimes.values():
+            for container in runtime.by_alloc.values():
+                if container.request.service == service:
+                    container.mark_exited(ContainerExit(1, oom=False))
 
     def when(self, condition: Callable[[], object], act: Callable[[], Any]) -> None:
         """Do something in the background as soon as a condition holds."""

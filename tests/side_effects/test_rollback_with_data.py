@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.side_effects.migrating_apps import HEALTH, STACK, WIKI, AppWorld, Data
+from tests.side_effects.migrating_apps import HEALTH, STACK, WATCHED_WIKI, WIKI, AppWorld, Data
 
 pytestmark = pytest.mark.stored_data
 
@@ -120,6 +120,27 @@ def test_retry_after_a_harmless_failure_keeps_the_writes_in_between(apps: AppWor
     apps.bump("2")
     apps.mill("rollback wiki --with-data --yes")
     assert apps.get_data() == Data({"wiki": 1}, ["between"])
+
+
+def test_attempt_that_made_no_backup_does_not_lead_past_the_upgrade_before(apps: AppWorld) -> None:
+    apps.install(WIKI)
+    apps.bump("2")
+    apps.disks.errors["backup", "pages"] = "the store is full"
+    apps.bump("3", code=1)
+    assert "--to 1" in apps.mill("rollback wiki --with-data --yes", 6)
+
+
+def test_watch_never_returns_the_new_image_to_the_restored_data(apps: AppWorld) -> None:
+    apps.install(WATCHED_WIKI)
+    apps.bump("1-2")
+    apps.mill("rollback wiki")
+    assert apps.state.deploys_in_post_deploy_watch()
+    apps.mill(WAY_BACK)
+    apps.disks.starts.clear()
+    apps.crash("wiki")
+    apps.cluster.wait(20)
+    assert ({*apps.disks.starts}, apps.get_tags()["wiki"]) == ({"wiki wiki:1"}, "1")
+    assert not any(deploy.reverts for deploy in apps.state.deploys.values())
 
 
 def test_failed_revert_does_not_change_the_way_back(apps: AppWorld) -> None:

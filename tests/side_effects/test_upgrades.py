@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.side_effects.migrating_apps import SLOW_START_S, STACK, WIKI, AppWorld
+from tests.side_effects.migrating_apps import SLOW_START_S, STACK, WATCHED_WIKI, WIKI, AppWorld
 
 pytestmark = pytest.mark.stored_data
 
@@ -40,6 +40,29 @@ def test_moved_tag_reaches_no_workload_of_the_stack_until_pull_is_always(apps: A
     assert apps.list_backups() == ["1"]
 
 
+def test_renamed_service_keeps_its_digest(apps: AppWorld) -> None:
+    apps.install(WIKI, git=True)
+    digest = list_digests(apps)["wiki"]
+    apps.registry.move_tags()
+    apps.change('"wiki"', '"docs"')
+    apps.apply()
+    assert list_digests(apps) == {"docs": digest}
+
+
+def test_upgrade_that_fails_its_watch_displaces_no_backup(apps: AppWorld) -> None:
+    apps.install(WATCHED_WIKI)
+    for version in (2, 3, 4):
+        apps.cluster.wait(11)
+        apps.add_note(f"before-{version}")
+        apps.bump(f"1-{version}")
+    apps.mill("volume backup rows")
+    apps.crash("wiki")
+    apps.wait_until(lambda: apps.get_tags().get("wiki") == "1-3" and apps.cluster.is_idle)
+    apps.add_note("later")
+    apps.mill("volume backup rows")
+    assert apps.list_backups("rows") == ["1 before-2", "1 before-3", "1 before-4", "1 later"]
+
+
 def test_backups_precede_the_migration_and_do_not_count_towards_the_deadline(
     apps: AppWorld,
 ) -> None:
@@ -68,10 +91,9 @@ def test_failed_backup_changes_nothing_and_a_hotfix_may_skip_it(apps: AppWorld) 
     apps.install(WIKI, git=True)
     allocs = apps.get_allocs()
     apps.disks.errors["backup", "pages"] = "the store is full"
-    apps.set_tag("2")
-    apps.push("Bump the wiki")
-    apps.admin.run("mill git sync prod")
-    apps.wait_until(lambda: any(deploy.failure for deploy in apps.state.deploys.values()))
+    assert "backup = []" in apps.bump("2", code=1)
+    apps.cluster.wait(700)
+    assert sum(bool(deploy.failure) for deploy in apps.state.deploys.values()) == 2
     output = apps.mill("deploy", 1)
     assert "the store is full" in output
     assert "backup = []" in output

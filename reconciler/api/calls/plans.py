@@ -17,12 +17,12 @@ from reconciler.api.calls.deploys import (
 from reconciler.api.types.plans import (
     DeployPlanResponse,
     HotfixBaseResponse,
+    RollbackWithDataPlanResponse,
     ServiceRollbackPlanResponse,
     SourceResumePlanResponse,
     SourceRollbackPlanResponse,
 )
 from reconciler.api.types.rows import ManifestFilesRequest
-from reconciler.api.types.upgrades import RollbackWithDataPlanResponse
 
 
 class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
@@ -67,6 +67,7 @@ class PlanRollbackWithData(Call[RollbackWithDataPlanResponse], frozen=True):
     to: Annotated[
         int | None, Query("Revision from before an earlier upgrade", maximum=MAX_INDEX)
     ] = None
+    volume: Annotated[tuple[str, ...], Query("A volume that the rollback must restore")] = ()
 
 
 class PlanSourceResume(Call[SourceResumePlanResponse], frozen=True):

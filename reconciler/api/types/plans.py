@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType, field
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_reviews import ReleaseReview
 from reconciler.api.types.releases import ReleaseRow
+from reconciler.api.types.upgrades import RestoredVolumeRow
 from reconciler.plan.obstacle_json import ObstacleRow, ReleaseSteps
 from reconciler.plan.plan_json import (
     AlarmPlan,
@@ -85,6 +86,19 @@ class ServiceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True)
 
     summary: str
     revision: int
+
+
+class RollbackWithDataPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/services/{name}/rollback-with-data`.
+
+    To do exactly that, send `upgrade` as `expected_upgrade`. There are no `volumes` if the backups
+    have already been restored. `running` is the deploy that is restoring them now, or "".
+    """
+
+    summary: str
+    upgrade: str
+    volumes: tuple[RestoredVolumeRow, ...]
+    running: str = ""
 
 
 class SourceResumePlanResponse(ApiResponse, frozen=True, kw_only=True):

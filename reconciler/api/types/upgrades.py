@@ -1,10 +1,8 @@
-"""The request and the plan of a rollback with data."""
+"""The request for a rollback with data, and the volumes in its plan."""
 
 from __future__ import annotations
 
 import msgspec
-
-from reconciler.api.types.plans import DeployPlanResponse
 
 
 class RollbackWithDataRequest(
@@ -36,16 +34,3 @@ class RestoredVolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[str, ...]
     clients: tuple[str, ...]
     must_be_named: bool
-
-
-class RollbackWithDataPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
-    """The response of `GET /v1/services/{name}/rollback-with-data`.
-
-    To do exactly that, send `upgrade` as `expected_upgrade`. There are no `volumes` if the backups
-    have already been restored. `running` is the deploy that is restoring them now, or "".
-    """
-
-    summary: str
-    upgrade: str
-    volumes: tuple[RestoredVolumeRow, ...]
-    running: str = ""

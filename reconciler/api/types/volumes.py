@@ -112,11 +112,18 @@ class VolumeCopyRow(msgspec.Struct, frozen=True, kw_only=True):
     goes: bool
 
 
+class BackupUpgradeRow(msgspec.Struct, frozen=True):
+    """An upgrade that a backup preceded. Until then, `service` had this `image` and `revision`."""
+
+    service: str
+    image: str
+    revision: int
+
+
 class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     """A backup of a volume. `verified` is the time of its last test restore, and `fault` explains
     why that failed. `other_lineage` is true for a backup of an earlier volume with this name, or of
-    another cluster. `upgraded_service` is set if the backup is kept for the upgrade of that service
-    from `image`, which its `revision` has."""
+    another cluster. `upgrades` are those for which it is kept outside `keep`."""
 
     id: str
     at: str | None
@@ -124,9 +131,7 @@ class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     verified: str | None = None
     fault: str = ""
     other_lineage: bool = False
-    upgraded_service: str | UnsetType = UNSET
-    image: str | UnsetType = UNSET
-    revision: int | UnsetType = UNSET
+    upgrades: tuple[BackupUpgradeRow, ...] = ()
 
 
 class VolumeJobRow(msgspec.Struct, frozen=True, kw_only=True):

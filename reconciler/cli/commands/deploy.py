@@ -376,6 +376,7 @@ def roll_back_services(
                 "--with-data takes one service, and neither --strategy nor --no-hold; name the "
                 "volumes of other services with --volume"
             )
+        warn_of_unused_options("hold", condition="with --with-data, which always holds the source")
         request = RollbackWithDataRequest(to=to, volumes=volumes, reason=reason)
         confirmed = confirm_rollback_with_data(settings, service, request, dry_run=dry_run, yes=yes)
         if confirmed is None:

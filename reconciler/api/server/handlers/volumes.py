@@ -7,7 +7,6 @@ from typing import Literal
 
 import msgspec
 from msgspec import UNSET
-from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls import volumes as calls
@@ -23,6 +22,7 @@ from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.volumes import (
     AdoptedVolumeResponse,
+    BackupUpgradeRow,
     OrphanedVolumeDataRow,
     VolumeBackupRow,
     VolumeCopyRow,
@@ -131,19 +131,18 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
 def _iter_backup_rows(state: State, name: str, backups: VolumeBackups) -> Iterator[VolumeBackupRow]:
     upgrades = find_upgrades_by_backup(state, name)
     for snapshot in backups.snapshots:
-        row = VolumeBackupRow(
+        yield VolumeBackupRow(
             id=snapshot.id,
             at=responses.format_optional_timestamp(snapshot.at_ms),
             bytes=snapshot.bytes,
             verified=responses.format_optional_timestamp(snapshot.verified_ms),
             fault=snapshot.fault,
             other_lineage=snapshot.is_other_lineage,
+            upgrades=tuple(
+                BackupUpgradeRow(service, record.old_image, dict(record.revisions)[service].number)
+                for service, record in sorted(upgrades.get(snapshot.id, {}).items())
+            ),
         )
-        if snapshot.id in upgrades:
-            service, upgrade = upgrades[snapshot.id]
-            number = dict(upgrade.revisions)[service].number
-            row = replace(row, upgraded_service=service, image=upgrade.old_image, revision=number)
-        yield row
 
 
 def _describe_job(ctx: RequestContext, backups: VolumeBackups) -> str:

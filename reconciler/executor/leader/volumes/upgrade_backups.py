@@ -142,4 +142,5 @@ def _build_failure(ctx: DeployContext, volume: str, error: str) -> DeployFailedE
         f"cannot back up volume {volume} before the upgrade of {service}, so nothing was changed: "
         f"{error}. To upgrade without a backup, write `backup = []` in its `upgrade` block"
     )
-    return DeployFailedError(DeployFailure(reason=reason, service=service, has_external_cause=True))
+    # An external cause would be retried without end, and each attempt backs up the other volumes.
+    return DeployFailedError(DeployFailure(reason=reason, service=service, has_retry=True))

@@ -13,7 +13,8 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, deploy_idempotency_key
 from reconciler.api.server.handlers.deploys.stream import start_and_respond
 from reconciler.api.server.request_bodies import validate_pause_reason
-from reconciler.api.types.upgrades import RestoredVolumeRow, RollbackWithDataPlanResponse
+from reconciler.api.types.plans import RollbackWithDataPlanResponse
+from reconciler.api.types.upgrades import RestoredVolumeRow
 from reconciler.executor.leader.admission.change_requests import DataRollbackRequest
 from reconciler.executor.leader.admission.data_rollbacks import plan_request
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
@@ -36,7 +37,8 @@ async def plan_rollback_with_data(
     state, origin = await ctx.read_cluster_state(), ctx.build_deploy_trigger("rollback")
     request = DataRollbackRequest(call.name, call.to, origin, strategy="recreate")
     plan = plan_request(request, state)
-    request = replace(request, volumes=[volume.backup.volume for volume in plan.volumes])
+    names = [*call.volume, *(volume.backup.volume for volume in plan.volumes)]
+    request = replace(request, volumes=names)
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(state, request)
     return RollbackWithDataPlanResponse(
         index=state.index,
