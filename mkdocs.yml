@@ -75,7 +75,7 @@ nav:
       - Machines and upgrades: guides/machines-and-upgrades.md
       - Unattended install: guides/unattended-install.md
       - Monitoring and log export: guides/monitoring.md
-      - PostgreSQL upgrade: guides/database-upgrades.md
+      - Upgrade an app or a database: guides/database-upgrades.md
       - Password rotation: guides/rotation.md
   - Concepts:
       - concepts/cluster.md
@@ -107,6 +107,7 @@ nav:
           - Tasks: reference/tasks.md
           - Volumes: reference/volumes.md
           - Backups: reference/backups.md
+          - Upgrades of apps: reference/app-upgrades.md
           - Cluster backups: reference/cluster-backups.md
           - Projects: reference/projects.md
           - Placement: reference/placement.md

@@ -88,9 +88,8 @@ def publish_postgres_images(url: str) -> None:
 
 
 def guide_blocks(language: str) -> list[str]:
-    blocks = re.findall(
-        rf"```{language}\n(.*?) *```", read_page("docs/guides/database-upgrades.md"), re.DOTALL
-    )
+    section = read_page("docs/guides/database-upgrades.md").partition("## A new major version")[2]
+    blocks = re.findall(rf"```{language}\n(.*?) *```", section, re.DOTALL)
     return [textwrap.dedent(block) for block in blocks]
 
 
