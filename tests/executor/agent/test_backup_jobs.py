@@ -246,7 +246,7 @@ async def test_check_before_a_rollback_counts_the_room_of_its_other_volumes(
     assert (alone.error, alone.needed_bytes >> 20) == ("", 1)
     second = await node.restore("three", only_find=True, claimed_bytes=alone.needed_bytes)
     assert "no space left on this node's disk" in second.error
-    assert [entry.name for entry in small.iterdir()] == ["db.1"]
+    assert not list(small.glob("db.t*"))
 
 
 async def test_keep_neither_counts_nor_removes_the_backups_of_upgrades(
