@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.importers.helpers import generate, read_generated_manifest
+from tests.importers.helpers import generate, read_generated_manifest, stack
 
 UNROUTED = "/.well-known/mill-health"
 FLASK = "from flask import Flask\napp = Flask(__name__)\n"
 HANDLER = "@app.errorhandler(Exception)\ndef fail(error): ...\n"
 SETTINGS = "ROOT_URLCONF = 'urls'\nMIDDLEWARE = ['django.middleware.common.CommonMiddleware']\n"
+SETTINGS += "LOGGING = {}\n"
 
 
 def django(routes: str, settings: str = "") -> dict[str, str]:
@@ -58,3 +59,31 @@ def test_gunicorn_without_a_known_page_is_checked_for_any_response(
 def test_other_checks_stay_and_need_no_todo(files: dict[str, str], tmp_path: Path) -> None:
     assert "health check" not in generate(tmp_path, files)
     assert "200-499" not in (tmp_path / "app.mill").read_text()
+
+
+def test_logging_that_a_todo_adds_omits_the_probes(tmp_path: Path) -> None:
+    assert "health check" not in generate(tmp_path, {"manage.py": "", "settings.py": "A = 1"})
+    assert '"mill-health" not in record' in (tmp_path / "app.mill").read_text()
+
+
+@pytest.mark.parametrize(
+    ("settings", "program", "path"),
+    [
+        ("build: .", "gunicorn", UNROUTED),
+        ("build: ., command: gunicorn app", "uvicorn", UNROUTED),
+        ("build: ., command: uvicorn app", "gunicorn", ""),
+        ("build: ., healthcheck: {test: check}", "gunicorn", ""),
+        ("build: api", "gunicorn", ""),
+    ],
+)
+def test_gunicorn_that_a_compose_file_builds_is_checked_for_any_response(
+    settings: str, program: str, path: str, tmp_path: Path
+) -> None:
+    files = {
+        "compose.yml": stack(f"web: {{{settings}, ports: ['80:80']}}"),
+        "Dockerfile": f"FROM python\nCMD {program} app",
+        "app.py": FLASK + HANDLER,
+    }
+    generate(tmp_path, files)
+    assert read_generated_manifest(tmp_path).services[0].health.path == path
+    assert ("register_error_handler" in (tmp_path / "app.mill").read_text()) == bool(path)

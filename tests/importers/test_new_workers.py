@@ -73,7 +73,7 @@ def celery(code: str) -> dict[str, str]:
         (SIDEKIQ, "skips these queues: mail"),
         (SIDEKIQ | {"config/sidekiq.yml": ":queues:\n  - default\n"}, "skips these queues: mail"),
         (SIDEKIQ | {"config/sidekiq.yml": ":queues:\n  - [mail, 2]\n"}, ""),
-        ({"Gemfile": 'gem "rails"\ngem "good_job"\n'}, "not tested GoodJob"),
+        ({"Gemfile": 'gem "rails"\ngem "good_job"\n'}, "GoodJob's worker is not tested"),
     ],
 )
 def test_todo_says_what_a_generated_worker_skips(

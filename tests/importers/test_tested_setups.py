@@ -33,14 +33,14 @@ def test_soak_has_an_app_that_gets_each_row_without_a_todo(case: str, tmp_path: 
         (npm("mysql"), "Replace it with mysql2"),
         (npm("mysql mysql2"), "Replace it with mysql2"),
         (npm("typeorm mysql2"), "extra: { allowPublicKeyRetrieval: true }"),
-        (npm("knex mariadb"), "not tested its URL of MySQL for knex with mariadb"),
-        (npm("prisma") | {"schema.prisma": 'provider = "mysql"'}, "URL of MySQL for prisma"),
+        (npm("knex mariadb"), "not tested for knex with mariadb"),
+        (npm("prisma") | {"schema.prisma": 'provider = "mysql"'}, "not tested for prisma"),
         (npm("prisma") | {"schema.prisma": 'provider = "mongodb"'}, "replica set"),
         (npm("mysql2") | {"index.js": READS_PARTS}, "option allowPublicKeyRetrieval=true"),
         (npm("mongodb") | {"index.js": READS_PARTS}, "option authSource=admin"),
         (pip("pymysql"), "Add cryptography"),
         (pip("sqlalchemy aiomysql"), "Add cryptography"),
-        (pip("mariadb"), "not tested its URL of MySQL for mariadb"),
+        (pip("mariadb"), "not tested for mariadb"),
         (pip("django mysql-connector-python"), "for django with mysql-connector-python"),
     ],
 )
@@ -97,7 +97,7 @@ def test_urls_of_ruby_and_go_get_no_option_of_node(
         (npm("pg drizzle-kit"), "drizzle.config.ts is missing"),
         (npm("pg prisma"), "prisma/schema.prisma is missing"),
         (npm("prisma") | {"prisma/schema.prisma": SCHEMA}, "neither the schema nor"),
-        (npm("pg prisma", "^8.0.1") | {"prisma.config.ts": ""}, "mill knows the command only"),
+        (npm("pg prisma", "^8.0.1") | {"prisma.config.ts": ""}, "its command is known only"),
         (pip("psycopg flask-migrate"), "migrations/env.py is missing"),
         (
             pip("psycopg alembic") | {"db/env.py": "from alembic import context"},
@@ -119,5 +119,5 @@ def test_migration_on_an_untested_server_gets_a_todo(tmp_path: Path) -> None:
         "prisma/schema.prisma": SCHEMA.replace("postgresql", "mysql"),
         "prisma/migrations/1/migration.sql": "",
     }
-    assert "migrate deploy` with MySQL" in generate(tmp_path, files, "--databases")
+    assert "migrate deploy` is not tested with MySQL" in generate(tmp_path, files, "--databases")
     assert read_generated_manifest(tmp_path).tasks

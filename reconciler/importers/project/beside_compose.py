@@ -25,13 +25,19 @@ from reconciler.importers.manifest_writer import (
     to_valid_mill_name,
 )
 from reconciler.importers.project.databases import omit_queue_backup
-from reconciler.importers.project.detection import describe_undetected_project, detect_app
+from reconciler.importers.project.detected_app import DetectedApp
+from reconciler.importers.project.detection import (
+    describe_undetected_project,
+    detect_app,
+    fill_checklist,
+)
 from reconciler.importers.project.directory import (
     NormalizedDirectory,
     ProjectDirectory,
     read_code,
     walk_app_directories,
 )
+from reconciler.importers.project.existing_dockerfile import detect_app_from_dockerfile
 from reconciler.importers.project.languages.django import find_debug_settings
 from reconciler.importers.project.repeated_runs import generate_repeatably
 from reconciler.importers.project.scaffold import (
@@ -108,6 +114,36 @@ class ComposeProject:
         for route in block.blocks:
             if options.tls and route.kind == "route":
                 route.attributes["tls"] = True
+        self._replace_port_check(block)
+
+    def _replace_port_check(self, block: ManifestOutputBlock) -> None:
+        """Check for a response, if a routed service builds this directory and runs gunicorn."""
+        children = {child.kind: child for child in block.blocks}
+        if not children.keys() >= {"build", "route", "health"}:
+            return
+        port_check = children["health"]
+        if "tcp" not in port_check.attributes or "context" in children["build"].attributes:
+            return
+        words = [
+            word
+            for name in ("entrypoint", "command")
+            if isinstance(value := block.attributes.get(name), list | tuple)
+            for word in value
+        ]
+        has_own_image = children["build"].attributes.keys() & {"dockerfile", "target"}
+        app = None if has_own_image else detect_app_from_dockerfile(self._directory)
+        command = " ".join(words) or (app.command if app else "")
+        project = inspect_storage(self._directory, "", "")
+        checklist = fill_checklist(
+            project, DetectedApp(description="", command=command), "", has_tls=False
+        )
+        if not command or "gunicorn" not in checklist.start:
+            return
+        health = checklist.create_response_check()
+        health.attributes["deadline"] = port_check.attributes["deadline"]
+        block.blocks[block.blocks.index(port_check)] = health
+        for todo in checklist.neutral_path_todos:
+            block.add_todo(todo)
 
     def _read(self, imported: ImportResult) -> ManifestReadResult:
         return comment_out_invalid_manifest_parts(imported.text, self._files, "")[1]

@@ -107,7 +107,7 @@ class Checklist(msgspec.Struct):
         ]
         if servers and not todo and not {*servers} & {*setup.servers}:
             todo = (
-                f"mill has not tested `{setup.template}` with {servers[0]}. Check the result of "
+                f"`{setup.template}` is not tested with {servers[0]}. Check the result of "
                 "the first deploy."
             )
         self.migrations.append(Migration(prefix + setup.template, is_certain, todo, obstacle))
@@ -115,6 +115,17 @@ class Checklist(msgspec.Struct):
     def add_worker(self, process: str, *packages: str, **values: str) -> None:
         """Add the tested command of a job queue. `values` must be quoted for a shell."""
         self.workers[process] = find_setup("worker", *packages).template.format(**values)
+
+    def create_response_check(self) -> ManifestOutputBlock:
+        """Return a check for gunicorn that any response passes, except for a server error."""
+        health = ManifestOutputBlock(
+            "health", attributes={"path": self.neutral_path, "status": "200-499"}
+        )
+        health.add_comment(
+            "gunicorn's port stays open while all of its threads hang, so check for a response.\n"
+            "Even a 404 passes. Better: a path that returns 2xx, without `status`."
+        )
+        return health
 
     def find_code(self, pattern: str) -> CodeMatch | None:
         """Return the first match of a multi-line pattern in the app's code, or None."""

@@ -100,7 +100,7 @@ def _describe_untested_client(
         return ""
     names = " with ".join(dict.fromkeys((*sorted(untested), *sorted(drivers & packages))))
     return (
-        f"mill has not tested its URL of {server.name} for {names or 'this driver'}. Check that "
+        f"the URL of {server.name} is not tested for {names or 'this driver'}. Check that "
         "the app connects, also after a restart of the database."
     )
 

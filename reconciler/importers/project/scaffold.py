@@ -475,24 +475,13 @@ class _ScaffoldBuilder:
         if self._checklist.health_path is not None:
             path = self._checklist.health_path
         if not path and "gunicorn" in self._checklist.start:
-            return self._create_response_check()
+            self._todos += self._checklist.neutral_path_todos
+            return self._checklist.create_response_check()
         health = ManifestOutputBlock("health", attributes={"path": path} if path else {"tcp": True})
         health.add_comment(
             "Use any path that returns 2xx when the app is ready."
             if path
             else 'This checks only the port. Better: path = "/health", or any that returns 2xx.'
-        )
-        return health
-
-    def _create_response_check(self) -> ManifestOutputBlock:
-        """Return a check that any response passes, except for a server error."""
-        self._todos += self._checklist.neutral_path_todos
-        health = ManifestOutputBlock(
-            "health", attributes={"path": self._checklist.neutral_path, "status": "200-499"}
-        )
-        health.add_comment(
-            "gunicorn's port stays open while all of its threads hang, so check for a response.\n"
-            "Even a 404 passes. Better: a path that returns 2xx, without `status`."
         )
         return health
 

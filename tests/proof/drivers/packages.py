@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support.conda_programs import require_conda_program
+from tests.support.ports import free_port
 
 _HERE = Path(__file__).parent
 _DEBIAN_PACKAGES = """
@@ -54,5 +55,9 @@ def build_environment() -> dict[str, str]:
         "PATH": ":".join((*map(str, programs), "/usr/bin", "/bin")),
         "PYTHONPATH": str(root / "site"),
         "LANG": "C.UTF-8",
-        "CHECKPOINT_DISABLE": "1",  # Prisma's check for updates
+        # Prisma must not check for updates, or download the engines that no test uses.
+        "CHECKPOINT_DISABLE": "1",
+        "PRISMA_ENGINES_MIRROR": f"http://127.0.0.1:{free_port()}",
+        "PRISMA_QUERY_ENGINE_LIBRARY": "/bin/false",
+        "PRISMA_SCHEMA_ENGINE_BINARY": "/bin/false",
     }

@@ -27,7 +27,7 @@ _DRIVERS = {
     ("ruby", "Redis"): [],
 }
 _RELATED_TODO_PATTERNS = {
-    "connection": "tested its URL|log in|driver|--databases",
+    "connection": "not tested for|log in|driver|--databases",
     "worker": "worker|crontab",
     "migration": "migrat",
 }

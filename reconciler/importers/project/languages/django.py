@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from reconciler.importers.project.checklist import Checklist, format_step
+from reconciler.importers.project.checklist import UNROUTED_PATH, Checklist, format_step
 from reconciler.importers.project.settings import (
     VARIABLE_READ_PATTERN,
     find_django_settings,
@@ -29,6 +29,9 @@ def check_django(checklist: Checklist) -> None:
     settings = _DjangoSettings(project.sources)
     _check_host(checklist, settings)
     _check_production_mode(checklist, settings)
+    _choose_health_path(checklist, settings)
+    _choose_neutral_path(checklist, settings)
+    _check_logging(checklist, settings)
     _check_files(checklist, settings)
     _check_proxy(checklist, settings)
     checklist.add_migration("django", is_certain=True)
@@ -40,8 +43,6 @@ def check_django(checklist: Checklist) -> None:
             )
     if re.search(r"django_tasks[\w.]*\.DatabaseBackend", settings.code):
         checklist.add_worker("worker", "django-tasks-db")
-    _choose_health_path(checklist, settings)
-    _choose_neutral_path(checklist, settings)
 
 
 def _may_refuse_probe(checklist: Checklist, view: str) -> bool:
@@ -86,17 +87,6 @@ def _choose_neutral_path(checklist: Checklist, settings: _DjangoSettings) -> Non
     )
     if route and is_redirected:
         checklist.neutral_path = f"/{route[1]}"
-    elif "mill-health" not in settings.code:
-        checklist.neutral_path_todos.append(
-            "Django would log a warning for each health check.\n"
-            + settings.format_addition(
-                "import logging",
-                'logging.getLogger("django.request").addFilter(',
-                "    lambda record: record.levelno > logging.WARNING",
-                '    or "mill-health" not in record.getMessage()',
-                ")",
-            )
-        )
 
 
 def describe_unread_database(sources: Mapping[str, str], variables: Iterable[str]) -> str:
@@ -221,7 +211,20 @@ def _check_production_mode(checklist: Checklist, settings: _DjangoSettings) -> N
             "SECRET_KEY is in the code, so its readers can forge sessions. Use the generated one.",
             settings.format_addition('SECRET_KEY = os.environ.get("SECRET_KEY", SECRET_KEY)'),
         )
+
+
+def _check_logging(checklist: Checklist, settings: _DjangoSettings) -> None:
+    probe_filter: tuple[str, ...] = ()
+    if checklist.neutral_path == UNROUTED_PATH and "mill-health" not in settings.code:
+        probe_filter = (
+            "import logging",
+            'logging.getLogger("django.request").addFilter(',
+            "    lambda record: record.levelno > logging.WARNING",
+            '    or "mill-health" not in record.getMessage()',
+            ")",
+        )
     if "LOGGING" not in settings.code:
+        may_be_probed = "gunicorn" in checklist.start and not checklist.health_path
         checklist.add_todo(
             "without DEBUG, Django's exceptions do not reach `mill logs`.",
             settings.format_addition(
@@ -231,7 +234,13 @@ def _check_production_mode(checklist: Checklist, settings: _DjangoSettings) -> N
                 '    "handlers": {"console": {"class": "logging.StreamHandler"}},',
                 '    "root": {"handlers": ["console"], "level": "WARNING"},',
                 "}",
+                *(probe_filter if may_be_probed else ()),
             ),
+        )
+    elif probe_filter:
+        addition = settings.format_addition(*probe_filter)
+        checklist.neutral_path_todos.append(
+            f"Django would log a warning for each health check.\n{addition}"
         )
 
 

@@ -245,7 +245,7 @@ def _find_prisma_obstacle(checklist: Checklist) -> str:
     package = read_json_object(project.directory, "package.json")
     versions = get_section(package, "dependencies") | get_section(package, "devDependencies")
     if re.match(r"[\^~>= ]*([89]|\d\d)\b", str(versions.get("prisma"))):
-        return "mill knows the command only up to Prisma 7"
+        return "its command is known only up to Prisma 7"
     names = (
         *list_project_root(project.directory),
         *(project.directory.list_directory(".config") or ()),

@@ -164,7 +164,7 @@ def _add_worker(checklist: Checklist, gem: str) -> None:
         checklist.workers["jobs"] = "bundle exec ruby bin/jobs"
     elif gem == "good_job":
         checklist.workers["jobs"] = "bundle exec good_job start"
-        checklist.worker_todos.append("mill has not tested GoodJob's worker. Check that jobs run.")
+        checklist.worker_todos.append("GoodJob's worker is not tested. Check that jobs run.")
     else:
         checklist.add_worker("jobs", gem)
     if gem != "sidekiq":
