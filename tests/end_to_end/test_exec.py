@@ -187,7 +187,8 @@ async def test_files_can_inherit_an_owner_and_a_run_can_have_a_user(
     (tmp_path / "2027").mkdir()
     (tmp_path / "2027/old.txt").write_text("old")
     in_box = ("exec", "-q", "box", "--", "busybox")
-    await mill.run(*in_box, "install", "-d", "-o", "33", "-g", "34", "/tmp/uploads")
+    for command in (("mkdir", "-p"), ("chown", "33:34")):
+        assert (await mill.run(*in_box, *command, "/tmp/uploads"))[0] == 0
     for name, options, owner in (("plain", (), b"0:0"), ("own", ("--inherit-owner",), b"33:34")):
         target = f"/tmp/uploads/{name}"
         assert (await mill.run("cp", *options, f"{tmp_path}/.", f"box:{target}"))[0] == 0
