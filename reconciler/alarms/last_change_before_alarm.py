@@ -12,6 +12,7 @@ from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.notifications import AlarmNotification
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import get_alarm_traits
+from reconciler.plan.missing_containers import SHUTDOWN_REASON
 from reconciler.plan.releases.change_history import (
     ClusterChange,
     find_last_change_before_alarm,
@@ -28,7 +29,7 @@ def find_last_change_before_each_alarm(
 ) -> dict[str, ClusterChange]:
     """Map each alarm's id to the last cluster change, such as a deploy, before the alarm started.
 
-    Warnings, and alarms that another alarm caused, are left out.
+    Warnings, and alarms that another alarm or a planned reboot caused, are left out.
     """
     causes = [
         alarm
@@ -36,6 +37,7 @@ def find_last_change_before_each_alarm(
         if alarm.since_ms
         and not (alarm.cause or alarm.suspect)
         and alarm.severity != "soon"
+        and SHUTDOWN_REASON not in alarm.what
         and not get_alarm_traits(alarm.kind).names_change
     ][:MAX_ANNOTATED_ALARMS]
     changes = list_cluster_changes(state) if causes else []

@@ -257,7 +257,10 @@ def _node_down_alarm(
         f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "
         "if it is permanently lost, remove it"
     )
-    if witnesses := list_nodes_that_reach(observed, name):
+    witnesses = list_nodes_that_reach(observed, name)
+    if node.shutdown_volumes is not None:
+        detail = ": it has not returned from a planned reboot or shutdown"
+    elif witnesses:
         leader, port = observed.leader or "the leader", node.agent.rpartition(":")[2]
         detail = (
             f": {leader} cannot reach its agent on TCP {port}, but its machine answers "

@@ -26,7 +26,7 @@ from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import lease_path_for
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
-from reconciler.executor.agent.start_request_store import load_start_requests
+from reconciler.executor.agent.start_request_store import load_start_requests, mark_planned_shutdown
 from reconciler.executor.agent.volumes import DELETED_SUFFIX
 from reconciler.executor.containerd import containers
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
@@ -67,6 +67,7 @@ async def tear_down_node(
     deadline: float = math.inf,
 ) -> None:
     """Stop all containers and helper processes of a node whose agent has exited with `state`."""
+    mark_planned_shutdown(Path(config.data) / "allocs")
     await stop_in_waves(
         [config],
         plan_alloc_stop_order(state, config.name),

@@ -28,7 +28,6 @@ from reconciler.executor.rpc.messages import AllocReport, StartRequest
 from reconciler.fsm.allocation_index import copy_allocations_with_update
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
-    MISSING_CONTAINER_REASON,
     PLANNED_EXIT_REASON,
     Allocation,
     AllocStatus,
@@ -37,6 +36,7 @@ from reconciler.fsm.state_records import (
 from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.dependency_order import is_being_restored
+from reconciler.plan.missing_containers import describe_missing_container
 from reconciler.plan.restart_policy import (
     BACKOFF_RESET_MS,
     can_restart_unhealthy_replica,
@@ -314,7 +314,8 @@ class LocalRestartController(msgspec.Struct):
     ) -> str:
         """Update an allocation's series, and return why it needs a restart, or ""."""
         if report is None:
-            return MISSING_CONTAINER_REASON
+            was_shut_down = alloc.id in self.supervisor.shut_down_allocs
+            return describe_missing_container(self.ledger.state, was_shut_down=was_shut_down)
         now = self.ledger.clock.monotonic()
         if report.phase == "running" and report.healthy:
             series.has_served, series.unhealthy_at = True, math.inf

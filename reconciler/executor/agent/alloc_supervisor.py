@@ -43,6 +43,7 @@ from reconciler.executor.agent.start_request_store import (
     load_start_requests,
     mark_as_stopped,
     save_start_request,
+    take_planned_shutdown_mark,
 )
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
@@ -92,6 +93,8 @@ class AllocSupervisor:
         """The allocations that a leader has started on this node and has not stopped."""
         self._missing: dict[str, int] = {}
         """Those among them whose container was gone at startup, with their local restarts."""
+        self.shut_down_allocs: set[str] = set()
+        """The allocations that a planned shutdown stops or has stopped, until they are back."""
         self._are_acks_required = False
         self._lease = SingletonLease(now, lease_path or lease_path_for(requests_dir), lease_s)
         self.start_permits = StartPermits(send_report, now)
@@ -127,6 +130,8 @@ class AllocSupervisor:
                 self._missing[path.name] = request.local_restarts if request else 0
             elif path.name not in existing:
                 path.unlink(missing_ok=True)
+        if take_planned_shutdown_mark(self._requests_dir):
+            self.shut_down_allocs = set(self._missing)
         for alloc in sorted(existing):
             with contain("allocation", alloc):
                 self._adopt(alloc, requests.get(alloc), existing[alloc])
@@ -212,6 +217,7 @@ class AllocSupervisor:
 
     def _forget_missing_container(self, alloc: str) -> None:
         del self._missing[alloc]
+        self.shut_down_allocs.discard(alloc)
         self._restartable.discard(alloc)
         try:
             (self._requests_dir / alloc).unlink(missing_ok=True)
@@ -303,7 +309,8 @@ class AllocSupervisor:
         containers.
         """
         for alloc in sorted(self._actors):
-            self._send_report(AllocReport(alloc=alloc, phase="absent"))
+            self._send_report(AllocReport(alloc=alloc, phase="absent", is_shutdown=True))
+        self.shut_down_allocs.update(self._actors)
         self._is_shutting_down = True
 
     def asyncio_tasks(self) -> list[asyncio.Task[None]]:
@@ -441,6 +448,8 @@ class AllocSupervisor:
 
     def _forward_report(self, report: AllocReport) -> None:
         if not self._is_shutting_down:
+            if not report.is_coming_up:
+                self.shut_down_allocs.discard(report.alloc)
             self._send_report(report)
 
     async def _run_actor(self, actor: AllocRunner) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -18,6 +19,8 @@ from reconciler.util.files import sync_directory
 from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
+
+_SHUTDOWN_SUFFIX = ".shutdown"
 
 
 def load_start_requests(directory: Path) -> dict[str, StartRequest]:
@@ -62,6 +65,21 @@ def mark_as_stopped(directory: Path, alloc: str) -> None:
         pass
     except OSError as error:
         log.warning("stop_not_recorded", alloc=alloc, reason=str(error))
+
+
+def mark_planned_shutdown(directory: Path) -> None:
+    """Record for the next agent that the node's containers are being stopped on purpose."""
+    with suppress(OSError):  # It only words their events.
+        directory.with_suffix(_SHUTDOWN_SUFFIX).touch(0o600)
+
+
+def take_planned_shutdown_mark(directory: Path) -> bool:
+    """Return True if the last agent ended in a planned shutdown, and remove that record."""
+    try:
+        directory.with_suffix(_SHUTDOWN_SUFFIX).unlink()
+    except OSError:
+        return False
+    return True
 
 
 def list_allocs_not_stopped(directory: Path) -> set[str]:

@@ -49,6 +49,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.missing_containers import describe_missing_container
 from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.clock import Clock
@@ -120,6 +121,8 @@ class AgentConnection(msgspec.Struct):
     removed_allocs: set[str] = msgspec.field(default_factory=set)
     stop_reports: dict[str, AllocReport] = msgspec.field(default_factory=dict)
     """The reports that say how the containers of removed allocations ended."""
+    shut_down_allocs: set[str] = msgspec.field(default_factory=set)
+    """The allocations that a planned shutdown has stopped, until they are healthy or fail."""
     awaiting_permit: set[str] = msgspec.field(default_factory=set)
     """The runs that were refused a permit to start."""
     probes: dict[str, bool | None] = msgspec.field(default_factory=dict)
@@ -180,6 +183,10 @@ class AgentConnection(msgspec.Struct):
                 self.stop_reports.pop(alloc, None)
                 self.send(request)
 
+    def describe_missing_container(self, state: State, alloc: str) -> str:
+        """Return the reason to record for a container that the node no longer has."""
+        return describe_missing_container(state, was_shut_down=alloc in self.shut_down_allocs)
+
     def may_have_started(self, run: str) -> bool:
         """Return False if the node's inventory proves that it has never started a run.
 
@@ -226,6 +233,7 @@ class AgentConnection(msgspec.Struct):
             case NodeInventory():
                 subject = None
                 self.allocs = {r.alloc: r for r in report.allocs}
+                self.shut_down_allocs = set(report.shut_down)
                 self.removed_allocs.clear()
                 self.stop_reports.clear()
                 self.awaiting_permit.clear()
@@ -263,6 +271,10 @@ class AgentConnection(msgspec.Struct):
 
     def _handle_alloc_report(self, report: AllocReport) -> None:
         self.awaiting_permit.discard(report.alloc)
+        if report.is_shutdown:
+            self.shut_down_allocs.add(report.alloc)
+        elif not report.is_coming_up:
+            self.shut_down_allocs.discard(report.alloc)
         previous = self.allocs.get(report.alloc)
         if report.phase != "starting" and (previous is None or previous.phase == "starting"):
             self.progress_at = self.seen_at
@@ -352,6 +364,10 @@ class AgentPool:
 
     def all_connections(self) -> list[AgentConnection]:
         return [self._agents[name] for name in sorted(self._agents)]
+
+    def list_shut_down_allocs(self) -> set[str]:
+        """Return the allocations that are not back yet from a planned shutdown of their node."""
+        return {alloc for agent in self._agents.values() for alloc in agent.shut_down_allocs}
 
     def list_silent_nodes(self) -> set[str]:
         """Return the nodes that do not answer now, whether or not they are marked down yet."""

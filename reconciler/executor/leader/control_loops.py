@@ -162,6 +162,7 @@ class LeaderLoops(msgspec.Struct):
                 self.query_responses,
                 self.agents.http_failed_ms,
                 self.agents.service_traffic,
+                self.agents.list_shut_down_allocs,
             ).run()
 
     async def _trim_history(self) -> None:

@@ -302,6 +302,14 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     was_node_full: bool = added_in_format(1, False)
     """The OOM kills happened below the container's own memory limit."""
     stop_verdict: StopVerdict | None = added_in_format(1, None)
+    is_shutdown: bool = added_in_format(1, False)
+    """It is `absent` because its machine is shutting down."""
+
+    @property
+    def is_coming_up(self) -> bool:
+        """True if the container is starting, or runs without a result of its health check."""
+        return self.phase == "starting" or (self.phase == "running" and self.healthy is None)
+
     responds: bool = added_in_format(1, False)
     """It is not healthy, but its HTTP probes get responses, with any status and even late."""
     is_busy: bool = added_in_format(1, False)
@@ -546,6 +554,8 @@ class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True)
     images: tuple[tuple[str, str], ...] = ()
     format: int = added_in_format(1, 1)
     version: str = added_in_format(1, "")
+    shut_down: tuple[str, ...] = added_in_format(1, ())
+    """The allocations that a planned shutdown has stopped, and that are not back yet."""
 
 
 AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory | StartPermitQuery | ProbeReport

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
+from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.agent.start_request_store import (
+    mark_planned_shutdown,
+    take_planned_shutdown_mark,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
+from reconciler.plan.missing_containers import SHUTDOWN_REASON
 from tests.executor.drain_helpers import deploy_baseline, drain_node, live_allocs, service
 from tests.executor.world import virtual_time_world
 
@@ -49,6 +59,36 @@ async def test_rebooted_machine_starts_its_containers_without_counting_crashes(
         assert set(node.runtime.running) == node_allocs
         assert {state.allocations[a].restarts for a in node_allocs} == {0}
         assert len(live_allocs(state, "web")) == 3
+
+
+@pytest.mark.parametrize("ending", ["seen by the leader", "marked on disk", "power cut"])
+async def test_only_a_planned_reboot_is_reported_as_one(tmp_path: Path, ending: str) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await deploy_baseline(w)
+        node = w.nodes["node-2"]
+        node_allocs = {a.id for a in w.ledger.state.active_allocs_on_node("node-2")}
+        if ending == "seen by the leader":
+            node.supervisor.begin_shutdown()
+            await w.until(lambda s: all(s.allocations[a].status == "running" for a in node_allocs))
+        await node.down()
+        if ending != "power cut":
+            mark_planned_shutdown(node.directory)
+        node.runtime.running.clear()
+        await node.up()
+
+        def list_reasons(state: State) -> list[str]:
+            notes = (note for _, note in list_recent_notes(state, 0))
+            return [note.message for note in notes if note.kind == "unhealthy"]
+
+        state = await w.until(
+            lambda s: (
+                list_reasons(s) and all(s.allocations[a].status == "healthy" for a in node_allocs)
+            )
+        )
+        reason = MISSING_CONTAINER_REASON if ending == "power cut" else SHUTDOWN_REASON
+        assert set(list_reasons(state)) == {reason}
+        assert node.supervisor.shut_down_allocs == set()
+        assert not take_planned_shutdown_mark(node.directory), "the next power cut is unplanned"
 
 
 async def test_node_without_containerd_gets_no_new_allocations(tmp_path: Path) -> None:

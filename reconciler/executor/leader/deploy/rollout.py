@@ -48,6 +48,7 @@ from reconciler.plan.first_starts import (
     get_health_deadline_ms,
     list_warnings_about_reuse,
 )
+from reconciler.plan.missing_containers import describe_missing_container
 from reconciler.plan.volumes import (
     VolumeTransferBetweenServices,
     find_volume_transfers_between_services,
@@ -345,7 +346,10 @@ class ContainerStartStage(msgspec.Struct):
                         alloc=alloc.id,
                         status="starting",
                         was=alloc.status,
-                        reason="its container disappeared",
+                        reason=describe_missing_container(
+                            self.ctx.ledger.state,
+                            was_shut_down=alloc.id in self.ctx.agents.list_shut_down_allocs(),
+                        ),
                         restarts=alloc.restarts + 1 if exit_unobserved else None,
                     )
                 )

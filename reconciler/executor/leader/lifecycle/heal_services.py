@@ -50,7 +50,6 @@ from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
-    MISSING_CONTAINER_REASON,
     PLANNED_EXIT_REASON,
     Allocation,
     AllocStatus,
@@ -301,7 +300,8 @@ class AllocHealingController(msgspec.Struct):
         if current == "unheard":
             self._send_start(alloc, agent)
             if alloc.status == "healthy":
-                await self._set_status(alloc, "running", MISSING_CONTAINER_REASON)
+                reason = agent.describe_missing_container(self.ledger.state, alloc.id)
+                await self._set_status(alloc, "running", reason)
             return
         assert report is not None, "it was heard of"
         await self._limit_recorder.record(self.ledger, alloc, report)

@@ -7,6 +7,7 @@ ends it only after it has seen the service recover.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import structlog
 from msgspec.structs import replace
@@ -41,7 +42,8 @@ class HttpErrorRecorder:
     """Polls the nodes for the responses of all routed services, and records their episodes.
 
     `failed_ms` is updated in place: for each service, the time of its newest sample if that failed,
-    and otherwise 0. So is `traffic`.
+    and otherwise 0. So is `traffic`. The responses of a container that a planned reboot has stopped
+    do not count, because they say nothing about its program.
     """
 
     def __init__(
@@ -50,7 +52,10 @@ class HttpErrorRecorder:
         query_node: QueryNode,
         failed_ms: dict[str, int] | None = None,
         traffic: dict[str, ServiceTraffic] | None = None,
+        list_shut_down_allocs: Callable[[], set[str]] = set,
     ) -> None:
+        self._list_shut_down_allocs = list_shut_down_allocs
+        self._shut_down_allocs: set[str] = set()
         self.traffic = {} if traffic is None else traffic
         self.failed_ms = {} if failed_ms is None else failed_ms
         self._ledger, self._query_node = ledger, query_node
@@ -74,6 +79,12 @@ class HttpErrorRecorder:
             if _find_monitored_services(state)
             else []
         )
+        # The first poll after a container is back still has errors from before.
+        rebooted = self._shut_down_allocs
+        self._shut_down_allocs = self._list_shut_down_allocs()
+        for report in reports:
+            for alloc in report.keys() & (rebooted | self._shut_down_allocs):
+                del report[alloc]
         state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
         specs = _find_monitored_services(state)
         self._histories = {name: old for name, old in self._histories.items() if name in specs}

@@ -5,10 +5,10 @@ from __future__ import annotations
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from reconciler.language.spec import referenced_service_names
 from reconciler.plan.dependency_order import is_meant_to_run
 from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S
+from reconciler.plan.missing_containers import MISSING_CONTAINER_REASONS
 
 SETTLE_S = 5.0
 """Requests can fail for this long after an outage, while the app replaces its connections."""
@@ -42,7 +42,7 @@ class PlannedOutageTracker:
             report = agent.allocs.get(alloc.id)
             reasons = (alloc.reason, report.local_restart_reason if report else "")
             is_missing = alloc.status == "healthy" and report is None
-            if alloc.live and (is_missing or MISSING_CONTAINER_REASON in reasons):
+            if alloc.live and (is_missing or MISSING_CONTAINER_REASONS.intersection(reasons)):
                 self._rebooted_s.setdefault((service, alloc.node, alloc.restarts), now_s)
         for (name, node, _), at_s in self._rebooted_s.items():
             if name == service and now_s <= at_s + ERROR_WINDOW_S + SETTLE_S:

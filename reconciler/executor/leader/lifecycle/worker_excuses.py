@@ -13,8 +13,9 @@ from reconciler.executor.leader.alloc_status import alloc_condition_from_report
 from reconciler.executor.leader.nodes.cluster_faults import describe_builder_fault
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import MISSING_CONTAINER_REASON, Allocation, Deploy
+from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.plan.dependency_order import is_meant_to_run
+from reconciler.plan.missing_containers import MISSING_CONTAINER_REASONS
 from reconciler.plan.worker_failures import list_replicas
 
 MAX_REPORT_AGE_S = 5.0
@@ -98,7 +99,7 @@ def _is_hit_by_node(state: State, agents: AgentPool, alloc: Allocation) -> bool:
         return False
     return (
         alloc.status == "lost"
-        or alloc.reason == MISSING_CONTAINER_REASON
+        or alloc.reason in MISSING_CONTAINER_REASONS
         or node.status != "ready"
         or has_node_fault(state, agents, alloc.node)
     )

@@ -158,7 +158,8 @@ class TaskRunController(msgspec.Struct):
         elif report is not None:
             await self._apply_report(run, report)
         elif run.status == "running":
-            await self._finish_run(run, "lost", "its container disappeared", ran_ms=0)
+            reason = agent.describe_missing_container(self.ledger.state, run.id)
+            await self._finish_run(run, "lost", reason, ran_ms=0)
         elif describe_run_wait_for_dump(self.ledger.state, run):
             return
         elif self._ensure_image(run, start, agent):
