@@ -130,7 +130,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         "ageing": [_module(f"tests.proof.ageing --months {size['ageing']}")],
         "fresh-servers": [[*_module("tests.packaging.fresh_server"), *suites]],
         "docker": [_module("tests.packaging.beside_docker")],
-        "boxes": [_module("tests.vm.soak")],
+        "boxes": [_module("tests.vm.soak"), _module("tests.packaging.shutdowns")],
         "vm": [_module("tests.vm.machine")],
         "ansible": [
             _pytest("", "tests/machines/scripted_setup.py"),
