@@ -43,10 +43,8 @@ def crash_during_watch(app: DeployedApp) -> None:
 
 
 def fail_requests_during_watch(app: DeployedApp) -> None:
-    """Add `watch_errors` for one release, whose web process stays healthy but responds with 500."""
-    app.edit("app.mill", r"(?m)^  watch +=.*\n", r"\g<0>  watch_errors = 5\n")
+    """Release a web process that stays healthy, but responds with 500."""
     app.cell.broken_version = _release_for_rollback(app)
-    app.edit("app.mill", "  watch_errors = 5\n", "")
     broken_s = time.time()
     app.store.execute(f"SET fault:{app.cell.broken_version}:requests 1")
     app.wait_until_serving()
