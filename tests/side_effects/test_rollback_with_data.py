@@ -241,14 +241,14 @@ def test_commands_that_overlap_an_upgrade_or_its_way_back(apps: AppWorld) -> Non
     apps.cluster.loop.run(apps.cancel_deploy())
     apps.wait_until(lambda: apps.cluster.is_idle)
 
-    stale = apps.start_way_back({"volumes": ["rows"], "expected_upgrade": "d-1"})
+    stale = apps.start_way_back({"to": 1, "volumes": ["rows"], "expected_upgrade": "d-1"})
     assert "was upgraded again" in stale.text
-    assert "belongs to db" in apps.start_way_back({}).text
-    first = apps.start_way_back({"volumes": ["rows"]}).json()["id"]
+    assert "belongs to db" in apps.start_way_back({"to": 1}).text
+    first = apps.start_way_back({"to": 1, "volumes": ["rows"]}).json()["id"]
     apps.wait_until(lambda: "wiki" not in apps.get_tags())
     assert "is restoring its data" in apps.mill("run digest", 6)
     assert "already in progress" in apps.mill("volume backup rows", 6)
     assert first in apps.mill("deploy --no-wait", 6)
-    apps.mill(WAY_BACK)
+    apps.mill(f"{WAY_BACK} --to 1")
     assert apps.state.live_revision("wiki").deploy == first
     assert_is_back(apps)
