@@ -131,6 +131,11 @@ RULES = [
         django_with_postgres(READS_URL) | {"a/settings_dev.py": SQLITE},
     ),
     rule(
+        "can still fall back to SQLite",
+        django_with_postgres(SQLITE, "if LIVE:", "  if 'DATABASE_URL' in env:", f"    {READS_URL}")
+        | {"--databases": None},
+    ),
+    rule(
         "app.py can still fall back to SQLite",
         DATABASES | pip("psycopg", "url = environ['DATABASE_URL'] if LIVE else 'sqlite:///a.db'"),
         pip("psycopg", "url = getenv('DATABASE_URL') or 'sqlite:///a.db'"),

@@ -49,6 +49,7 @@ def generate_shop(root: Path, files: dict[str, str], *services: str) -> tuple[st
         ("build: ., volumes: ['${PWD}:/app']", True),
         ("build: ., volumes: [{type: bind, source: ./src, target: /code}]", True),
         ("image: 'python:3', volumes: ['./:/app']", True),
+        ("image: me/shop, volumes: ['./src:/app']", True),
         ("build: ., command: 'uvicorn app:app --reload'", True),
         ("build: ., command: [npm, start]", True),
         ("build: ., entrypoint: /app/start.sh", True),

@@ -28,6 +28,7 @@ _NAMES_BY_TOOL = {
     "mail catcher": r"mail(hog|pit|dev|catcher|crab|slurper|trap)|smtp4dev|inbucket|papercut"
     r"|greenmail|fake-?smtp",
 }
+_APP_DIRECTORIES = (".", "src", "app", "api", "backend", "server")
 _ASSET_PATH_RE = re.compile(r"(^|/)(static\w*|public|assets|media|uploads|dist)(/|$)")
 _DEVELOPMENT_NAME_RE = re.compile(r"(?i)(?<![a-z])dev(elopment)?(?![a-z])")
 
@@ -95,7 +96,8 @@ def _find_development_sign(service: ImportedService) -> str:
         return f"runs the development server `{server}`"
     for mount in read_mounts(service):
         path = posixpath.normpath(mount.source)
-        if not _runs_project_code(service) and path != ".":
+        # Other directories often extend a finished product, with plugins or jobs.
+        if not _runs_project_code(service) and path not in _APP_DIRECTORIES:
             continue
         if not is_directory_mount(service, mount) or _ASSET_PATH_RE.search(path):
             continue

@@ -113,6 +113,8 @@ class DatabasePlan(msgspec.Struct):
             self.todos.append(f"{need}, or add the service that app.mill shows.\n{offer}")
         else:
             self.todos.append(f"{need}. The service of this manifest is at {name}:{server.port}.")
+        if variable:
+            self._check_sqlite_fallback(server, known)
         return bool(variable)
 
     def _find_service(
@@ -175,7 +177,11 @@ class DatabasePlan(msgspec.Struct):
                 f"the app can also use SQLite. If a variable selects {server.name}, set it in "
                 "`env`, or each deploy loses the data."
             )
-        elif server.is_primary and (path := find_sqlite_fallback(self.project.sources, known)):
+        else:
+            self._check_sqlite_fallback(server, known)
+
+    def _check_sqlite_fallback(self, server: DatabaseServer, known: Mapping[str, str]) -> None:
+        if server.is_primary and (path := find_sqlite_fallback(self.project.sources, known)):
             self.todos.append(
                 f"{path} can still fall back to SQLite. Make it choose {server.name} with the "
                 "variables in `env`, or each deploy loses the data."

@@ -12,7 +12,7 @@ _DEVELOPMENT_PATH_RE = re.compile(r"(^|[/._])(dev\w*|local|test\w*|ci)[/._]")
 def find_sqlite_fallback(sources: Mapping[str, str], variables: Iterable[str]) -> str:
     """Return a file that names SQLite, unless one of `variables` evidently overrides that."""
     reader = "|".join((*variables, r"dj_database_url\.config", r"\benv\.db\w*"))
-    condition_re = re.compile(rf"(?m)^[ \t]*if\b(?!.*(\band\b|&&)).*({reader})")
+    condition_re = re.compile(rf"(?m)^if\b(?!.*(\band\b|&&)).*({reader})")
     assignment_re = re.compile(rf"(?m)^DATABASES\b.*({reader})")
     # The default in the variable's read, or the last operand of an `or` that starts with it.
     default_re = re.compile(

@@ -81,6 +81,7 @@ def _render_nginx_stage(site: SiteLayout, source: str) -> str:
         "  text/javascript mjs cjs;",
         "  application/manifest+json webmanifest;",
         "  text/vtt vtt;",
+        "  text/xsl xsl xslt;",
         "}",
         "server {",
         "  listen 80;",
