@@ -65,6 +65,7 @@ def celery(code: str) -> dict[str, str]:
         (celery("app.conf.accept_content = ['json', 'pickle']"), "pickle as root"),
         (celery("queue = []"), ""),
         (celery("send.apply_async(queue='a')") | {"Procfile": "worker: celery worker"}, ""),
+        ({"requirements.txt": "rq==1.10.1", "a.py": "import rq"}, "need RQ 1.14"),
         (RQ | {"a.py": "import rq\nrq.Queue(NAME, connection=c)"}, "whose name a.py computes"),
         (RQ | {"a.py": "import rq\nrq.Queue(connection=c, name=f'a{b}')"}, "may skip a queue"),
         (RQ | {"a.py": "import rq\nrq.Queue(\n  connection=c)", "b.py": "Queue(5)"}, ""),

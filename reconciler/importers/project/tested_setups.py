@@ -74,7 +74,10 @@ TESTED_SETUPS = (
         "python",
         ("rq",),
         ("Redis",),
-        'rq worker --url "$REDIS_URL" --with-scheduler {queues}',
+        # The scheduler dies when Redis restarts, and does not start while an old worker has its
+        # lock. Only the maintenance starts it again, which by default takes up to 14 minutes.
+        'rq worker --url "$REDIS_URL" --maintenance-interval 40 --worker-ttl 60 '
+        "--with-scheduler {queues}",
     ),
     Setup(
         "worker", "python", ("django-rq",), ("Redis",), "python manage.py rqworker --with-scheduler"

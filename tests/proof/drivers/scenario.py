@@ -149,6 +149,8 @@ def test_worker_runs_all_jobs_also_after_a_restart(
     project = Project(case, tmp_path, get_server)
     app = APPS[" ".join(project.row.packages)]
     results = [project.directory / name for name in app.results]
+    # django-rq has no option that brings its scheduler back sooner.
+    timeout_s = 15 * 60 if "django-rq" in project.row.packages else TIMEOUT_S
     project.server.empty()
     project.migrate()
 
@@ -159,7 +161,11 @@ def test_worker_runs_all_jobs_also_after_a_restart(
 
     def run_jobs() -> None:
         project.run("sh", "-c", app.send)
-        wait_until(have_all_run, lambda: f"not run: {[p.name for p in results if not p.exists()]}")
+        wait_until(
+            have_all_run,
+            lambda: f"not run: {[p.name for p in results if not p.exists()]}",
+            timeout_s,
+        )
 
     with contextlib.ExitStack() as stack:
         workers = [Worker(project, spec) for spec in project.workers]

@@ -25,8 +25,10 @@ _READY_LINES = {
 }
 
 
-def wait_until(condition: Callable[[], object], describe: Callable[[], str]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
+def wait_until(
+    condition: Callable[[], object], describe: Callable[[], str], timeout_s: float = TIMEOUT_S
+) -> None:
+    deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, describe()
         time.sleep(0.1)

@@ -228,6 +228,8 @@ def _add_rq(checklist: Checklist) -> None:
                     f"RQ's worker may skip a queue whose name {path} computes. Add that name to "
                     "its command."
                 )
+    if allows_version("rq", (1, 14), read_requirements(checklist.project.directory)) is False:
+        checklist.worker_todos.append("the worker's options need RQ 1.14 or later. Upgrade it.")
     checklist.add_worker("worker", "rq", queues=" ".join(dict.fromkeys((*queues, "default"))))
 
 
