@@ -11,7 +11,7 @@ import pytest
 from reconciler.alarms import due_notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
-from reconciler.executor.agent import alloc_supervisor
+from reconciler.executor.agent import alloc_supervisor, replaced_logs
 from reconciler.executor.agent.backups import cluster_backups, file_backups
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.builds import sandbox
@@ -48,7 +48,10 @@ PHRASES_BY_PAGE = {
         f"`mill forward` | {exec_session_frames.MAX_FORWARDED_CONNECTIONS} at once",
         f"from {sandbox.MIN_DISK_BYTES >> 20} MiB to {sandbox.BUILD_DISK_BYTES >> 30} GiB",
         f"good versions of a service | {retention.RETAINED_RELEASES} |",
-        f"| ended allocations, with their logs | {_HISTORY_H} h |",
+        f"| ended allocations | {_HISTORY_H} h |",
+        f"| their logs | {replaced_logs.RETENTION_MS // _DAY_MS} days.",
+        f"at most {replaced_logs.MAX_BYTES >> 30} GiB on each node",
+        f"and {replaced_logs.MAX_LOGS:,} containers",
         f"| deploys | {_HISTORY_H} h,",
         f"| events | {_HISTORY_H} h,",
         f"{_POLL_S} s by default",
