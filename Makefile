@@ -45,7 +45,7 @@ POSTGRES_PACKAGE = $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,postgresql
 BENCH_PACKAGES = buildah etcd-server haproxy caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := $(POSTGRES_PACKAGE) mariadb-server-core redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client postgresql-postgis postgresql-postgis-scripts ruby-railties sqlite3 nodejs npm maven default-jdk-headless haproxy gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
+SOAK_PACKAGES = $(CLIENT_PACKAGES) mariadb-client postgresql-postgis postgresql-postgis-scripts ruby-railties ruby-activerecord ruby-delayed-job-active-record ruby-mysql2 ruby-pg bundler libmariadb-dev pkg-config sqlite3 nodejs npm maven default-jdk-headless haproxy gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help venv docs zig envoy-module package release screenshots demo test coverage format check quick unit bench soak soak-mutants install clean

@@ -123,6 +123,9 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         ],
         "incidents": [_module("tests.proof.incidents")],
         "frameworks": [_module("tests.proof.frameworks")],
+        "drivers": [
+            _pytest("", "tests/proof/drivers/probes.py", "tests/proof/drivers/scenario.py")
+        ],
         "witness": [_module(f"tests.witness --pairs --sample {size['witness']}")],
         "false-alarms": [_module(f"tests.witness --quiet {size['false-alarms']}")],
         "traffic": [_module("tests.proof.traffic")],

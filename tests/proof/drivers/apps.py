@@ -300,10 +300,16 @@ end
             "migrations/versions/1.py": _ALEMBIC_REVISION,
         }
     ),
-    # Prisma downloads its native engines from its own site. This selects their WebAssembly build.
+    # Prisma downloads its native engines from its own site. This selects their WebAssembly build,
+    # whose adapter must read the catalogue's types `char` and `name` as `text`.
     "prisma": App(
         {
             "prisma.config.js": "const {PrismaPg} = require('@prisma/adapter-pg');\n"
+            "const result = require('pg').Result.prototype, addFields = result.addFields;\n"
+            "result.addFields = function (fields) {\n"
+            "  for (const field of fields) if ([18, 19].includes(field.dataTypeID))\n"
+            "    field.dataTypeID = 25;\n"
+            "  addFields.call(this, fields);\n};\n"
             "module.exports = {experimental: {adapter: true}, engine: 'js', adapter: async () =>\n"
             "  new PrismaPg({connectionString: process.env.DATABASE_URL})};\n",
             "prisma/migrations/1_notes/migration.sql": "create table notes (id int);\n",

@@ -14,10 +14,6 @@ from tests.support.conda_programs import require_conda_program
 from tests.support.ports import free_port
 
 _HERE = Path(__file__).parent
-_DEBIAN_PACKAGES = """
-    postgresql redis-server gcc pkg-config libmariadb-dev bundler ruby-railties ruby-activerecord
-    ruby-pg ruby-mysql2 ruby-sidekiq ruby-delayed-job-active-record
-"""
 
 
 @cache
@@ -26,8 +22,6 @@ def install_packages() -> Path:
     lists = [_HERE / "requirements.txt", _HERE / "package.json"]
     key = hashlib.sha256(b"".join(path.read_bytes() for path in lists)).hexdigest()[:16]
     root = Path(sys.prefix, "drivers", key)
-    script = ["bash", "scripts/packages.sh", *_DEBIAN_PACKAGES.split()]
-    subprocess.run(script, cwd=_HERE.parents[2], check=True)
     if not (root / "installed").exists():
         shutil.rmtree(root.parent, ignore_errors=True)
         root.mkdir(parents=True)
