@@ -1,4 +1,4 @@
-"""A reader follows the manual from the first app to a restored backup, on a one-node cluster.
+"""A reader follows the manual from the first app to its everyday tasks, on a one-node cluster.
 
 The test saves each fenced block that has a `title` as that file, and runs each `sh` block, all in
 one shell. A `text` block is the expected output of the `sh` block before it.
@@ -24,15 +24,21 @@ from tests.support.conda_programs import require_program
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
 
-GUIDES = FIRST_SETUP[FIRST_SETUP.index("docs/start/first-app.md") :]
+GUIDES = (
+    *FIRST_SETUP[FIRST_SETUP.index("docs/start/first-app.md") :],
+    "docs/guides/everyday-tasks.md",
+)
 _MARKER = "--- block "
 COPY = f"""
 echo '{_MARKER}the copy into staging'
+mill exec db-staging -- psql -U postgres app -Atc "table notes" | grep keep
+mill exec db-staging -- psql -U postgres app -c "drop table notes"
 mill volume restore db-data-staging --from db-data --yes
 mill exec db-staging -- sh -c \\
   'PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U postgres app -Atc "table notes"' | grep keep
 """
-"""Follows the last guide: staging must get production's rows, and still accept its own password."""
+"""Follows the last guide. Staging must have production's rows from the dump, get them again from a
+backup, and still accept its own password."""
 
 
 def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, str]:

@@ -65,6 +65,11 @@ def test_alarm_and_wait_name_depends_on_if_the_worker_was_waiting(tmp_path: Path
         stack.settle()
         assert advice in stack.run(wait).stderr, "the source has moved on"
 
+        stack.faults["web", "fix"] = NEVER_HEALTHY
+        stack.edit("fix", "app")
+        assert stack.run("mill deploy").code
+        assert advice in stack.run("mill alarms").text
+
 
 def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: Path) -> None:
     with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
