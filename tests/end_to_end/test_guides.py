@@ -74,6 +74,7 @@ def find_missing_lines(expected: str, output: str) -> list[str]:
     """
 
     def normalize(line: str) -> str:
+        line = re.sub(r"^\S+ \| ", "", line)  # `mill logs` names containers while a standby runs
         return " ".join(re.sub(r"\S*\d\S*|\b[a-f]{7,8}\b", "#", line).split())
 
     remaining = map(normalize, output.splitlines())
