@@ -72,6 +72,14 @@ def test_stack_returns_with_its_data_and_stays_back_until_the_revert(apps: AppWo
     assert apps.get_data("rows").notes == ["before", "back"]
 
 
+def test_container_that_has_come_back_keeps_running(apps: AppWorld) -> None:
+    apps.install(WIKI)
+    apps.bump("2")
+    apps.mill("rollback wiki --with-data --yes")
+    apps.cluster.wait(10)
+    assert apps.disks.starts == ["wiki wiki:1", "wiki wiki:2", "wiki wiki:1"]
+
+
 def test_upgraded_database_loads_its_dump_with_its_old_image(apps: AppWorld) -> None:
     apps.install(STACK)
     apps.add_note("before")
