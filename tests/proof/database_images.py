@@ -105,7 +105,9 @@ trap exit TERM; sleep 9999 & wait
 """
 
 
-def build_postgres_image(major: int, *extensions: str) -> BuiltTestImage:
+def build_postgres_image(
+    major: int, *extensions: str, entrypoint: str = POSTGRES
+) -> BuiltTestImage:
     """Build PostgreSQL 15, which can have PostGIS, or 18, which can have pgvector."""
     if major == 15:
         home, share = Path("/usr/lib/postgresql/15"), Path("/usr/share/postgresql/15")
@@ -124,7 +126,7 @@ def build_postgres_image(major: int, *extensions: str) -> BuiltTestImage:
     directory = "/var/lib/postgresql/" + ("data" if major == 15 else "18/docker")
     variables = {"DATA": directory, "BIN": str(home / "bin"), "PGHOST": "/tmp"}
     variables["EXTENSIONS"] = "".join(f"create extension {name};" for name in extensions)
-    return _build(POSTGRES, programs, data, variables, StopSignal="SIGINT")
+    return build_server_image(entrypoint, programs, data, variables, StopSignal="SIGINT")
 
 
 def build_mariadb_image() -> BuiltTestImage:
@@ -159,30 +161,33 @@ def build_mysql_image() -> BuiltTestImage:
 def build_mongodb_image() -> BuiltTestImage:
     tool = require_conda_program("mongodump")
     programs = [require_conda_program("mongod"), tool, tool.with_name("mongorestore")]
-    return _build(MONGODB, [*programs, require_conda_program("mongo")], [], {"DATA": "/data/db"})
+    return build_server_image(
+        MONGODB, [*programs, require_conda_program("mongo")], [], {"DATA": "/data/db"}
+    )
 
 
 def build_redis_image() -> BuiltTestImage:
     programs = [Path("/usr/bin/redis-server"), Path("/usr/bin/redis-cli")]
-    return _build(REDIS, programs, [], {"DATA": "/data"})
+    return build_server_image(REDIS, programs, [], {"DATA": "/data"})
 
 
 def build_sqlite_image() -> BuiltTestImage:
-    return _build(SQLITE, [Path("/usr/bin/sqlite3")], [], {"DATA": "/data"})
+    return build_server_image(SQLITE, [Path("/usr/bin/sqlite3")], [], {"DATA": "/data"})
 
 
 def _build_mysql(
     programs: list[Path], data: Iterable[Path], variables: dict[str, str]
 ) -> BuiltTestImage:
     variables |= {"DATA": "/var/lib/mysql", "MYSQL_UNIX_PORT": "/run/mysqld/mysqld.sock"}
-    return _build(MYSQL, programs, data, variables)
+    return build_server_image(MYSQL, programs, data, variables)
 
 
-def _build(
+def build_server_image(
     entrypoint: str,
     programs: list[Path],
     data: Iterable[Path],
     variables: dict[str, str],
+    extra_files: Iterable[LayerFile] = (),
     **config: str,
 ) -> BuiltTestImage:
     """Return an image with busybox, and the programs and their libraries at the host's paths."""
@@ -197,6 +202,7 @@ def _build(
     names = [*APPLETS.split(), "sed", "dirname", "expr", "hostname", "uname", "tr", "ls", "find"]
     files += [LayerFile(f"bin/{name}", busybox, 0o755) for name in names]
     files += [
+        *extra_files,
         LayerFile("etc/passwd", b"root:x:0:0::/:/bin/sh\ndb:x:999:999::/tmp:/bin/sh\n"),
         LayerFile("etc/group", b"root:x:0:\ndb:x:999:\n"),
         LayerFile("entrypoint", (DROP_PRIVILEGES + entrypoint).encode()),

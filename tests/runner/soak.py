@@ -159,6 +159,10 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
         "recovery": [_pytest("", "tests/proof/recovery.py")],
         "databases": [_pytest("", "-s", "tests/proof/databases.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
+        **{
+            f"upgrade-{app}": [_pytest("", "-s", "tests/proof/app_upgrades.py", "-k", app)]
+            for app in ("redis", "mysql", "gitea")
+        },
         "ended-commands": [_pytest("", "-s", "tests/proof/ended_commands.py")],
         "store-faults": [_module("tests.proof.store_faults")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
