@@ -9,6 +9,7 @@ import re
 from typing import NamedTuple
 
 REGISTRY_PREFIX_RE = re.compile(r"^(.*/)?library/|^([^/]*[.:][^/]*|localhost)/")
+_PUBLIC_NAME_RE = re.compile(r"((index\.)?docker\.io/|(.*/)?library/)?[^/]+")
 _SERVERS = """
     postgres postgresql postgis/postgis pgvector/pgvector ankane/pgvector timescale/timescaledb
     timescale/timescaledb-ha tensorchord/pgvecto-rs immich-app/postgres supabase/postgres
@@ -72,7 +73,7 @@ class ThirdPartyImage(NamedTuple):
 
 
 def find_third_party_image(image: str) -> ThirdPartyImage | None:
-    """Return what is known about an image, in any registry, or None if it may be the team's own."""
+    """Return what is known about an image, or None if it may be the team's own."""
     repository, _, tag = REGISTRY_PREFIX_RE.sub("", image).partition("@")[0].partition(":")
     maker, name = ["", *repository.lower().split("/")][-2:]
     for is_app, data_dirs in ((False, _DATA_DIR_BY_SERVER), (True, _DATA_DIR_BY_APP)):
@@ -82,7 +83,10 @@ def find_third_party_image(image: str) -> ThirdPartyImage | None:
                 continue
             if maker in _PACKAGERS:
                 return ThirdPartyImage(is_app, "/config" if maker == "linuxserver" else "")
-            if maker == known_maker or (not maker and name not in _COMMON_WORDS):
+            # Teams build their own WordPress or Drupal, and push it under that name.
+            may_be_own = is_app and name != "gitea" and not _PUBLIC_NAME_RE.fullmatch(image)
+            is_bare_name = not maker and name not in _COMMON_WORDS and not may_be_own
+            if is_bare_name or (maker and maker == known_maker):
                 is_rootless_forge = name in ("gitea", "forgejo") and "rootless" in tag
                 return ThirdPartyImage(is_app, "/var/lib/gitea" if is_rootless_forge else data_dir)
     return None

@@ -38,6 +38,10 @@ def test_soak_has_an_app_that_gets_each_row_without_a_todo(case: str, tmp_path: 
         (npm("prisma") | {"schema.prisma": 'provider = "mongodb"'}, "replica set"),
         (npm("mysql2") | {"index.js": READS_PARTS}, "option allowPublicKeyRetrieval=true"),
         (npm("mongodb") | {"index.js": READS_PARTS}, "option authSource=admin"),
+        (npm("@mikro-orm/mysql"), "not tested for @mikro-orm/mysql"),
+        (npm("@sequelize/postgres"), "@sequelize/postgres suggests a database"),
+        (pip("tortoise-orm[asyncpg]"), "not tested for tortoise-orm with asyncpg"),
+        (pip("beanie"), "not tested for beanie"),
         (pip("pymysql"), "Add cryptography"),
         (pip("sqlalchemy aiomysql"), "Add cryptography"),
         (pip("mariadb"), "not tested for mariadb"),
@@ -98,6 +102,7 @@ def test_urls_of_ruby_and_go_get_no_option_of_node(
         (npm("pg prisma"), "prisma/schema.prisma is missing"),
         (npm("prisma") | {"prisma/schema.prisma": SCHEMA}, "neither the schema nor"),
         (npm("pg prisma", "^8.0.1") | {"prisma.config.ts": ""}, "its command is known only"),
+        (pip("psycopg") | {"alembic.ini": "script_location = db\n"}, "db has no env.py"),
         (pip("psycopg flask-migrate"), "migrations/env.py is missing"),
         (
             pip("psycopg alembic") | {"db/env.py": "from alembic import context"},

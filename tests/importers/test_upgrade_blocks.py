@@ -24,6 +24,8 @@ ADVICE = "add `upgrade { }`"
     "image",
     [
         "redis:7",
+        "registry.example.org/redis:7",
+        "docker.io/drupal:11",
         "docker.io/library/mysql:8.0",
         "gitea/gitea:1.25@sha256:" + "0" * 64,
         "docker.gitea.com/gitea:1",
@@ -47,6 +49,7 @@ def test_known_image_gets_the_block_and_no_watch(image: str) -> None:
         "image: ghcr.io/acme/redmine",
         "image: registry.example.org/server",
         "image: registry.example.org/wiki",
+        "image: registry.example.org/drupal",
         "image: nginx",
         "build: ., image: grafana/grafana",
     ],
@@ -72,16 +75,33 @@ def test_other_image_keeps_its_watch_and_gets_a_comment_only_with_a_volume(sourc
             ("db-data", "web-data"),
         ),
         ("restart: always", ["ui: {image: adminer, depends_on: [db]}"], ("db-data", "web-data")),
-        ("restart: always", ["shop: {image: acme/shop, depends_on: [db]}"], ("web-data",)),
+        ("restart: always", ["shop: {image: acme/shop}"], ("web-data",)),
         ("depends_on: [db], volumes: ['tmp:/cache']", [], ("db-data", "web-data")),
     ],
 )
 def test_app_lists_its_own_data_and_only_its_database(
     settings: str, others: list[str], names: tuple[str, ...]
 ) -> None:
-    text = stack(f"web: {{image: gitea/gitea, {settings}}}", DATABASE, *others)
+    text = stack(f"web: {{image: drupal, {settings}}}", DATABASE, *others)
     assert import_service(text).upgrade_volume_names == names
     assert import_service(text, "db").upgrade_volume_names == ("db-data",)
+
+
+@pytest.mark.parametrize(
+    ("settings", "names"),
+    [
+        ("image: vaultwarden/server", ("web-data",)),
+        ("image: grafana/grafana, depends_on: [db]", ("web-data",)),
+        ("image: keycloak/keycloak, command: start-dev", ()),
+        (
+            "image: grafana/grafana, depends_on: [db, own], environment: {GF_DATABASE_HOST: own}",
+            ("own-data", "web-data"),
+        ),
+    ],
+)
+def test_app_does_not_list_the_database_of_the_team(settings: str, names: tuple[str, ...]) -> None:
+    text = stack(f"web: {{{settings}}}", DATABASE, "own: {image: mysql}")
+    assert import_service(text).upgrade_volume_names == names
 
 
 def test_client_and_job_with_the_image_of_a_database_get_no_block() -> None:
@@ -120,7 +140,7 @@ def test_known_app_keeps_its_files_on_persistent_volumes(
 def test_known_app_without_a_place_for_its_data_gets_a_todo() -> None:
     assert "neither a volume nor" in import_todos(stack("web: {image: metabase/metabase}"))
     for text in (
-        stack("web: {image: metabase/metabase}", DATABASE),
+        stack("web: {image: metabase/metabase, environment: {MB_DB_HOST: db}}", DATABASE),
         stack("web: {image: metabase/metabase, environment: {MB_DB_HOST: db.example.org}}"),
     ):
         assert "neither a volume nor" not in import_todos(text)

@@ -6,12 +6,26 @@ import re
 from collections.abc import Mapping
 
 from reconciler.importers.compose.mounts import persistent_volumes
+from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
 
 _DATABASE_PORTS = (5432, 3306, 27017, 1433, 8123)
 """The servers whose schema an app migrates. Restoring a cache or a queue would repeat its jobs."""
 _POOLER_RE = re.compile(r"pgbouncer|pgpool|pgcat|proxysql")
 _DATABASE_TOOL_RE = re.compile(r"admin|backup|exporter")
+_APPS_WITH_INSTALLER = ("drupal", "joomla", "matomo", "mediawiki", "nextcloud", "wordpress")
+"""These can get their database's address in the browser."""
+_OWN_DATABASE_VARIABLES = {
+    "grafana": "GF_DATABASE_",
+    "metabase": "MB_DB_(HOST|CONNECTION)",
+    "n8n": "DB_(POSTGRES|MYSQL)DB_",
+    "uptime": "UPTIME_KUMA_DB_HOST",
+    "keycloak": "KC_DB|DB_ADDR",
+    "jenkins": "(?!)",
+}
+"""These apps have a database built in, and may only query another, which the way back must not
+reset. The key is the first word of the image's name.
+"""
 _DATABASE_VARIABLE_RE = re.compile(r"(?i)(^|_)(DB|DATABASE|POSTGRES|MYSQL)")
 
 
@@ -63,14 +77,22 @@ def _find_databases(
         if service.known.port in _DATABASE_PORTS and service.runs_image_server != "no"
     ]
     used = [service for service in databases if service.block.label in labels]
-    # Drupal and others get the address in their installer, so the file shows no connection.
-    claimed = {
-        label
+    name = image_base_name(app.base)
+    if pattern := _OWN_DATABASE_VARIABLES.get(name.partition("-")[0]):
+        values = [value or "" for key, value in app.variables.items() if re.match(pattern, key)]
+        words = re.findall(r"[\w-]+", " ".join(values))
+        named = [service for service in used if service.name in words]
+        return named or (used if values else [])
+    if used or name not in _APPS_WITH_INSTALLER:
+        return used
+    # The file shows no connection, so only a database that nothing else could use counts.
+    is_shared = any(
+        service.base != app.base
+        and not _DATABASE_TOOL_RE.search(service.base)
+        and (known.is_app if (known := service.third_party_image) else not service.known.port)
         for service in services
-        if not _DATABASE_TOOL_RE.search(service.base) and service.runs_image_server != "no"
-        for label in dependencies[service.block.label]
-    }
-    return used or [service for service in databases if service.block.label not in claimed]
+    )
+    return [] if is_shared else databases
 
 
 def _list_backups(
@@ -81,6 +103,8 @@ def _list_backups(
         upgrade.attributes["backup"] = sorted({*names, *_list_data_volumes(app)})
     elif not databases and any(map(_DATABASE_VARIABLE_RE.search, app.variables)):
         upgrade.add_comment("Back up a database outside this manifest yourself.")
+    elif not databases and image_base_name(app.base) in _APPS_WITH_INSTALLER:
+        upgrade.add_comment("If it uses a database, list that volume and its own in `backup`.")
     elif not databases and not any(item.kind in ("volume", "folder") for item in app.block.blocks):
         app.block.add_todo(
             "this app has neither a volume nor a database, so each deploy loses its data. Add a "

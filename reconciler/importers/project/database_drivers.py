@@ -22,7 +22,10 @@ _PACKAGE_ALIASES = {
     "sqlmodel": "sqlalchemy",
     "@prisma/client": "prisma",
 }
-_URL_PARSERS = {"django", "sqlalchemy", "prisma", "sequelize", "knex", "typeorm", "drizzle-orm"}
+_URL_PARSERS = {
+    *("django", "sqlalchemy", "tortoise-orm"),
+    *("prisma", "sequelize", "knex", "typeorm", "drizzle-orm"),
+}
 """Libraries that stand between the URL and a SQL driver, so that only the pair counts as tested."""
 _DIRECT_CONNECTION_RE = re.compile(r"\b(psycopg2?|asyncpg)\.(connect|create_pool)\(|django\.core")
 

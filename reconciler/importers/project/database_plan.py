@@ -36,6 +36,8 @@ from reconciler.importers.project.storage import (
 )
 from reconciler.language.spec import ServiceSpec
 
+_UNKNOWN_CLIENT_RE = re.compile(r"(?!@types/|.*(test|memory)).*(postgres|mysql|mariadb|mongo).*")
+
 
 class DatabasePlan(msgspec.Struct):
     """The database servers of an app, which `add_servers` fills in.
@@ -65,7 +67,14 @@ class DatabasePlan(msgspec.Struct):
         """Connect the app to each server that it has a driver for, or add a TODO."""
         has_sqlite = uses_sqlite(self.project)
         is_rails_on_sqlite = has_sqlite and "rails" in self.project.dependencies
-        for server in find_database_servers(self.project.dependencies):
+        servers = find_database_servers(self.project.dependencies)
+        clients = sorted(filter(_UNKNOWN_CLIENT_RE.fullmatch, self.project.dependencies))
+        if clients and not has_sqlite and not any(server.is_primary for server in servers):
+            self.todos.append(
+                f"{clients[0]} suggests a database, but is not a known driver. If the app needs "
+                "one, add its service, and its address in `env`."
+            )
+        for server in servers:
             if not server.is_primary:
                 self._add_server(server)
             elif not self.has_server and not is_rails_on_sqlite:

@@ -82,7 +82,7 @@ DATABASE_SERVERS = (
         "postgres:17",
         5432,
         r"pg|pg-promise|pg-boss|postgres(ql)?|psycopg2?(-binary)?|asyncpg|pg8000|@vercel/postgres"
-        r"|.*/(lib/pq|jackc/pgx|driver/postgres)",
+        r"|.*/(lib/pq|jackc/pgx|driver/postgres)|@mikro-orm/postgresql",
         r"@vercel/postgres|@neondatabase/.*|@?supabase.*|.*cloud-sql.*",
         "DATABASE|DB|POSTGRES|POSTGRESQL|PG",
         POSTGRES_URL,
@@ -96,7 +96,8 @@ DATABASE_SERVERS = (
         "MySQL",
         "mysql:8.4",
         3306,
-        r"mysql2?|mariadb|trilogy|mysqlclient|pymysql|aiomysql|mysql-connector-python|.*driver/mysql",
+        r"mysql2?|mariadb|trilogy|mysqlclient|pymysql|aiomysql|mysql-connector-python|.*driver/mysql"
+        r"|asyncmy|@mikro-orm/(mysql|mariadb)",
         r"@?planetscale.*|.*cloud-sql.*",
         "DATABASE|DB|MYSQL",
         MYSQL_URL,
@@ -110,7 +111,8 @@ DATABASE_SERVERS = (
         "MongoDB",
         "mongo:8",
         27017,
-        r"mongodb|mongoose|mongoid|(flask-)?pymongo|motor|mongoengine|.*/mongo-driver",
+        r"mongodb|mongoose|mongoid|(flask-)?pymongo|motor|mongoengine|.*/mongo-driver"
+        r"|beanie|@mikro-orm/mongodb",
         r"mongodb-atlas.*",
         "DATABASE|DB|MONGO|MONGODB",
         MONGODB_URL,
@@ -123,7 +125,7 @@ DATABASE_SERVERS = (
         "Redis",
         "redis:8",
         6379,
-        r"(io|django-)?redis|(django-)?rq|bull(mq)?|sidekiq|resque|.*/(go-redis|redis|redigo)",
+        r"(io|django-)?redis|(django-|a)?rq|bull(mq)?|sidekiq|resque|.*/(go-redis|redis|redigo)",
         r"@?upstash.redis|@vercel/kv",
         "REDIS",
         REDIS_URL,

@@ -187,6 +187,7 @@ def list_dependencies(directory: ProjectDirectory) -> set[str]:
     return {
         *(name.replace("_", "-") for name in re.findall(r"""(?m)(?:^|["'])([\w-]+)""", python)),
         *re.findall(r"\w\[[\w, ]*\b(redis)\b", python),  # an extra, as in celery[redis]
+        *re.findall(r"\w\[[\w, ]*(?:\b|_)(asyncpg|psycopg|aiomysql|asyncmy|pymysql)\b", python),
         *list_npm_dependencies(read_json_object(directory, "package.json")),
         *list_gems(directory),
         *go_modules,

@@ -172,7 +172,12 @@ def _check_alembic(checklist: Checklist) -> None:
         if "alembic" in project.dependencies and checklist.find_code(r"^from alembic import"):
             checklist.add_migration("alembic", obstacle="the project's root has no alembic.ini")
         return
-    config = checklist.find_code(r"^config = context\.config$")
+    settings = read_code(project.directory, "alembic.ini")
+    location = re.search(r"(?m)^script_location *= *(?:%\(here\)s/|\./)?([\w./-]+)\s*$", settings)
+    if location and project.directory.read_text(f"{location[1].rstrip('/')}/env.py") is None:
+        checklist.add_migration("alembic", obstacle=f"{location[1]} has no env.py")
+        return
+    config = checklist.find_code(r"^(\w+) *= *context\.config\b")
     code = config.match.string if config else ""
     todo = ""
     if (
@@ -184,7 +189,7 @@ def _check_alembic(checklist: Checklist) -> None:
         todo += config.format_insertion(
             "import os",
             'if url := os.environ.get("DATABASE_URL"):',
-            '    config.set_main_option("sqlalchemy.url", url.replace("%", "%%"))',
+            f'    {config.match[1]}.set_main_option("sqlalchemy.url", url.replace("%", "%%"))',
         )
     checklist.add_migration("alembic", todo=todo)
 
