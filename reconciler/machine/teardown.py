@@ -40,7 +40,7 @@ from reconciler.machine.installation import NodeInstallation, find_agent_pid
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.host_uplink_and_routes import stop_slirp
 from reconciler.node.config import NodeConfig
-from reconciler.plan.alloc_stops import plan_alloc_stop_order
+from reconciler.plan.alloc_stops import list_database_allocs, plan_alloc_stop_order
 
 log = structlog.get_logger()
 
@@ -74,6 +74,7 @@ async def tear_down_node(
         extend_timeout,
         is_whole_cluster=is_state_current and state.nodes.keys() == {config.name},
         deadline=deadline,
+        databases=list_database_allocs(state, config.name),
     )
     await stop_companion_processes(config)
     await asyncio.to_thread(stop_daemon, config.containerd_dir)
@@ -164,13 +165,15 @@ async def stop_in_waves(
     *,
     is_whole_cluster: bool = False,
     deadline: float = math.inf,
+    databases: Container[str] = (),
 ) -> None:
     """Stop and remove the containers of nodes whose agents have exited, one wave after another.
 
     Containers in no wave stop first. Each gets the longer of its own and its wave's timeout.
     `extend_timeout` is called with the seconds that the next step may take. `is_whole_cluster`
     means that no other member exists, which could start a singleton's replacement. `deadline` is
-    the monotonic time at which the machine is turned off by force.
+    the monotonic time at which the machine is turned off by force; earlier waves leave the
+    `databases` their time before it.
     """
     clients: dict[str, ContainerdClient] = {}
     requests: dict[str, StartRequest] = {}
@@ -188,7 +191,6 @@ async def stop_in_waves(
             client = await stack.enter_async_context(create_containerd_client(config))
             clients |= {state.id: client for state in await containers.list_containers(client)}
         pending = _resolve_stop_timeouts(waves, clients.keys(), requests)
-        databases = {alloc for alloc, request in requests.items() if _is_database(request)}
         group = await stack.enter_async_context(asyncio.TaskGroup())
         stops: dict[str, asyncio.Task[None]] = {}
 
@@ -226,7 +228,7 @@ def limit_first_wave(
 ) -> Mapping[str, float]:
     """Return the first wave, with timeouts that leave the later waves enough of `remaining_s`.
 
-    A database always keeps its timeout, and any other container at least the default timeout.
+    A later database needs its whole timeout. Every container keeps at least the default timeout.
     """
 
     def get_guaranteed_s(alloc: str, timeout_s: float) -> float:
@@ -237,10 +239,8 @@ def limit_first_wave(
         return first
     for wave in later:
         remaining_s -= max(starmap(get_guaranteed_s, wave.items())) + SHUTDOWN_MARGIN_S
-    return {
-        alloc: max(min(timeout_s, remaining_s), get_guaranteed_s(alloc, timeout_s))
-        for alloc, timeout_s in first.items()
-    }
+    limit_s = max(remaining_s, DEFAULT_STOP_TIMEOUT_S)
+    return {alloc: min(timeout_s, limit_s) for alloc, timeout_s in first.items()}
 
 
 def _resolve_stop_timeouts(
@@ -257,10 +257,6 @@ def _resolve_stop_timeouts(
         for wave in (dict.fromkeys(set(existing).difference(*waves), 0.0), *waves)
     )
     return [wave for wave in resolved if wave]
-
-
-def _is_database(request: StartRequest) -> bool:
-    return request.port is not None and bool(request.mounts)
 
 
 def _extend_leases(lease_paths: Iterable[Path], seconds: float) -> None:

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation
+from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.dependency_order import find_spec_of_alloc
 from reconciler.plan.deploy_plan import build_dependency_graph, group_by_dependency_level
 
-_WORKER, _SERVER, _DATABASE = range(3)
+_WORKER, _SERVER, _CACHE, _DATABASE = range(4)
 """The roles of services, in the order in which they stop if `depends_on` allows it."""
 
 
@@ -55,6 +55,15 @@ def plan_alloc_stop_order(state: State, *nodes: str) -> list[dict[str, float]]:
     return [groups[turn] for turn in sorted(groups)]
 
 
+def list_database_allocs(state: State, node: str) -> set[str]:
+    """Return a node's allocations that have a port, a persistent volume and no route."""
+    return {
+        alloc.id
+        for alloc in state.active_allocs_on_node(node)
+        if (spec := find_spec_of_alloc(state, alloc)) and _get_role(spec) == _DATABASE
+    }
+
+
 def _assign_turns(specs: Mapping[str, ServiceSpec]) -> dict[str, _Turn]:
     """Give each service a turn that is later than the turns of all its dependents.
 
@@ -82,4 +91,6 @@ def _assign_turns(specs: Mapping[str, ServiceSpec]) -> dict[str, _Turn]:
 def _get_role(spec: ServiceSpec) -> int:
     if spec.port is None and not spec.listens:
         return _SERVER if spec.per_node else _WORKER
-    return _DATABASE if spec.volumes and not spec.routes else _SERVER
+    if spec.routes or not spec.volumes:
+        return _SERVER
+    return _DATABASE if persistent_volumes(spec) else _CACHE

@@ -17,7 +17,7 @@ from reconciler.machine.agent_main import (
     read_shutdown_limit_s,
 )
 from reconciler.machine.teardown import limit_first_wave
-from reconciler.plan.alloc_stops import plan_alloc_stop_order
+from reconciler.plan.alloc_stops import list_database_allocs, plan_alloc_stop_order
 from tests.plan.cluster import PlanningCluster, make_routes, make_service
 
 
@@ -50,6 +50,7 @@ def _data(name: str) -> dict[str, object]:
 
 
 DB = make_service("db", **_data("db"))
+SCRATCH = Volume(name="tmp", path="/tmp", ephemeral=True)
 ON_DB = {"depends_on": ("db",)}
 
 
@@ -65,6 +66,7 @@ ON_DB = {"depends_on": ("db",)}
         ([make_service("db", depends_on=("keys",), **_data("db")), _worker("keys")], "db, keys"),
         ([DB, _site("web", **ON_DB), make_service("cache")], "web, cache, db"),
         ([DB, _site("web"), _worker("jobs"), _worker("logs", per_node=True)], "jobs, web, db logs"),
+        ([DB, _site("web"), make_service("jobs", volumes=(SCRATCH,))], "web, jobs, db"),
         ([_worker("jobs"), _worker("logs", per_node=True)], "jobs, logs"),
         ([DB, _site("web", per_node=True, **ON_DB), _worker("jobs", **ON_DB)], "jobs, web, db"),
         ([DB, _site("web", **ON_DB), _worker("logs", per_node=True, **ON_DB)], "logs web, db"),
@@ -88,7 +90,7 @@ def test_workers_stop_first_and_databases_last_if_dependencies_allow_it(
     [
         (math.inf, {"long": 3600, "short": 5, "queue": 900}),
         (1600, {"long": 1250, "short": 5, "queue": 900}),
-        (100, {"long": 10, "short": 5, "queue": 900}),
+        (100, {"long": 10, "short": 5, "queue": 10}),
     ],
 )
 def test_long_job_is_cut_short_so_that_databases_keep_their_time(
@@ -96,6 +98,13 @@ def test_long_job_is_cut_short_so_that_databases_keep_their_time(
 ) -> None:
     waves = [{"long": 3600.0, "short": 5.0, "queue": 900.0}, {"web": 3600.0}, {"db": 300.0}]
     assert limit_first_wave(waves, {"queue", "db"}, remaining_s) == expected
+
+
+def test_site_with_a_volume_does_not_count_as_a_database() -> None:
+    cluster = PlanningCluster()
+    cluster.add_node("node-1", 1)
+    cluster.deploy(DB, _site("web", **_data("web")), make_service("jobs", volumes=(SCRATCH,)))
+    assert list_database_allocs(cluster.state, "node-1") == set(cluster.live_alloc_nodes("db"))
 
 
 def test_last_wave_is_never_cut_short() -> None:

@@ -23,6 +23,8 @@ GIB = 1 << 30
     [
         (40, [6, 6, 6], False, True),
         (40, [6, 6, 7], False, True),
+        (400, [19, 19, 21], False, True),
+        (400, [21, 21, 21], False, False),
         (40, [5, 6, 7], False, False),
         (40, [6, 6, 9], False, False),
         (40, [6, 6, 6], True, False),

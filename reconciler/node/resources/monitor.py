@@ -56,6 +56,8 @@ EARLY_MEASURE_FACTOR = 10
 """A disk may stay nearly full for months, so it waits this much longer until it is low."""
 CLEANUP_POLLS = 2
 """A nearly full disk is reported once this many polls in a row have seen no space being freed."""
+RECOVERY_MARGIN_DIVISOR = 20
+"""It stays reported until it is this part above the level, so that log rotation ends no alarm."""
 SLOW_READ_WAIT_S = 3.0
 """How long an alarm is delayed for the names of the largest users, or for a network file system."""
 MAX_REPORTED_FILE_SYSTEMS = 20
@@ -164,13 +166,15 @@ class ResourceMonitor:
     def _mark_if_nearly_full(self, device: int, usage: FileSystemUsage) -> FileSystemUsage:
         """Mark a file system that releases write to, if it is nearly full despite the cleanup."""
         before = self._nearly_full.pop(device, None)
+        is_marked = before is not None and before.polls_without_relief >= CLEANUP_POLLS
+        margin_bytes = usage.free_bytes // RECOVERY_MARGIN_DIVISOR if is_marked else 0
         if not (
             {names.HOLDS_NODE, names.HOLDS_CONTAINERS, names.HOLDS_BUILDS}.intersection(usage.holds)
-            and is_nearly_full(usage.total_bytes, usage.free_bytes)
+            and is_nearly_full(usage.total_bytes, usage.free_bytes - margin_bytes)
         ):
             return usage
         polls = 1
-        if before is not None and before.polls_without_relief >= CLEANUP_POLLS:
+        if is_marked:
             polls = CLEANUP_POLLS
         elif self._is_building():
             polls = 0
