@@ -99,17 +99,24 @@ def _list_affected_workloads(
 ) -> set[str]:
     """Return a service, and the workloads of its stack with its image or one of `digests`.
 
-    A second instance with data of its own is left out, because its old image might not start.
+    A second instance with data of its own is left out, because its old image might not start. If
+    the image keeps data in another service, only an `upgrade` block shows that it is no worker.
     """
+    live = state.live_spec(service)
+    mounted = {volume.name for volume in persistent_volumes(live)}
+    has_remote_data = live is not None and not mounted.issuperset(live.upgrade_volume_names)
     restored = {backup.volume for backup in upgrade.backups}
     servers = {*services_using_volumes(state, restored)}
 
     def is_independent(name: str) -> bool:
         spec = state.live_spec(name)
-        if name == service or spec is None or spec.upgrade is None:
+        if name == service or spec is None or (has_remote_data and spec.upgrade is None):
             return False
         data = {*spec.upgrade_volume_names, *(item.name for item in persistent_volumes(spec))}
-        return bool(data) and data.isdisjoint(restored) and not _is_client(spec, servers)
+        is_writer = spec.upgrade_volume_names or any(
+            not v.read_only for v in persistent_volumes(spec)
+        )
+        return bool(is_writer) and data.isdisjoint(restored) and not _is_client(spec, servers)
 
     return set(filterfalse(is_independent, list_workloads_with_image(state, service, digests)))
 
@@ -155,11 +162,12 @@ def _select_attempts(state: State, name: str, to: int | None) -> Sequence[Upgrad
             )
         return records[: len(numbers) - numbers[::-1].index(to)]
     last, digest = records[-1], workload_image_and_digest(state, name)[1]
-    attempted = [
-        record.new_digest
-        for record in records
-        if record.old_digest == last.old_digest and not record.undone_by
-    ]
+    attempted: set[str] = set()
+    for record in records:
+        if record.completed_by:
+            attempted.clear()
+        if record.old_digest == last.old_digest and not record.undone_by:
+            attempted.add(record.new_digest)
     if digest not in (last.old_digest, *attempted):
         raise Conflict(
             f"cannot roll back {name} with its data: it got its current image without a backup",

@@ -178,10 +178,16 @@ def add_upgrade_record(
 
 
 def _is_return(state: State, change: ServiceChange) -> bool:
-    """Return True if the service had the change's image before it first had its live one."""
-    digests = [revision.digest for revision in state.services[change.service].revisions]
-    live = workload_image_and_digest(state, change.service)[1]
-    return change.digest in digests[: digests.index(live)]
+    """Return True if the service came to its live image by way of the change's image.
+
+    An image that the service has gone back from is not on that way.
+    """
+    way: list[str] = []
+    for revision in state.services[change.service].revisions:
+        if revision.digest in way:
+            del way[way.index(revision.digest) :]
+        way.append(revision.digest)
+    return change.digest in way
 
 
 def _may_have_migrated_data(state: State, service: str, attempt: UpgradeRecord) -> bool:

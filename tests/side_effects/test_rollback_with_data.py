@@ -103,8 +103,10 @@ def test_workloads_that_are_newer_than_the_upgrade_get_the_old_image(apps: AppWo
     assert apps.get_data("rows") == OLD_ROWS
 
 
-def test_second_instance_with_its_own_data_keeps_the_new_image(apps: AppWorld) -> None:
-    apps.install(WIKI + WIKI.replace('"wiki"', '"docs"').replace("pages", "texts"))
+@pytest.mark.parametrize("block", ["upgrade { }", ""])
+def test_second_instance_with_its_own_data_keeps_the_new_image(apps: AppWorld, block: str) -> None:
+    second = WIKI.replace('"wiki"', '"docs"').replace("pages", "texts")
+    apps.install(WIKI + second.replace("upgrade { }", block))
     apps.bump("2")
     apps.mill("rollback wiki --with-data --yes")
     assert apps.get_tags() == {"wiki": "1", "docs": "2"}
@@ -149,6 +151,18 @@ def test_watch_never_returns_the_new_image_to_the_restored_data(apps: AppWorld) 
     apps.cluster.wait(20)
     assert ({*apps.disks.starts}, apps.get_tags()["wiki"]) == ({"wiki wiki:1"}, "1")
     assert not any(deploy.reverts for deploy in apps.state.deploys.values())
+
+
+def test_image_that_was_rolled_back_is_an_upgrade_again(apps: AppWorld) -> None:
+    apps.install(WIKI)
+    apps.bump("3")
+    apps.mill("rollback wiki --with-data --yes")
+    apps.bump("2")
+    apps.add_note("on-2")
+    apps.bump("3")
+    apps.mill("volume backup pages")
+    apps.mill("rollback wiki --with-data --yes")
+    assert (apps.get_tags(), apps.get_data()) == ({"wiki": "2"}, Data({"wiki": 2}, ["on-2"]))
 
 
 def test_failed_revert_does_not_change_the_way_back(apps: AppWorld) -> None:

@@ -105,6 +105,16 @@ def test_failed_backup_changes_nothing_and_a_hotfix_may_skip_it(apps: AppWorld) 
     assert "has no backup" in apps.mill("rollback wiki --with-data --yes", 6)
 
 
+def test_failed_backups_do_not_count_against_the_version(apps: AppWorld) -> None:
+    apps.install(WIKI, git=True)
+    apps.disks.errors["backup", "pages"] = "the store is full"
+    apps.bump("2", code=1)
+    apps.cluster.wait(310)
+    apps.disks.errors.clear()
+    apps.apply()
+    assert apps.get_tags() == {"wiki": "2"}
+
+
 def test_upgrade_without_a_store_warns_and_goes_on(apps: AppWorld) -> None:
     apps.install(WIKI, store=False)
     assert "volume pages is not backed up before this upgrade" in apps.bump("2")

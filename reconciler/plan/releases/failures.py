@@ -74,6 +74,7 @@ class FailureTracker:
             or failure.has_external_cause
             or failure.cancelled
             or failure.has_retry
+            or deploy.waiting_since_ms  # its backup has failed, and none of its versions has run
         ):
             return
         versions, culprit = list_versions(self._state, deploy), failure.service
