@@ -7,6 +7,7 @@ garbage collector tracking is turned off.
 
 from __future__ import annotations
 
+import html
 import ipaddress
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -266,6 +267,8 @@ def _list_served_routes(service: Service, spec: ServiceSpec) -> tuple[Route, ...
     if service.maintenance is None:
         return spec.routes
     message = service.maintenance.message
+    if message.lstrip().startswith("<"):  # such a page is sent as HTML, but a message is text
+        message = f"<pre>{html.escape(message)}</pre>"
     return tuple(
         replace(route, maintenance=message or route.maintenance or DEFAULT_MAINTENANCE_PAGE)
         for route in spec.routes

@@ -86,7 +86,7 @@ def test_status_web_ui_and_deploys_name_the_user_who_turned_it_on(
     assert list_pages(stack) == {"web": DEFAULT_MAINTENANCE_PAGE}
     stack.user.read("mill maintenance on web --message '<b>Soon</b>'")
     stack.user.read("mill maintenance on web")
-    assert list_pages(stack) == {"web": "<b>Soon</b>"}
+    assert list_pages(stack) == {"web": "<pre>&lt;b&gt;Soon&lt;/b&gt;</pre>"}
 
     assert NOTICE in stack.user.read("mill status --check")
     assert stack.user.read("mill routes").count("the maintenance page") == 1

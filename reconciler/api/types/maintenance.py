@@ -12,8 +12,7 @@ class StartMaintenanceRequest(
 ):
     """The page for a service's visitors (`PUT /v1/services/{name}/maintenance`).
 
-    A `message` that begins with `<` is sent as HTML. An empty one keeps the current or the default
-    page.
+    The `message` is plain text. An empty one keeps the current or the default page.
     """
 
     message: str = ""

@@ -33,7 +33,7 @@ def maintenance_command_group() -> None:
     "--message",
     default="",
     metavar="TEXT",
-    help="Text of the page, which is sent as HTML if it begins with `<`",
+    help="Plain text to show on the page",
 )
 @pass_settings
 @accept_short_names("workload", "changes", "service")
