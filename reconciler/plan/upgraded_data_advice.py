@@ -8,6 +8,7 @@ from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.service_returns import is_return, may_migrate_data
 
 
@@ -31,7 +32,8 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     forward = f"deploy {new.image} again"
     source = state.sources.get(state.services[name].owner)
     if source is not None and source.head in source.quarantined:
-        forward += f" (push a fix, or run: mill git sync {source.name} --retry)"
+        retry = advise_release(source, f"mill git sync {source.name} --retry")
+        forward += f" (push a fix, or run: {retry})"
     back = _describe_way_back(state, spec, is_old_version_live=True)
     return f"{new.image} may have upgraded its data: either {forward}, or {back}"
 

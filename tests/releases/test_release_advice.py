@@ -36,6 +36,8 @@ def test_failed_repeated_and_held_commits_name_the_fix_and_then_the_release(tmp_
             stack.settle()
             assert_only_release_is_advised(stack, first="fix")
             assert stack.show()["obstacles"][0]["command"] == "mill git sync prod --retry"
+        assert RELEASE in stack.run("mill git wait prod", confirm).text
+        assert "--retry" in stack.run("mill git wait prod").text
         stack.faults.clear()
         assert stack.run(RELEASE, confirm).code == 0
         stack.settle()

@@ -257,6 +257,7 @@ def test_service_that_stays_down_has_an_alarm_with_both_ways_on(stack: Stack, ca
     alarms = read_alarms(stack)
     assert "db:v2 may have upgraded its data: either deploy registry.test/db:v2 again" in alarms
     assert "mill volume restore data" in alarms
+    assert "--retry" not in alarms
     assert "previous version is" not in alarms
 
 

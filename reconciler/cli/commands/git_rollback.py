@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from reconciler.api.calls.deploys import RollbackSource
 from reconciler.api.calls.releases import ListReleases, ShowCommitProgress
 from reconciler.api.calls.sources import ShowSource
-from reconciler.api.source_display import format_release_name
+from reconciler.api.source_display import format_release_name, reword_for_person
 from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
@@ -222,6 +222,8 @@ def wait_until_commit_deployed(
                         await _check_commit_survived_watch(client, source, watched, or_later)
                         return reply
             except MillError as error:
+                if has_connected and can_ask(settings):
+                    error.what = reword_for_person(source, error.what)
                 is_temporary = error.status == Unavailable.status  # as during a leader election
                 if not is_temporary or not has_connected or loop.time() >= deadline:
                     raise
