@@ -117,7 +117,7 @@ RULES = [
     ),
     rule(
         FULL_IMAGE,
-        {"requirements.txt": "-r deps/a.txt", "deps/a.txt": "-r b.txt", "deps/b.txt": "Psycopg2"},
+        {"requirements.txt": "-r deps/a.txt", "deps/a.txt": "-r 'b c'", "deps/b c": "Psycopg2"},
         {"deps/a.txt": "-r a.txt"},
     ),
     rule(INSTALLS_GUNICORN, uv(rest='[dependency-groups]\ndev = ["gunicorn"]'), uv("gunicorn")),

@@ -129,7 +129,7 @@ def test_databases_of_a_compose_file_are_reused(tmp_path: Path) -> None:
         "RQ_REDIS_URL": "redis://queue:6379/0",
     }
     assert not specs["queue"].volumes[0].backup
-    assert specs["admin"].routes[0].tls
+    assert not specs["admin"].routes
 
 
 def test_app_needs_no_password_for_a_compose_database_that_has_none(tmp_path: Path) -> None:

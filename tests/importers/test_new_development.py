@@ -50,6 +50,8 @@ def generate_shop(root: Path, files: dict[str, str], *services: str) -> tuple[st
         ("build: ., volumes: [{type: bind, source: ./src, target: /code}]", True),
         ("image: 'python:3', volumes: ['./:/app']", True),
         ("image: me/shop, volumes: ['./src:/app']", True),
+        ("build: ., develop: {watch: []}", True),
+        ("build: ., environment: {RAILS_ENV: development}", True),
         ("build: ., command: 'uvicorn app:app --reload'", True),
         ("build: ., command: [npm, start]", True),
         ("build: ., entrypoint: /app/start.sh", True),
@@ -104,6 +106,19 @@ def test_app_that_cannot_be_generated_is_imported_without_a_route(files, service
     assert "TODO: compose.yml is for development" in output
 
 
+def test_production_file_hides_consoles_and_names_debug_and_an_override(tmp_path: Path) -> None:
+    output, manifest = generate_shop(
+        tmp_path,
+        APP | {"compose.override.yml": "services: {}"},
+        "web: {build: ., ports: ['8000:8000'], environment: {DEBUG: '1'}}",
+        "queue: {image: 'rabbitmq:3-management', ports: ['15672:15672']}",
+        "jobs: {image: mher/flower, ports: ['5555:5555']}",
+    )
+    assert list_public_services(manifest) == ["web"]
+    assert "compose.override.yml was not read" in output
+    assert "TODO: DEBUG is on" in (tmp_path / "shop/app.mill").read_text()
+
+
 def test_dockerfile_for_development_gets_no_route(tmp_path: Path) -> None:
     files = APP | {"Dockerfile": "FROM python\nCMD python manage.py runserver"}
     output, manifest = generate_shop(tmp_path, files, MOUNTING_APP)
@@ -123,6 +138,7 @@ def test_import_converts_everything_with_a_todo_for_each() -> None:
     ("todo", "files", "cure"),
     [
         ("no command applies", {"a/migrations/1.py": ""}, {"Dockerfile": "CMD a migrate"}),
+        ("reach the debugger", {"a.py": "app.run(debug=True)"}, {"a.py": "app.run()"}),
         ("DEBUG is on", {"manage.py": "", "settings.py": "DEBUG = True"}, {"settings.py": "A = 1"}),
     ],
 )

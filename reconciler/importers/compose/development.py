@@ -24,11 +24,14 @@ _PROXY_IMAGES = ("caddy", "haproxy", "httpd", "nginx", "nginx-unprivileged", "tr
 _NAMES_BY_TOOL = {
     "database console": r"adminer\w*|php(my|pg|redis)admin|pgadmin\d?|pgweb|cloudbeaver|dbgate"
     r"|sqlpad|mongo-?(express|ku|client|gui)|redis-?(commander|insight)|dynamodb-admin|kafka-ui"
-    r"|kafdrop|akhq|sqlite-web|(prisma|drizzle-kit) studio",
+    r"|kafdrop|akhq|sqlite-web|whodb|(^|celery.*)flower(?!\S)|(prisma|drizzle-kit) studio",
     "mail catcher": r"mail(hog|pit|dev|catcher|crab|slurper|trap)|smtp4dev|inbucket|papercut"
     r"|greenmail|fake-?smtp",
 }
 _APP_DIRECTORIES = (".", "src", "app", "api", "backend", "server")
+_CONSOLE_RE = re.compile(r"redis-stack(?!-server)|rabbitmq:.*management")
+_DEBUG_RE = re.compile(r"(?i)((APP|DJANGO|FLASK)_)?DEBUG=(1|true|on|yes)")
+_DEVELOPMENT_MODE_RE = re.compile(r"(APP|FLASK|NODE|RACK|RAILS)_ENV=dev(elopment)?")
 _ASSET_PATH_RE = re.compile(r"(^|/)(static\w*|public|assets|media|uploads|dist)(/|$)")
 _DEVELOPMENT_NAME_RE = re.compile(r"(?i)(?<![a-z])dev(elopment)?(?![a-z])")
 
@@ -46,7 +49,11 @@ def select_for_production(
     for service in services:
         mode = service.project.wishes.development
         tool = find_tool(f"{image_base_name(service.base)} {_describe_build(service)}")
-        service.is_private = mode != "convert" and bool(tool or is_development_file)
+        has_console = service.known.port in DATASTORE_PORTS and _CONSOLE_RE.search(service.base)
+        tool = "database with a console" if has_console and not is_development_file else tool
+        service.is_private = mode == "hide" or (
+            mode == "omit" and bool(tool or is_development_file)
+        )
         if is_development_file and mode == "omit":
             if reason := signs[service.name] or _find_reason_to_omit(service, tool, services):
                 omitted[service.name] = reason
@@ -54,6 +61,8 @@ def select_for_production(
             _add_tool_todo(service, tool)
         elif signs[service.name]:
             _add_development_todo(service, signs[service.name])
+        elif _runs_project_code(service) and (name := _find_variable(service, _DEBUG_RE)):
+            service.block.add_todo(f"{name} is on, so error pages may show secrets. Turn it off.")
     for service in services if omitted else ():
         if service.name not in omitted and (user := _find_used_service(service, list(omitted))):
             omitted[service.name] = f"depends on {user}"
@@ -70,6 +79,12 @@ def find_tool(names: str) -> str:
         if re.search(rf"(?i)(?<![a-z])({pattern})(?![a-z])", names):
             return kind
     return ""
+
+
+def _find_variable(service: ImportedService, pattern: re.Pattern[str]) -> str:
+    """Return the name of the first variable whose `NAME=VALUE` matches a pattern, or ""."""
+    variables = service.get_setting_mapping("environment").items()
+    return next((name for name, value in variables if pattern.fullmatch(f"{name}={value}")), "")
 
 
 def _builds(service: ImportedService) -> bool:
@@ -94,12 +109,19 @@ def _find_development_sign(service: ImportedService) -> str:
         return ""
     if server := find_development_server(_read_start_commands(service)):
         return f"runs the development server `{server}`"
+    if _runs_project_code(service) and (name := _find_variable(service, _DEVELOPMENT_MODE_RE)):
+        return f"sets {name} for development"
+    if service.get_yaml_node("develop") is not None:
+        return "has a `develop` section"
     for mount in read_mounts(service):
         path = posixpath.normpath(mount.source)
         # Other directories often extend a finished product, with plugins or jobs.
         if not _runs_project_code(service) and path not in _APP_DIRECTORIES:
             continue
-        if not is_directory_mount(service, mount) or _ASSET_PATH_RE.search(path):
+        is_asset = _ASSET_PATH_RE.search(path) and not service.project.beside.has_file(
+            f"{path}/index.php"
+        )
+        if not is_directory_mount(service, mount) or is_asset:
             continue
         if (_builds(service) and path == build_context(service)) or has_source_code(service, path):
             return f"mounts the project's code at {mount.target}"
@@ -170,12 +192,13 @@ def _describe_omitted(service: ImportedService, reason: str) -> OmittedService:
 def _add_tool_todo(service: ImportedService, tool: str) -> None:
     if service.is_private:
         service.block.add_todo(
-            f"this is a {tool}, so it got no route. Remove it, or reach it with `mill forward`."
+            f"this is a {tool}, so it got no route. Remove it if the app does not need it, or "
+            "reach it with `mill forward`."
         )
     else:
         service.block.add_todo(
-            f"this is a {tool}, which must not be public. Remove it, or protect any route with "
-            "`auth` or `allow`."
+            f"this is a {tool}, which must not be public. Remove any route to it, or protect that "
+            "with `auth` or `allow`."
         )
 
 

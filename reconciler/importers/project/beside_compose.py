@@ -83,6 +83,19 @@ class ComposeProject:
 
         Raises NotFound if there are only databases, and no Dockerfile can be generated for the app.
         """
+        imported, scaffold = self._convert(options)
+        stem = self._compose[0].rpartition(".")[0]
+        for name in (f"{stem}.override.yaml", f"{stem}.override.yml"):
+            if self._files.has_file(name):
+                todo = f"{name} was not read. Copy any variable that production needs into `env`."
+                header = render_manifest([], [TODO_PREFIX + todo])
+                text = f"{header}\n{scaffold.files[MANIFEST_FILENAME]}"
+                scaffold = scaffold._replace(
+                    files=scaffold.files | {MANIFEST_FILENAME: text}, todos=[todo, *scaffold.todos]
+                )
+        return imported, scaffold
+
+    def _convert(self, options: ScaffoldOptions) -> tuple[ImportResult, ProjectScaffold]:
         imported = self._import(options, "omit")
         if not imported.omitted:
             return imported, self._complete(imported, options)
@@ -232,7 +245,16 @@ class ComposeProject:
         ]
         if may_run_app:
             return self._add_todos(imported, missing if detect_app(directory) else [])
-        if scaffold := self._add_app(imported, options, []):
+        # A file that does not run the app is for development, so its services stay private.
+        header = []
+        backing = imported
+        if public := [spec.name for spec in services if spec.routes or spec.listens]:
+            backing = self._import(options, "hide")
+            header.append(
+                f"{TODO_PREFIX}{', '.join(public)} got no route, because {self._compose[0]} does "
+                "not run the app and may be for development. Add one if visitors need it."
+            )
+        if scaffold := self._add_app(backing, options, header):
             if imported.skipped:  # one of those may run it
                 return scaffold
             return scaffold._replace(
@@ -263,6 +285,12 @@ class ComposeProject:
             )
         if path := find_debug_settings(project.sources):
             yield f"DEBUG is on in {path}, so error pages show the code. Turn it off."
+        for path, code in project.sources.items():
+            if (
+                re.search(r"\.run\([^)]*\bdebug=True", code)
+                and "gunicorn" not in project.dependencies
+            ):
+                yield f"remove debug=True from {path}, or visitors can reach the debugger."
         parents = (parent for parent, _ in walk_app_directories(directory))
         migrations = next(filter(_MIGRATION_DIRECTORY_RE.fullmatch, parents), "")
         commands = [re.sub(r"(?m)^ *#.*", "", imported.text)]

@@ -144,7 +144,9 @@ def read_requirements_file(directory: ProjectDirectory, path: str) -> str:
     for current in islice(paths, _MAX_REQUIREMENTS_FILES):  # `paths` grows meanwhile
         for line in read_code(directory, current).splitlines():
             lines.append(ODD_SPACE_RE.sub(" ", line).strip())
-            if included := re.match(r"(?:-r|--requirement)[ =]*(\S+)", lines[-1]):
+            if included := re.match(
+                r"""(?:-r|--requirement)[ =]*["']?([^"'#]*[^\s"'#])""", lines[-1]
+            ):
                 paths.append(posixpath.normpath(posixpath.join(current, "..", included[1])))
     return "\n".join(lines)
 

@@ -14,6 +14,9 @@ _HIDE_PROJECT_FILES = (
     r"  location ~ /\.(?!well-known(/|$))|^/([^/]+\.mill|Dockerfile(\.dockerignore)?)$ {",
     "    return 404;",
     "  }",
+    r"  location ~ \.env$|^/(docker-)?compose\.([\w-]+\.)?ya?ml {",
+    "    return 404;",
+    "  }",
 )
 
 
