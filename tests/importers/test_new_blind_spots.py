@@ -73,6 +73,8 @@ RULES = [
         npm(fields={"workspaces": ["apps/*"]}) | {"apps/web/package.json": "{}"},
         npm(),
     ),
+    rule("included a.txt cannot be read", FLASK | {"requirements.txt": "-r a.txt"}, {"a.txt": ""}),
+    rule("included https://a/b cannot", FLASK | {"requirements.txt": "-r https://me:key@a/b?key"}),
     rule("the dependencies in setup.py", {"app.py": "", "setup.py": ""}, pip("flask")),
     rule(
         "does not use docker/Dockerfile",

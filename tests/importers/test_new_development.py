@@ -50,6 +50,7 @@ def generate_shop(root: Path, files: dict[str, str], *services: str) -> tuple[st
         ("build: ., volumes: [{type: bind, source: ./src, target: /code}]", True),
         ("image: 'python:3', volumes: ['./:/app']", True),
         ("image: me/shop, volumes: ['./src:/app']", True),
+        ("build: ., volumes: ['./src/app.py:/app/src/app.py']", True),
         ("build: ., develop: {watch: []}", True),
         ("build: ., environment: {RAILS_ENV: development}", True),
         ("build: ., command: 'uvicorn app:app --reload'", True),
@@ -119,11 +120,26 @@ def test_production_file_hides_consoles_and_names_debug_and_an_override(tmp_path
     assert "TODO: DEBUG is on" in (tmp_path / "shop/app.mill").read_text()
 
 
+@pytest.mark.parametrize(
+    ("environment", "ending"),
+    [("{A: hidden, B: 1}", " It sets A, B."), ("[A=hidden, B]", " It sets A, B."), ("[", "")],
+)
+def test_variables_of_an_override_file_are_named_without_values(environment, ending, tmp_path):
+    files = APP | {"compose.override.yml": stack(f"web: {{environment: {environment}}}")}
+    output, _ = generate_shop(tmp_path, files, "web: {build: ., ports: ['8000:8000']}")
+    assert f"production needs into `env`.{ending}\n" in output
+
+
 def test_dockerfile_for_development_gets_no_route(tmp_path: Path) -> None:
     files = APP | {"Dockerfile": "FROM python\nCMD python manage.py runserver"}
     output, manifest = generate_shop(tmp_path, files, MOUNTING_APP)
     assert list_public_services(manifest) == []
     assert "the app has no route" in output
+
+
+def test_mounted_settings_file_or_asset_is_no_sign_of_development() -> None:
+    compose = stack("web: {build: ., volumes: ['./settings.py:/a.py', './static/app.js:/a.js']}")
+    assert "development" not in import_todos(compose, APP | {"settings.py": ""})
 
 
 def test_import_converts_everything_with_a_todo_for_each() -> None:

@@ -47,6 +47,19 @@ def test_imported_beat_that_forgets_its_intervals_gets_a_todo(settings: str, for
     assert ("crontab()" in import_todos(stack(f"beat: {{image: a, {settings}}}"))) == forgets
 
 
+@pytest.mark.parametrize(
+    ("trigger", "forgets"),
+    [("'interval', hours=24", True), ("IntervalTrigger(days=1)", True), ("'cron', hour=3", False)],
+)
+def test_apscheduler_interval_gets_a_todo(trigger: str, forgets: bool, tmp_path: Path) -> None:
+    files = {
+        "requirements.txt": "APScheduler\n",
+        "clock.py": f"scheduler.add_job(report, {trigger})",
+        "Procfile": "web: a\nclock: python clock.py",
+    }
+    assert ("intervals in clock.py" in generate(tmp_path, files)) == forgets
+
+
 RQ = {"requirements.txt": "rq\n"}
 DJANGO_RQ = {"requirements.txt": "django-rq\n", "manage.py": ""}
 SIDEKIQ = {"Gemfile": 'gem "rails"\ngem "sidekiq"\n', "app/jobs/a.rb": "queue_as :mail\n"}

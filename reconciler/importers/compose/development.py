@@ -11,7 +11,12 @@ from reconciler.importers.compose.dockerfiles import (
     read_default_command,
 )
 from reconciler.importers.compose.jobs import declared_dependencies
-from reconciler.importers.compose.mounts import has_source_code, is_directory_mount, read_mounts
+from reconciler.importers.compose.mounts import (
+    has_source_code,
+    is_directory_mount,
+    is_source_file,
+    read_mounts,
+)
 from reconciler.importers.development_servers import find_development_server
 from reconciler.importers.gunicorn_workers import read_image_file
 from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
@@ -33,6 +38,8 @@ _CONSOLE_RE = re.compile(r"redis-stack(?!-server)|rabbitmq:.*management")
 _DEBUG_RE = re.compile(r"(?i)((APP|DJANGO|FLASK)_)?DEBUG=(1|true|on|yes)")
 _DEVELOPMENT_MODE_RE = re.compile(r"(APP|FLASK|NODE|RACK|RAILS)_ENV=dev(elopment)?")
 _ASSET_PATH_RE = re.compile(r"(^|/)(static\w*|public|assets|media|uploads|dist)(/|$)")
+_SETTINGS_FILE_RE = re.compile(r"(?i)settings|conf|secret|(?<![a-z])env")
+"""Production mounts such files too, although they are written in a programming language."""
 _DEVELOPMENT_NAME_RE = re.compile(r"(?i)(?<![a-z])dev(elopment)?(?![a-z])")
 
 
@@ -121,9 +128,12 @@ def _find_development_sign(service: ImportedService) -> str:
         is_asset = _ASSET_PATH_RE.search(path) and not service.project.beside.has_file(
             f"{path}/index.php"
         )
-        if not is_directory_mount(service, mount) or is_asset:
-            continue
-        if (_builds(service) and path == build_context(service)) or has_source_code(service, path):
+        if is_directory_mount(service, mount):
+            is_context = _builds(service) and path == build_context(service)
+            is_code = is_context or has_source_code(service, path)
+        else:
+            is_code = is_source_file(service, path) and not _SETTINGS_FILE_RE.search(path)
+        if is_code and not is_asset:
             return f"mounts the project's code at {mount.target}"
     for key in ("target", "dockerfile") if _builds(service) else ():
         if _DEVELOPMENT_NAME_RE.search(name := service.get_setting_text("build", key)):

@@ -602,6 +602,11 @@ def is_code_mount(service: ImportedService, mount: ComposeMount) -> bool:
     )
 
 
+def is_source_file(service: ImportedService, path: str) -> bool:
+    """Return True if a path is a file of the project that holds code."""
+    return bool(_SOURCE_FILE_RE.fullmatch(path)) and service.project.beside.has_file(path)
+
+
 def has_source_code(service: ImportedService, path: str) -> bool:
     """Return True if a directory of the project, which is not named like data, holds code."""
     names = islice(_walk_directory(service, path), _MAX_SEARCHED_FILES)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Literal
 
-from reconciler.errors import NotFound
+from reconciler.errors import Malformed, NotFound
 from reconciler.importers.compose.development import LANGUAGE_IMAGES, find_tool
 from reconciler.importers.compose.to_manifest import comment_out_invalid_manifest_parts
 from reconciler.importers.gunicorn_workers import read_image_file
@@ -48,13 +48,33 @@ from reconciler.importers.project.scaffold import (
 )
 from reconciler.importers.project.settings import PROVIDED_VARIABLES, DeclaredVariable
 from reconciler.importers.project.storage import uses_sqlite
-from reconciler.importers.yaml_loader import ProjectFiles
+from reconciler.importers.yaml_loader import (
+    ProjectFiles,
+    as_mapping,
+    as_string_list,
+    load_yaml_documents,
+)
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import ServiceSpec
 
 _MIGRATION_DIRECTORY_RE = re.compile(r"(.*/)?(migrations|alembic|db/migrate)")
 _MIGRATION_COMMAND_RE = re.compile(r"(?i)migrat|db:prepare|db upgrade|alembic upgrade")
 _PLAIN_PLACEHOLDER_RE = re.compile(r".* is a placeholder\. Replace it .* on port \d+\.")
+
+
+def _list_variables(text: str, file_name: str) -> list[str]:
+    """Return the names of the variables that a Compose file sets, or none if it is invalid."""
+    try:
+        documents = load_yaml_documents(text, file_name)
+    except Malformed:
+        return []
+    names: list[str] = []
+    for document in documents:
+        for service in as_mapping(document.entries.get("services")).entries.values():
+            environment = as_mapping(service).entries.get("environment")
+            names += as_mapping(environment).entries
+            names += [item.partition("=")[0] for item in as_string_list(environment)]
+    return [name for name in dict.fromkeys(names) if name.isidentifier()]
 
 
 class ComposeProject:
@@ -88,6 +108,8 @@ class ComposeProject:
         for name in (f"{stem}.override.yaml", f"{stem}.override.yml"):
             if self._files.has_file(name):
                 todo = f"{name} was not read. Copy any variable that production needs into `env`."
+                if variables := _list_variables(self._directory.read_text(name) or "", name):
+                    todo += f" It sets {', '.join(variables)}."
                 header = render_manifest([], [TODO_PREFIX + todo])
                 text = f"{header}\n{scaffold.files[MANIFEST_FILENAME]}"
                 scaffold = scaffold._replace(

@@ -11,6 +11,7 @@ from reconciler.importers.project.directory import (
     ProjectDirectory,
     is_read_completely,
     list_project_root,
+    list_unread_includes,
     read_code,
     read_json_object,
     walk_app_directories,
@@ -95,6 +96,8 @@ def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) 
     if unsupported := detect_unsupported_language(directory):
         language, name = unsupported
         return f"the dependencies of {language} ({name}) cannot be read. {_UNKNOWN_NEEDS}"
+    if includes := _find_unread_includes(directory):
+        return f"the included {format_paths(includes)} cannot be read. {_UNKNOWN_NEEDS}"
     root_files = list_project_root(directory)
     has_readable_file = any(map(_READABLE_FILE_RE.fullmatch, root_files))
     if not has_readable_file or _has_several_packages(directory):
@@ -118,6 +121,18 @@ def describe_unread_dependencies(directory: ProjectDirectory, app: DetectedApp) 
             "List them in requirements.txt, delete the Dockerfile, and run `mill new --force`."
         )
     return ""
+
+
+def _find_unread_includes(directory: ProjectDirectory) -> list[str]:
+    """Return the unread files that Python's requirements for production include."""
+    paths = [f"requirements/{name}" for name in directory.list_directory("requirements") or ()]
+    includes = {
+        name
+        for path in ("requirements.txt", *paths)
+        if not _NON_PRODUCTION_PATH_RE.search(path)
+        for name in list_unread_includes(directory, path)
+    }
+    return sorted(includes)
 
 
 def _has_several_packages(directory: ProjectDirectory) -> bool:

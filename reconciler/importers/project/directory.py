@@ -18,6 +18,7 @@ _SETTINGS_PATH_RE = re.compile(
     r"(?i)settings|(^|/)(conf\w*|manage\.py|[aw]sgi\.py|celery\.py)(\b|$)"
 )
 _MAX_REQUIREMENTS_FILES = 20
+_INCLUDE_RE = re.compile(r"""(?:-r|--requirement)[ =]*["']?([^"'#]*[^\s"'#])""")
 ODD_SPACE_RE = re.compile(r"[^\S \t\n]|[\u200b-\u200d\u2060\ufeff]")
 """Spaces that come with text from a web page or a word processor."""
 SOURCE_SUFFIXES = (".py", ".rb", ".go", ".js", ".mjs", ".cjs", ".ts", ".mts", ".prisma")
@@ -139,16 +140,36 @@ def is_read_completely(directory: ProjectDirectory) -> bool:
 
 def read_requirements_file(directory: ProjectDirectory, path: str) -> str:
     """Return the stripped lines of a requirements file, and of those that it includes."""
+    paths = [path, *_list_includes(directory, path)][:_MAX_REQUIREMENTS_FILES]
+    return "\n".join(line for name in paths for line in _read_stripped_lines(directory, name))
+
+
+def list_unread_includes(directory: ProjectDirectory, path: str) -> list[str]:
+    """Return the included files that `read_requirements_file` does not or cannot read."""
+    return [
+        name
+        for number, name in enumerate(_list_includes(directory, path), 1)
+        if number >= _MAX_REQUIREMENTS_FILES or directory.read_text(name) is None
+    ]
+
+
+def _list_includes(directory: ProjectDirectory, path: str) -> list[str]:
+    """Return the paths and URLs that a requirements file includes, directly or not."""
     paths = [path]
-    lines = []
     for current in islice(paths, _MAX_REQUIREMENTS_FILES):  # `paths` grows meanwhile
-        for line in read_code(directory, current).splitlines():
-            lines.append(ODD_SPACE_RE.sub(" ", line).strip())
-            if included := re.match(
-                r"""(?:-r|--requirement)[ =]*["']?([^"'#]*[^\s"'#])""", lines[-1]
-            ):
-                paths.append(posixpath.normpath(posixpath.join(current, "..", included[1])))
-    return "\n".join(lines)
+        for match in filter(None, map(_INCLUDE_RE.match, _read_stripped_lines(directory, current))):
+            name = match[1]
+            if "://" in name:
+                name = re.sub(r"(?<=//)[^/]*@|\?.*", "", name)  # without credentials
+            else:
+                name = posixpath.normpath(posixpath.join(current, "..", name))
+            if name not in paths:
+                paths.append(name)
+    return paths[1:]
+
+
+def _read_stripped_lines(directory: ProjectDirectory, path: str) -> list[str]:
+    return [ODD_SPACE_RE.sub(" ", line).strip() for line in read_code(directory, path).splitlines()]
 
 
 def read_json_object(directory: ProjectDirectory, path: str) -> dict[str, object]:

@@ -38,6 +38,7 @@ def check_python(checklist: Checklist) -> None:
     _check_alembic(checklist)
     _check_queues(checklist)
     _check_beat_intervals(checklist)
+    _check_apscheduler_intervals(checklist)
 
 
 def _check_flask(checklist: Checklist) -> None:
@@ -255,5 +256,23 @@ def _check_beat_intervals(checklist: Checklist) -> None:
             format_step(
                 "For example, import crontab from celery.schedules, and replace one day with",
                 "crontab(hour=3, minute=0)",
+            ),
+        )
+
+
+def _check_apscheduler_intervals(checklist: Checklist) -> None:
+    """Advise a cron trigger, because APScheduler counts an interval from the process's start."""
+    if not any(name.endswith("apscheduler") for name in checklist.project.dependencies):
+        return
+    if interval := checklist.find_code(
+        r"""(\(|, ?|trigger["']?[=:])\s*["']interval["']\s*,|\bIntervalTrigger\("""
+    ):
+        checklist.add_todo(
+            f"each release restarts APScheduler's intervals in {interval.path}, so a long one may "
+            "never end. Schedule with a cron trigger.",
+            format_step(
+                "For example, import CronTrigger from apscheduler.triggers.cron, and replace one "
+                "day with",
+                'CronTrigger.from_crontab("0 3 * * *")',
             ),
         )
