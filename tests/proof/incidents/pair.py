@@ -109,9 +109,9 @@ class Pair:
         assert not (check and result.returncode), f"{command}:\n{result.stdout}{result.stderr}"
         return result
 
-    async def mill(self, *arguments: str) -> None:
+    async def mill(self, *arguments: str) -> str:
         program = self.machines.argv() if self.machines.trees else forked_mill_argv()
-        await self._run(*program, *arguments)
+        return (await self._run(*program, *arguments)).stdout
 
     # -- operations ----------------------------------------------------------------------------
 
@@ -206,6 +206,13 @@ class Pair:
         for number in range(round(rate * duration_s)):
             self.request(paths[number % len(paths)], connection)
             await asyncio.sleep(started_s + (number + 1) / rate - time.monotonic())
+
+    async def read_start_time_s(self) -> float:
+        """Return how long the last start took, by the app's own log. Only Spring states that."""
+        if self.app != "spring":
+            return 0
+        log = await self.mill("logs", self.name, "--since=1h", "--grep=process running for")
+        return float(re.findall(r"process running for ([\d.]+)", log)[-1])
 
     async def record_restarts(self) -> None:
         """Note when mill restarts a replica by itself, until cancelled."""

@@ -96,4 +96,5 @@ async def _observe(pair: Pair, incident: Incident) -> Result:
         f"mill {compute_share(mill):.1%}, nginx {compute_share(plain):.1%} of {len(visits)}; "
         f"slow {count_slow(mill)} and {count_slow(plain)}; {len(pair.restarts_s)} restarts"
     )
-    return Result(pair.name, find_violation(incident, visits, pair.restarts_s), summary)
+    violation = find_violation(incident, visits, pair.restarts_s, await pair.read_start_time_s())
+    return Result(pair.name, violation, summary)

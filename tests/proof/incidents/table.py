@@ -16,6 +16,8 @@ DRAIN_S = 70
 """The queue of a peak of 90 s lasts this much longer."""
 RESTART_S = 40
 """A restart may fail the requests that were waiting, and those of this time after it."""
+AFTER_START_S = 10
+"""If the app itself needs longer to start, requests may fail until this long after that."""
 PAGES = ("/about", "/about", "/about", "/about", "/")
 
 Script = Callable[[Pair], Awaitable[object]]
@@ -146,16 +148,20 @@ def count_slow(visits: Sequence[Visit]) -> int:
 
 
 def find_violation(
-    incident: Incident, visits: Sequence[tuple[Visit, Visit]], restarts_s: Sequence[float]
+    incident: Incident,
+    visits: Sequence[tuple[Visit, Visit]],
+    restarts_s: Sequence[float],
+    start_time_s: float,
 ) -> str:
     """Return how mill, whose visits come first in each pair, breaks the promise; or ""."""
     if all(visit.is_right and not visit.is_slow for pair in visits for visit in pair):
         return "the fault had no effect"
     if incident.promise == "no worse between restarts":
+        limit_s = max(RESTART_S, start_time_s + AFTER_START_S)
         visits = [
             pair
             for pair in visits
-            if not any(-PATIENCE_S < pair[0].started_s - at_s < RESTART_S for at_s in restarts_s)
+            if not any(-PATIENCE_S < pair[0].started_s - at_s < limit_s for at_s in restarts_s)
         ]
     mill, plain = zip(*visits, strict=True)
     lead = compute_share(mill) - compute_share(plain)
