@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from reconciler.api.server.time_params import format_log_timestamp
 from reconciler.api.types.rows import LogRow
+from reconciler.errors import Unavailable
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.replaced_logs import RETENTION_MS, ReplacedLogs
 from reconciler.fsm import commands as c
@@ -56,7 +57,9 @@ async def test_search_finds_a_container_that_has_left_the_state(
         events = parse_events(await api.get(f"/v1/logs{query}"))
         return [json.loads(event.data)["line"] for event in events]
 
-    unreachable = cluster.exec_peers.call
+    async def unreachable(name: str, *_: object) -> None:
+        raise Unavailable(f"{name} does not answer")
+
     cluster.exec_peers.call = lambda _node, _rpc, query, _timeout_s: restarted.find_records(query)
     assert await read("/web?since=7d") == ["Friday's error"], "once, while the state lists it too"
     cluster.clock.advance(3 * DAY_MS / 1000)
