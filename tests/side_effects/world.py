@@ -281,5 +281,5 @@ def in_history(names: str) -> str:
     return (
         f"{{{names}}}:{{services,tasks}}.{{revision,commit,subject,release,diverged}} "
         "prod:sources.{applied,conditions,gated,head,hold,out_of_sync,differences,reason,release,"
-        "next_release,next_step,obstacles,rollback_to,running,since,status} "
+        "next_release,next_step,obstacles,release_command,rollback_to,running,since,status} "
     )
