@@ -193,8 +193,9 @@ def test_obstacle_outlasts_all_other_events_and_is_then_freed(tmp_path: Path, na
 @pytest.mark.parametrize("name", [name for name in OBSTACLES if name != "missing-secret"])
 def test_advised_command_removes_its_obstacle(tmp_path: Path, name: str) -> None:
     with blocked_stack(tmp_path, OBSTACLES[name]) as stack:
-        command = stack.show()["obstacles"][0]["command"]
-        assert command in stack.run("mill git show prod").text
+        source = stack.show()
+        command = source["obstacles"][0]["command"]
+        assert (source.get("release_command") or command) in stack.run("mill git show prod").text
         assert stack.run(command).code == 0
         stack.settle()
         assert is_deployed(stack)
