@@ -134,6 +134,8 @@ async def test_clients_that_wait_for_the_close_need_not_outlast_the_timeout(
         ("GET /stalled HTTP/1.1", ""): b"200",
         ("POST /2 HTTP/1.1", "content-length: 5000000\r\n"): b"413",
         ("GE T", ""): b"400",
+        ("GET http://other.example.com/ HTTP/1.0", ""): b"404",
+        ("GET http://other.example.com/ HTTP/1.1", "connection: close\r\n"): b"404",
     }
     kept = await send(harness, "GET /silent HTTP/1.1")
     loop = asyncio.get_running_loop()

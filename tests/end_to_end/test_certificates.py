@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import ssl
@@ -44,7 +45,9 @@ class GatedProxy:
             "127.0.0.1", self.target_port
         )
         upstream_writer.write(request.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
-        writer.write(await upstream_reader.read())
+        with contextlib.suppress(ConnectionResetError):
+            while chunk := await upstream_reader.read(65536):
+                writer.write(chunk)
         for stream in (upstream_writer, writer):
             stream.close()
 

@@ -42,6 +42,7 @@ _LOG_FIELDS = {
     "upload_ms": "%REQUEST_DURATION%",
     "visitor": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%",
     "peer": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%",
+    "connection": "%RESP(connection):16%",
     "service": "%UPSTREAM_CLUSTER_RAW%",
     "alloc": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%",
     "request_id": "%REQ(x-request-id):64%",
