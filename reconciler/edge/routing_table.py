@@ -262,13 +262,16 @@ def build_service_routing(
     return ServiceRouting(address, routes, ports)
 
 
+def render_maintenance_message(message: str) -> str:
+    """Return a page that shows a message as text. One that begins with `<` is sent as HTML."""
+    return f"<pre>{html.escape(message)}</pre>" if message.lstrip().startswith("<") else message
+
+
 def _list_served_routes(service: Service, spec: ServiceSpec) -> tuple[Route, ...]:
     """Return a service's routes, with the maintenance page while that mode is on."""
     if service.maintenance is None:
         return spec.routes
-    message = service.maintenance.message
-    if message.lstrip().startswith("<"):  # such a page is sent as HTML, but a message is text
-        message = f"<pre>{html.escape(message)}</pre>"
+    message = render_maintenance_message(service.maintenance.message)
     return tuple(
         replace(route, maintenance=message or route.maintenance or DEFAULT_MAINTENANCE_PAGE)
         for route in spec.routes

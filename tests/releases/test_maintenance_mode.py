@@ -129,6 +129,7 @@ def test_requests_without_an_effect_leave_the_way_back_open(stack: Stack) -> Non
         ("migrate", "is a task"),
         ("shop", "not found"),
         (f"web --message {'é' * 16_001}", "32 KB"),
+        (f"web --message '{'<' * 8_000}'", "32 KB"),
     ):
         result = stack.user.run(f"mill maintenance on {arguments}")
         assert result.code != 0

@@ -10,6 +10,7 @@ from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.scope import require_accessible_service
 from reconciler.api.server.views.services import build_maintenance_row
 from reconciler.api.types.maintenance import MaintenanceResponse
+from reconciler.edge.routing_table import render_maintenance_message
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.commands import SetMaintenanceMode
 from reconciler.fsm.state import State
@@ -27,11 +28,11 @@ async def start_maintenance(
     name = require_accessible_service(ctx, call.name)
     state = ctx.local_cluster_state
     message = call.body.message if call.body.message.strip() else ""
-    if len(message.encode()) > MAX_PAGE_BYTES:
+    if len(render_maintenance_message(message).encode()) > MAX_PAGE_BYTES:
         raise Unprocessable(
             f"cannot turn on maintenance mode for {name}: the message exceeds the limit of "
             f"{MAX_PAGE_BYTES // 1000} KB",
-            hint="link to images and styles instead of embedding them",
+            hint="shorten the message",
         )
     spec = state.live_spec(name)
     # A first deploy may be about to publish routes.
