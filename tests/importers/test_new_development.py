@@ -72,6 +72,16 @@ def test_only_a_development_service_is_replaced_by_the_generated_app(
         assert any(spec.name == name for spec in manifest.services) != is_development
 
 
+def test_todo_and_command_name_the_same_secret(tmp_path: Path) -> None:
+    files = APP | {
+        "src/db.py": 'os.environ["DATABASE_URL"]',
+        "compose.yml": stack(MOUNTING_APP, DATABASE),
+    }
+    output = generate(tmp_path / "shop", files)
+    assert "Set the secret shop.database-url-shop for" in output
+    assert "mill secret set shop.database-url-shop" in output
+
+
 def test_backing_services_stay_private_and_all_others_are_named(tmp_path: Path) -> None:
     output, manifest = generate_shop(
         tmp_path,

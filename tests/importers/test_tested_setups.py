@@ -118,6 +118,22 @@ def test_migration_without_its_configuration_is_a_todo_and_no_task(
     assert not read_generated_manifest(tmp_path).tasks
 
 
+@pytest.mark.parametrize(
+    "files",
+    [
+        pip("asyncpg tortoise-orm aerich") | {"migrations/models/0_init.py": ""},
+        npm("@mikro-orm/postgresql") | {"src/migrations/Migration1.ts": ""},
+    ],
+)
+def test_migrations_of_an_unknown_tool_get_a_todo_unless_a_command_applies_them(
+    files: dict[str, str], tmp_path: Path
+) -> None:
+    todo = "TODO: no command applies the migrations in"
+    assert todo in generate(tmp_path / "without", files, "--databases")
+    files = files | {"Procfile": "release: ./upgrade-schema"}
+    assert todo not in generate(tmp_path / "with", files, "--databases")
+
+
 def test_migration_on_an_untested_server_gets_a_todo(tmp_path: Path) -> None:
     files = npm("prisma @prisma/adapter-mariadb") | {
         "prisma.config.ts": "",

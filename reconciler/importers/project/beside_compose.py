@@ -24,6 +24,7 @@ from reconciler.importers.manifest_writer import (
     render_manifest,
     to_valid_mill_name,
 )
+from reconciler.importers.project.blind_spots import list_unapplied_migrations
 from reconciler.importers.project.databases import omit_queue_backup
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.detection import (
@@ -31,12 +32,7 @@ from reconciler.importers.project.detection import (
     detect_app,
     fill_checklist,
 )
-from reconciler.importers.project.directory import (
-    NormalizedDirectory,
-    ProjectDirectory,
-    read_code,
-    walk_app_directories,
-)
+from reconciler.importers.project.directory import NormalizedDirectory, ProjectDirectory, read_code
 from reconciler.importers.project.existing_dockerfile import detect_app_from_dockerfile
 from reconciler.importers.project.languages.django import find_debug_settings
 from reconciler.importers.project.repeated_runs import generate_repeatably
@@ -57,8 +53,6 @@ from reconciler.importers.yaml_loader import (
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import ServiceSpec
 
-_MIGRATION_DIRECTORY_RE = re.compile(r"(.*/)?(migrations|alembic|db/migrate)")
-_MIGRATION_COMMAND_RE = re.compile(r"(?i)migrat|db:prepare|db upgrade|alembic upgrade")
 _PLAIN_PLACEHOLDER_RE = re.compile(r".* is a placeholder\. Replace it .* on port \d+\.")
 
 
@@ -231,15 +225,13 @@ class ComposeProject:
             **{volume.name: None for spec in services for volume in spec.volumes},
             **{spec.name: spec for spec in services},
         }
+        options = options._replace(project=reading.project)
         scaffold = generate_repeatably(self._directory, self._directory_name, options, neighbours)
         if scaffold is None:
             return None
         parts = [render_manifest([], header)] if header else []
         parts += [imported.text, scaffold.files[MANIFEST_FILENAME]]
-        return scaffold._replace(
-            secrets=list(map(reading.project.secret_name, scaffold.secrets)),
-            files=scaffold.files | {MANIFEST_FILENAME: "\n".join(parts)},
-        )
+        return scaffold._replace(files=scaffold.files | {MANIFEST_FILENAME: "\n".join(parts)})
 
     def _complete(self, imported: ImportResult, options: ScaffoldOptions) -> ProjectScaffold:
         """Return the files for a production stack, with the app if the stack lacks it."""
@@ -313,17 +305,11 @@ class ComposeProject:
                 and "gunicorn" not in project.dependencies
             ):
                 yield f"remove debug=True from {path}, or visitors can reach the debugger."
-        parents = (parent for parent, _ in walk_app_directories(directory))
-        migrations = next(filter(_MIGRATION_DIRECTORY_RE.fullmatch, parents), "")
         commands = [re.sub(r"(?m)^ *#.*", "", imported.text)]
         commands += [read_code(directory, spec.build.dockerfile) for spec in builders if spec.build]
         scripts = re.findall(r"[\w./-]*(?:\.sh|entrypoint)\b", "\n".join(commands))
         commands += [read_image_file(directory, ".", script) for script in scripts]
-        if migrations and not _MIGRATION_COMMAND_RE.search("\n".join(commands)):
-            yield (
-                f"no command applies the migrations in {migrations}. Unless the app does that "
-                'itself, add a `task` with run = "before".'
-            )
+        yield from list_unapplied_migrations(directory, "\n".join(commands))
 
     def _add_todos(self, imported: ImportResult, todos: list[str]) -> ProjectScaffold:
         """Return the imported manifest as the only file, with TODOs at its top."""

@@ -39,6 +39,8 @@ _NON_PRODUCTION_PATH_RE = re.compile(
     r"(?i)(^|/)\.|\b(dev\w*|local|tests?|e2e|ci|docs?|examples?|gitpod|node_modules|vendor|venv)\b"
 )
 _START_SCRIPT_RE = re.compile(r"(\w+/)?((docker-)?entrypoint|(pre)?start(up)?|boot)\.sh")
+_MIGRATION_DIRECTORY_RE = re.compile(r"(.*/)?(migrations|alembic|db/migrate)")
+_MIGRATION_COMMAND_RE = re.compile(r"(?i)migrat|db:prepare|db upgrade|alembic upgrade")
 _MAX_DOCKERFILE_DEPTH = 3
 _MAX_NAMED_PATHS = 5
 _UNKNOWN_NEEDS = (
@@ -82,6 +84,17 @@ def list_blind_spots(directory: ProjectDirectory, app: DetectedApp) -> Iterator[
         yield (
             "the project is too large, so only its settings and a part of its code were read. "
             "Check that app.mill has every variable, volume and worker that the app needs."
+        )
+
+
+def list_unapplied_migrations(directory: ProjectDirectory, commands: str) -> Iterator[str]:
+    """Yield a TODO if the project has migrations of any tool, and `commands` do not apply them."""
+    parents = (parent for parent, _ in walk_app_directories(directory))
+    migrations = next(filter(_MIGRATION_DIRECTORY_RE.fullmatch, parents), "")
+    if migrations and not _MIGRATION_COMMAND_RE.search(commands):
+        yield (
+            f"no command applies the migrations in {migrations}. Unless the app does that "
+            'itself, add a `task` with run = "before".'
         )
 
 

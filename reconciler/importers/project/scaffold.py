@@ -20,7 +20,10 @@ from reconciler.importers.manifest_writer import (
     secret_placeholder,
     to_valid_mill_name,
 )
-from reconciler.importers.project.blind_spots import describe_unread_dependencies
+from reconciler.importers.project.blind_spots import (
+    describe_unread_dependencies,
+    list_unapplied_migrations,
+)
 from reconciler.importers.project.checklist import format_offer, format_step
 from reconciler.importers.project.database_plan import DatabasePlan
 from reconciler.importers.project.databases import (
@@ -60,6 +63,7 @@ from reconciler.importers.project.storage import (
     uses_sqlite,
 )
 from reconciler.importers.release_settings import add_watch, mark_scheduler
+from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.spec import ServiceSpec
 
 MANIFEST_FILENAME = "app.mill"
@@ -72,13 +76,15 @@ class ScaffoldOptions(NamedTuple):
     """The options of `mill new`.
 
     `development_env` holds the variables of the services that it omits from a Compose file for
-    development, and is None without such a file.
+    development, and is None without such a file. `project` is that of the manifest which the app
+    joins.
     """
 
     domain: str
     databases: bool = False
     tls: bool = False
     development_env: Mapping[str, DeclaredVariable] | None = None
+    project: ProjectSettings = ProjectSettings()
 
 
 class ProjectScaffold(NamedTuple):
@@ -174,8 +180,7 @@ class _ScaffoldBuilder:
             self._env |= storage.env
             self._assumptions += storage.assumptions
             self._todos += storage.todos
-            if has_server or keep_sqlite:
-                self._add_migration(processes)
+            self._add_migration(processes, has_database=has_server or keep_sqlite)
             self._add_workers(processes)
         self._add_variable_todo()
         ignore_file, todos = plan_ignore_file(self._project, app)
@@ -233,14 +238,15 @@ class _ScaffoldBuilder:
         return f"{self._name}.{variable.lower().replace('_', '-').strip('-')}"
 
     def _add_secret(self, variable: str, generated_chars: int = 0) -> str:
-        """Give a variable a generated or a required secret, and return the secret's name."""
+        """Give a variable a generated or a required secret, and return its name in the cluster."""
         name = self._secret_name(variable)
         self._env[variable] = secret_placeholder(name)
+        stored_name = self._options.project.secret_name(name)
         if generated_chars:
             self._generated_secrets.append(generated_secret_block(name, generated_chars))
         else:
-            self._required_secrets.append(name)
-        return name
+            self._required_secrets.append(stored_name)
+        return stored_name
 
     def _add_framework_settings(self) -> None:
         for variable in self._app.secrets:
@@ -270,16 +276,20 @@ class _ScaffoldBuilder:
         commands += [read_code(self._directory, path) for path in paths]
         return bool(_MIGRATION_RE.search("\n".join(commands)))
 
-    def _add_migration(self, processes: dict[str, str]) -> None:
+    def _add_migration(self, processes: dict[str, str], *, has_database: bool) -> None:
         """Add a `release` process that migrates the database, unless something else does.
 
         If the command or its place in the image is uncertain, add a TODO instead. A guess is safe
         with `--databases`, unless the database is an existing one.
         """
         app = self._app
-        if "release" in processes or not self._checklist.migrations or self._is_migrated_at_start:
+        if "release" in processes or self._is_migrated_at_start:
             return
-        if _MIGRATION_RE.search("\n".join((*processes.values(), self._project.dockerfile))):
+        commands = "\n".join((*processes.values(), self._project.dockerfile))
+        if not self._checklist.migrations:
+            self._todos += list_unapplied_migrations(self._directory, commands)
+            return
+        if not has_database or _MIGRATION_RE.search(commands):
             return
         migration = self._checklist.migrations[0]
         self._todos += [migration.todo] if migration.todo else []
