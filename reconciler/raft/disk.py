@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from reconciler.raft.errors import DiskFailedError, LogFailedError
+from reconciler.util.files import sync_directory
 
 
 class DiskFile(Protocol):
@@ -138,6 +139,8 @@ class OsDisk:
         self._directory = directory
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if not (directory / "lock").exists():
+                sync_directory(directory.parent)  # or a power failure may lose the new directory
             self._lock_fd = os.open(
                 directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
             )
@@ -187,11 +190,7 @@ class OsDisk:
 
     def sync_directory(self) -> None:
         """Fsync the directory; otherwise a power failure may undo a rename."""
-        fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_directory(self._directory)
 
     def full_path_of(self, name: str) -> str:
         """Return the file's full path, for use in messages."""

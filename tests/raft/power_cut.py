@@ -25,6 +25,7 @@ class SyncedFiles:
         self._open_files = open_files
         self._inodes: dict[str, int] = {}
         self._contents: dict[int, bytes] = {}
+        self._is_name_synced = False
         self._lock = threading.Lock()
 
     def record_sync(self, sync: Callable[[int], None], descriptor: int) -> None:
@@ -34,6 +35,8 @@ class SyncedFiles:
             if link.readlink() == self._directory:
                 files = (path for path in self._directory.iterdir() if path.is_file())
                 self._inodes = {path.name: self._pin_inode(path) for path in files}
+            elif link.readlink() == self._directory.parent:
+                self._is_name_synced = self._directory.exists()
             elif link.readlink().parent == self._directory and link.is_file():
                 self._contents[self._pin_inode(link)] = link.read_bytes()
 
@@ -47,7 +50,7 @@ class SyncedFiles:
         """Create a directory with only the data that is sure to survive a power cut now."""
         destination.mkdir(parents=True)
         with self._lock:
-            for name, inode in self._inodes.items():
+            for name, inode in self._inodes.items() if self._is_name_synced else ():
                 (destination / name).write_bytes(self._contents.get(inode, b""))
         return destination
 
