@@ -205,6 +205,16 @@ def test_replica_that_responds_is_not_restarted_to_wait_for_its_dependency(tmp_p
         site.stack.wait_until(lambda: site.count_starts() == 2, "web restarts")
 
 
+def test_dependency_that_often_restarts_does_not_keep_a_broken_replica(tmp_path: Path) -> None:
+    with running_site(tmp_path, 'depends_on = ["db"]') as site:
+        site.rate = 0
+        site.behaviours["*"] = ALL_FAILS
+        for _ in range(7):
+            site.stack.crash("db")
+            site.wait(60)
+        assert site.count_starts() == 2
+
+
 @pytest.mark.parametrize("rate", [0, 3])
 def test_outside_fault_during_a_watch_leaves_the_serving_version(tmp_path: Path, rate: int) -> None:
     with running_site(tmp_path, NO_STANDBY) as site:

@@ -17,8 +17,8 @@ from reconciler.plan.restart_policy import HANG_TIMEOUT_S
 from reconciler.plan.stored_reasons import is_probe_failure, is_probe_timeout
 from reconciler.plan.worker_failures import list_replicas
 
-DEPENDENCY_RECOVERY_MS = 60_000
-"""The time for a replica to reconnect and pass a probe, once its dependency is healthy again."""
+RECONNECT_MS = 10_000
+"""The time for a replica to reconnect, once its dependency is healthy again."""
 
 
 def select_unhealthy_routing(
@@ -77,11 +77,14 @@ def needs_restart(
 
 
 def _lacks_dependency(state: State, spec: ServiceSpec, now_ms: int) -> bool:
-    """Return True if a service in `depends_on` is down, or has only just recovered."""
+    """Return True if a service in `depends_on` is down, or if the probes cannot yet have seen its
+    recovery. With a longer wait, a dependency that often restarts would prevent every restart.
+    """
+    recovery_ms = RECONNECT_MS + spec.health.healthy * spec.health.interval_ms
     return any(
         is_meant_to_run(state, name)
         and not any(
-            alloc.status == "healthy" and now_ms - alloc.healthy_ms >= DEPENDENCY_RECOVERY_MS
+            alloc.status == "healthy" and now_ms - alloc.healthy_ms >= recovery_ms
             for alloc in list_replicas(state, name)
         )
         for name in spec.depends_on
