@@ -281,6 +281,23 @@ def test_partial_cure_stays_if_the_old_version_failed_its_probes_too(
         assert not stays or get_watch(site)["result"] == "interrupted"
 
 
+@pytest.mark.parametrize("has_outage_ended", [True, False])
+def test_release_without_requests_stays_only_if_the_old_version_still_fails_its_probes(
+    tmp_path: Path, has_outage_ended: bool
+) -> None:
+    with running_site(tmp_path, NO_STANDBY) as site:
+        site.rate = 0
+        site.behaviours["v1"] = HEALTH_PATH_FAILS
+        site.wait(UNHEALTHY_S)
+        site.release("v2")
+        site.behaviours["v2"] = ALL_FAILS
+        if has_outage_ended:
+            del site.behaviours["v1"]
+        wait_for_watch(site)
+        site.stack.settle()
+        assert site.stack.is_serving("web", "v2") != has_outage_ended
+
+
 @pytest.mark.parametrize(
     ("settings", "behaviour", "is_reverted"),
     [

@@ -31,7 +31,7 @@ MIN_WINDOW_S = 3
 
 ServingVerdict = Literal["serving", "unknown", "down"]
 """`down`: the version has crashed, or gets requests and answers none below 500. `unknown`: it runs,
-but neither a request nor a probe has recently had a response.
+but has recently passed no probe and had too few requests to tell.
 """
 
 
@@ -67,9 +67,7 @@ class ServingEvidence(msgspec.Struct, frozen=True):
         counts = await self._count_responses(tuple(running), self._get_window_s(deploy, service))
         if counts.requests > counts.errors:
             return "serving"
-        if counts.errors >= MIN_FAILED_REQUESTS:
-            return "down"
-        return "serving" if any(r and r.responds for r in running.values()) else "unknown"
+        return "down" if counts.errors >= MIN_FAILED_REQUESTS else "unknown"
 
     def _get_report(self, alloc: Allocation) -> AllocReport | None:
         agent = self.agents.get_if_connected(alloc.node)
