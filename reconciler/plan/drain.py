@@ -124,13 +124,13 @@ def is_drain_move_overdue(state: State, move: DrainMove, now_ms: int) -> bool:
 
 
 def can_stop_old_alloc_early(
-    state: State, move: DrainMove, now_ms: int, *, responds: bool = False
+    state: State, move: DrainMove, now_ms: int, *, may_serve: bool = False
 ) -> bool:
     """Return True if the allocation that a drain move replaces may stop before its replacement is
     healthy.
 
     It may if it is not healthy either, and is surplus or has waited long enough. But one that
-    still `responds` to its probes stays for as long as it gets traffic.
+    `may_serve` requests stays for as long as it gets traffic.
     """
     if move.retiring.status == "healthy":
         return False
@@ -138,7 +138,7 @@ def can_stop_old_alloc_early(
         return True
     has_healthy = any(a.status == "healthy" for a in list_replicas(state, move.retiring.service))
     is_last_resort = is_routed_while_unhealthy(move.retiring) and not has_healthy
-    if responds and (is_last_resort or move.retiring.is_busy):
+    if may_serve and (is_last_resort or move.retiring.is_busy):
         return False
     return is_drain_move_overdue(state, move, now_ms)
 

@@ -64,6 +64,12 @@ class ServiceTraffic(NamedTuple):
         recent = takewhile(lambda item: item.from_ms >= since_ms, reversed(self.samples))
         return any(item.alloc == alloc and item.requests > item.errors for item in recent)
 
+    def has_replica_only_failed(self, alloc: str, since_ms: int) -> bool:
+        """Return True if a replica has failed many requests after `since_ms`, and served none."""
+        recent = [item for item in self.samples if item.alloc == alloc and item.at_ms >= since_ms]
+        errors = sum(item.errors for item in recent)
+        return errors >= MIN_ERRORS and errors == sum(item.requests for item in recent)
+
     def find_failing_replica(
         self, allocs: Collection[str], since_ms: int
     ) -> tuple[str, int, int] | None:

@@ -94,6 +94,15 @@ def test_drain_keeps_the_last_replica_that_serves_until_another_is_healthy(tmp_p
         site.stack.wait_until(lambda: old not in site.list_containers(), "the drain goes on")
 
 
+def test_drain_does_not_wait_for_a_replica_that_fails_all_requests(tmp_path: Path) -> None:
+    with running_site(tmp_path) as site:
+        (old,) = site.list_routed()
+        site.behaviours["*"] = ALL_FAILS
+        site.wait(UNHEALTHY_S)
+        drained = site.stack.run(f"mill drain {site.state.allocations[old].node} --timeout 60s")
+        assert drained.code == 0
+
+
 @pytest.mark.parametrize("was_slow", [True, False])
 def test_rolling_deploy_accepts_busy_replicas_only_if_the_old_ones_were_unhealthy(
     tmp_path: Path, was_slow: bool

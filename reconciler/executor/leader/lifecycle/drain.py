@@ -32,6 +32,7 @@ from reconciler.plan.drain import (
     next_allocs_to_move,
     services_being_deployed,
 )
+from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S
 from reconciler.plan.watches import make_standby_stop
 from reconciler.util.containment import contain
 
@@ -176,17 +177,25 @@ class DrainController(msgspec.Struct):
             return False  # a building deploy must first revise its plan to keep the replacement
         if pair.survivor.status != "healthy":
             self._healthy_since.pop(pair.survivor.id, None)
-            agent = self.agents.get_if_connected(pair.retiring.node)
-            report = agent.allocs.get(pair.retiring.id) if agent else None
-            responds = report is not None and report.responds
             now_ms = self.ledger.clock.wall_ms()
-            return can_stop_old_alloc_early(state, pair, now_ms, responds=responds)
+            may_serve = self._may_serve(pair.retiring, now_ms)
+            return can_stop_old_alloc_early(state, pair, now_ms, may_serve=may_serve)
         now = self.ledger.clock.monotonic()
         since, index = self._healthy_since.setdefault(pair.survivor.id, (now, state.index))
         edges = self.agents.agents_serving_traffic()
         return now - since >= EDGE_CONFIRM_TIMEOUT_S or (
             bool(edges) and all(agent.edge_index >= index for agent in edges)
         )
+
+    def _may_serve(self, alloc: Allocation, now_ms: int) -> bool:
+        """Return True if a replica responds to its probes, and does not fail all requests."""
+        agent = self.agents.get_if_connected(alloc.node)
+        report = agent.allocs.get(alloc.id) if agent else None
+        if report is None or not report.responds:
+            return False
+        traffic = self.agents.service_traffic.get(alloc.service)
+        since_ms = now_ms - 1000 * ERROR_WINDOW_S
+        return traffic is None or not traffic.has_replica_only_failed(alloc.id, since_ms)
 
     async def _retire(self, pair: DrainMove) -> None:
         await self.ledger.propose_command(
