@@ -481,12 +481,12 @@ def allocation_endpoint_on_port(
     make_endpoint = partial(UpstreamEndpoint, alloc.address, port, alloc=alloc.id)
     if alloc.status == "stopping":
         return make_endpoint(draining=True) if alloc.routed else None
+    if alloc.standby:  # let active requests finish
+        return make_endpoint(draining=True) if alloc.routed else None
     if alloc.status == "healthy" and (
         alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
     ):
         return make_endpoint()
-    if alloc.standby and alloc.routed:
-        return make_endpoint(draining=True)  # let active requests finish
     # Log time stalls if a leader's clock is behind, so equal timestamps prove nothing.
     was_routed = alloc.healthy_ms > alloc.started_ms > 0
     if alloc.status == "running" and alloc.live and (was_routed or alloc.unhealthy_routing):

@@ -175,11 +175,13 @@ def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
         return "stopping"
     if alloc.is_unknown or alloc.is_busy:
         return "serving"
+    if alloc.standby:
+        return "standby"
     if alloc.status == "healthy" and (
         alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
     ):
         return "serving"
-    return "standby" if alloc.standby else "starting"
+    return "starting"
 
 
 def _find_address_of_service_hostname(state: State, spec: ServiceSpec) -> str:

@@ -525,6 +525,8 @@ class AllocHealingController(msgspec.Struct):
         for alloc in list(
             filter(attrgetter("is_routed_early"), self.ledger.state.allocations.values())
         ):
+            if alloc.live or alloc.standby:
+                continue  # it has the mark only because it restarted just after its deploy's switch
             with contain("replacement", alloc.id):
                 agent = self.agents.get_if_connected(alloc.node)
                 report = agent.allocs.get(alloc.id) if agent else None
