@@ -12,6 +12,7 @@ import pytest
 import pytest_asyncio
 
 from reconciler.edge.ended_connections import EndedConnectionCloser
+from reconciler.edge.envoy.path_matching import HEALTH_PATH
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,
@@ -122,6 +123,26 @@ async def test_paused_clients_get_the_end_of_their_downloads(
         await read_to_end(await send(harness, "GET /broken HTTP/1.1"))
     bodies = [len((await read_to_end(client)).partition(b"\r\n\r\n")[2]) for client in clients]
     assert bodies == list(sizes)
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        f"GET {HEALTH_PATH} HTTP/1.0",
+        f"GET {HEALTH_PATH}?from=lb HTTP/1.0\r\nhost: 192.0.2.1",
+        f"GET {HEALTH_PATH} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close",
+        "OPTIONS / HTTP/1.0",
+    ],
+)
+async def test_health_check_that_waits_for_the_close_gets_it_without_a_reset(
+    harness: EnvoyHarness, head: str
+) -> None:
+    ingress = harness.ingress
+    reader, writer = await asyncio.open_connection(ingress.address, ingress.http_port)
+    with contextlib.closing(writer):
+        writer.write(f"{head}\r\n\r\n".encode())
+        assert (await reader.read()).endswith(b"serving\n")
+    assert await count_timeouts(harness) == 0
 
 
 async def test_clients_that_wait_for_the_close_need_not_outlast_the_timeout(

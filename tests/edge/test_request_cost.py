@@ -15,7 +15,12 @@ from reconciler.edge.envoy.listeners import (
     build_http_connection_manager_filter,
 )
 from reconciler.edge.envoy.path_matching import AMBIGUOUS_PATH_PARTS, PLAIN_TARGET_PATTERN
-from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER, MAX_HOSTS_WITH_SHORTCUTS
+from reconciler.edge.envoy.request_dispatch import (
+    DELAY_FILTER,
+    FIND_ROUTE_FILTER,
+    MAX_HOSTS_WITH_SHORTCUTS,
+    build_shortcut_route,
+)
 from reconciler.edge.envoy.routes import build_virtual_host
 from reconciler.edge.envoy.xds import ECDS, LDS, RDS
 from reconciler.edge.routing_table import EdgeRoutingTable, HostRoutes, PathRoute
@@ -37,15 +42,17 @@ def list_enabled(filters: list[dict[str, Any]]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["http", "https", "http3", "https" + TRUSTED_PROXY_SUFFIX])
-def test_plain_route_passes_one_filter_before_the_router(name: str) -> None:
+def test_plain_route_passes_two_filters_before_the_router(name: str) -> None:
     manager = build_http_connection_manager_filter(name, access_log_enabled=True)
     filters = manager["typed_config"]["http_filters"]
-    assert list_enabled(filters) == [FIND_ROUTE_FILTER, "envoy.filters.http.router"]
+    assert list_enabled(filters) == [DELAY_FILTER, FIND_ROUTE_FILTER, "envoy.filters.http.router"]
     upstream_filters = filters[-1]["typed_config"]["upstream_http_filters"]
     assert list_enabled(upstream_filters) == ["envoy.filters.http.upstream_codec"]
     host = build_virtual_host(HostRoutes(HOST, (GUARDED, PLAIN)))
     assert not host.typed_per_filter_config
     assert not host.routes[-1].typed_per_filter_config
+    shortcut = build_shortcut_route(host.routes[-1])
+    assert set(shortcut.typed_per_filter_config) == {DELAY_FILTER, FIND_ROUTE_FILTER}
 
 
 async def test_only_ambiguous_paths_run_lua(harness: EnvoyHarness, web: EchoBackend) -> None:

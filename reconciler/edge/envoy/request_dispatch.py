@@ -1,4 +1,4 @@
-"""Build the first HTTP filter, which spares requests with a plain path the path-matching script.
+"""Build the HTTP filter that spares requests with a plain path the path-matching script.
 
 It is Envoy's composite filter, which runs one of these for each request:
 
@@ -19,6 +19,7 @@ from envoy.config.route.v3 import route_components_pb2
 from envoy.extensions.common.matching.v3 import extension_matcher_pb2
 from envoy.extensions.filters.common.matcher.action.v3 import skip_action_pb2
 from envoy.extensions.filters.http.composite.v3 import composite_pb2
+from envoy.extensions.filters.http.fault.v3 import fault_pb2
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
 from envoy.extensions.filters.http.lua.v3 import lua_pb2
 from envoy.type.matcher.v3 import http_inputs_pb2
@@ -27,6 +28,7 @@ from google.protobuf import json_format
 from reconciler.edge.envoy.path_matching import (
     AMBIGUOUS_PATH_PARTS,
     FIND_ROUTE_LUA,
+    HEALTH_PATH,
     PLAIN_TARGET_PATTERN,
     SAFE_METHOD_RETRY_HEADERS,
     SAFE_METHODS,
@@ -35,6 +37,7 @@ from reconciler.edge.envoy.path_matching import (
 PROTO_MODULES = (
     composite_pb2,
     extension_matcher_pb2,
+    fault_pb2,
     header_mutation_pb2,
     http_inputs_pb2,
     lua_pb2,
@@ -51,6 +54,16 @@ _TYPE_PREFIX = "type.googleapis.com/envoy."
 _FILTER_TYPE_PREFIX = _TYPE_PREFIX + "extensions.filters.http."
 _SKIP_TYPE = _TYPE_PREFIX + "extensions.filters.common.matcher.action.v3.SkipFilter"
 _SKIP = {"action": {"name": "skip", "typed_config": {"@type": _SKIP_TYPE}}}
+
+DELAY_FILTER = "mill.delay_health_check"
+DELAY_CONFIG = {
+    "@type": f"{_FILTER_TYPE_PREFIX}fault.v3.HTTPFault",
+    "delay": {"fixed_delay": "0.001s", "percentage": {"numerator": 100}},
+    "disable_downstream_cluster_stats": True,  # a request header would name new counters
+}
+"""If Envoy responds while it is still parsing a request, it leaves the close to the client for the
+whole `delayed_close_timeout`. But some load balancers' health checks wait for the close themselves.
+"""
 
 _RETRY_HEADERS = [
     {"header": {"key": name, "value": value}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
@@ -72,10 +85,8 @@ _SHORTCUT_TEMPLATE = json_format.ParseDict(
         },
         "request_headers_to_add": _RETRY_HEADERS,
         "typed_per_filter_config": {
-            FIND_ROUTE_FILTER: {
-                "@type": f"{_TYPE_PREFIX}config.route.v3.FilterConfig",
-                "disabled": True,
-            }
+            name: {"@type": f"{_TYPE_PREFIX}config.route.v3.FilterConfig", "disabled": True}
+            for name in (DELAY_FILTER, FIND_ROUTE_FILTER)
         },
     },
     route_components_pb2.Route(),
@@ -94,6 +105,12 @@ def build_shortcut_route(route: Any) -> Any:
     shortcut.CopyFrom(_SHORTCUT_TEMPLATE)
     shortcut.MergeFrom(route)
     return shortcut
+
+
+def build_delay_filter() -> dict[str, Any]:
+    """Build the filter that delays requests for the health path by a millisecond."""
+    is_health_path = {"name": ":path", "string_match": {"prefix": HEALTH_PATH}}
+    return {"name": DELAY_FILTER, "typed_config": {**DELAY_CONFIG, "headers": [is_health_path]}}
 
 
 def build_dispatch_filter() -> dict[str, Any]:

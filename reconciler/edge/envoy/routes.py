@@ -44,7 +44,10 @@ from reconciler.edge.envoy.path_matching import (
     prefix_regex_with_optional_slash,
 )
 from reconciler.edge.envoy.request_dispatch import (
+    DELAY_CONFIG,
+    DELAY_FILTER,
     FIND_ROUTE_FILTER,
+    build_delay_filter,
     build_dispatch_filter,
     build_shortcut_route,
 )
@@ -134,6 +137,7 @@ _FALLBACK_VIRTUAL_HOSTS = [
             "name": MISSING_HOST_PLACEHOLDER,
             "domains": [MISSING_HOST_PLACEHOLDER],
             "routes": [{"match": {"prefix": "/"}, "direct_response": _HEALTH_RESPONSE}],
+            "typed_per_filter_config": {DELAY_FILTER: DELAY_CONFIG},
         },
         route_components_pb2.VirtualHost(),
     ),
@@ -537,7 +541,8 @@ def _compression_filter(algorithm: str) -> dict[str, Any]:
 
 
 HTTP_FILTERS: list[dict[str, Any]] = [
-    # First, because all other filters depend on the route that it selects.
+    build_delay_filter(),
+    # All later filters depend on the route that it selects.
     build_dispatch_filter(),
     # Blocked clients use no rate limit tokens, and password guessing is rate-limited.
     _disabled_filter(ALLOW_FILTER, "rbac.v3.RBAC"),
