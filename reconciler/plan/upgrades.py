@@ -27,11 +27,17 @@ KEPT_UPGRADES = 2
 
 
 def is_upgrade(state: State, spec: Workload | None, digest: str) -> bool:
-    """Return True if a service would be upgraded to `digest`, which is "" before a build."""
+    """Return True if a service would be upgraded to `digest`, which is "" before a build.
+
+    A new service may be a renamed one, so it is compared with the services that have its volumes.
+    """
     if not isinstance(spec, ServiceSpec) or spec.upgrade is None:
         return False
-    live = state.live_revision(spec.name)
-    return live is not None and live.digest != digest
+    if live := state.live_revision(spec.name):
+        return live.digest != digest
+    owners = services_using_volumes(state, (volume.name for volume in persistent_volumes(spec)))
+    digests = {workload_image_and_digest(state, name)[1] for name in owners}
+    return bool(digests) and digest not in digests
 
 
 def needs_backup(state: State, origin: DeployTrigger, spec: Workload | None, digest: str) -> bool:
@@ -47,7 +53,7 @@ def list_unrecorded_upgrades(state: State, deploy: Deploy) -> list[ServiceChange
     return [
         change
         for change in deploy.changes
-        if change.action == "update"
+        if change.action in ("create", "update")
         and needs_backup(state, deploy.origin, state.specs.get(change.spec_hash), change.digest)
     ]
 

@@ -47,6 +47,17 @@ def test_renamed_service_keeps_its_digest(apps: AppWorld) -> None:
     apps.change('"wiki"', '"docs"')
     apps.apply()
     assert list_digests(apps) == {"docs": digest}
+    assert apps.list_backups() == []
+
+
+def test_service_that_is_renamed_with_a_new_image_is_backed_up_first(apps: AppWorld) -> None:
+    apps.install(WIKI, git=True)
+    apps.add_note("today")
+    apps.change('"wiki"', '"docs"')
+    apps.bump("2-slow")
+    assert apps.get_tags() == {"docs": "2-slow"}
+    assert apps.list_backups() == ["1 today"]
+    assert "no upgrade" in apps.mill("rollback docs --with-data --yes", 6)
 
 
 def test_upgrade_that_fails_its_watch_displaces_no_backup(apps: AppWorld) -> None:

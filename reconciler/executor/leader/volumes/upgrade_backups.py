@@ -37,6 +37,7 @@ async def back_up_before_upgrades(backups: BackupOperations, ctx: DeployContext)
     records = tuple(
         (change.service, add_upgrade_record(state, deploy, change, now_ms))
         for change in list_unrecorded_upgrades(state, deploy)
+        if change.action == "update"  # a renamed service has no revision to go back to
     )
     await ctx.try_propose_command(c.RecordUpgrades(deploy.id, records))
 
