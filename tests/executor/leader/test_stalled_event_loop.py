@@ -80,3 +80,21 @@ async def test_stall_beyond_the_health_deadline_does_not_roll_back(tmp_path: Pat
         stall_virtual_time(5)
         ended = await w.has_ended(deploy)
         assert ended.outcome == "deployed", ended.failure
+
+
+@pytest.mark.parametrize(("tag", "outcome"), [("ok", "deployed"), ("sick", "rolled_back")])
+async def test_late_agent_decides_whether_its_container_missed_the_deadline(
+    tag: str, outcome: str, tmp_path: Path
+) -> None:
+    async with virtual_time_world(tmp_path, 1) as w:
+        health = HealthCheckSpec(
+            kind="command", command=("check",), interval_ms=100, healthy=8, deadline_ms=3_000
+        )
+        deploy = await w.deploy(service("web", tag, health=health))
+        await w.until(
+            lambda state: any(alloc.status == "running" for alloc in state.allocs_of_deploy(deploy))
+        )
+        (node,) = w.nodes.values()
+        await node.hold_reports(8)
+        ended = await w.has_ended(deploy)
+        assert ended.outcome == outcome, ended.failure

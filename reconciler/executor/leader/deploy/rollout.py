@@ -28,7 +28,7 @@ from reconciler.executor.leader.deploy.stage_context import (
     NodeFaultError,
 )
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
-from reconciler.executor.rpc.messages import AllocReport
+from reconciler.executor.rpc.messages import AllocReport, ProbeRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_first_starts import list_unproven_volumes
 from reconciler.fsm.events import DeployWarningEvent
@@ -575,6 +575,8 @@ class ContainerStartStage(msgspec.Struct):
                     f"its container did not start within {START_TIMEOUT_S:g} s, and no "
                     "other container started on the node in that time",
                 ) from None
+            if report.healthy is None and await self._is_last_probe_pending(alloc, report):
+                return
             detail = report.healthy and self._leader_probe_failures.get(alloc.id)
             raise self._alloc_failure_error(
                 alloc,
@@ -582,6 +584,24 @@ class ContainerStartStage(msgspec.Struct):
                 f"{alloc.id} on {alloc.node} was not healthy within {deadline.deadline_s:g} s: "
                 f"{detail or report.detail or 'no response yet'}",
             ) from None
+
+    async def _is_last_probe_pending(self, alloc: Allocation, report: AllocReport) -> bool:
+        """Request a probe after the deadline, and return False once such a probe has failed.
+
+        An overloaded agent probes and reports late, so its silence says nothing about a container.
+        """
+        agent = self.ctx.agents[alloc.node]
+
+        def has_failed() -> bool:
+            return not agent.probes.get(alloc.id, True)
+
+        if agent.format < ProbeRequest.__since__ or has_failed():
+            return False
+        agent.send(ProbeRequest(self.ctx.ledger.raft_term, alloc.id))
+        await self.ctx.agents.wait_until_or_timeout(
+            POLL_INTERVAL_S, lambda: has_failed() or agent.allocs.get(alloc.id) != report
+        )
+        return True
 
     def _alloc_failure_error(
         self, alloc: Allocation, report: AllocReport | None, reason: str
