@@ -44,6 +44,9 @@ def enable_virtual_time() -> None:
         nonlocal now_s
         now_s += seconds
 
+    # Since Python 3.12, this has a timeout, which would pass at once if the threads are still busy.
+    shut_down_threads = loop.shutdown_default_executor
+    loop.shutdown_default_executor = lambda _timeout_s=None: shut_down_threads()
     loop.skip_time = skip
     loop.time, loop._selector.select, loop.run_in_executor = (
         lambda: now_s,
