@@ -6,7 +6,7 @@ The leader's healing and a node's local restarts follow the same rules.
 from __future__ import annotations
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation
+from reconciler.fsm.state_records import PLANNED_EXIT_REASON, Allocation, persistent_volumes
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.stored_reasons import is_probe_failure
 
@@ -22,6 +22,8 @@ It may be overloaded or waiting for a dependency, and a restart would interrupt 
 """
 FRESH_ROOT_AFTER_STARTS = 3
 """After this many failed starts in a row, a container gets a fresh root file system."""
+DATA_LOAD_MS = 5_000
+"""A server may pass its probe, and exit within this time because it cannot read its data."""
 MAX_DEADLINE_DOUBLINGS = 3
 """A start that hangs is still retried, after 8 minutes with the default deadline."""
 
@@ -57,8 +59,11 @@ def is_failed_start(spec: ServiceSpec, *, has_served: bool, is_restart: bool, ru
     restart and failed within its health deadline.
 
     The second case covers workers, which count as healthy until they find their stale lock file.
+    Any start of a service with a persistent volume has also failed if it ends within DATA_LOAD_MS.
     `run_s` is 0 if no agent saw the exit, as after a reboot.
     """
+    if persistent_volumes(spec) and 0 < 1000 * run_s < DATA_LOAD_MS:
+        return True
     return not has_served or (is_restart and 0 < 1000 * run_s < spec.health.deadline_ms)
 
 

@@ -6,14 +6,15 @@ from msgspec.structs import replace
 
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure, persistent_volumes
+from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, persistent_volumes
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.service_returns import is_return, may_migrate_data
+from reconciler.plan.stored_reasons import is_probe_failure
 
 
 def advise_on_service_left_down(state: State, name: str) -> str:
-    """Return the advice for a service that has not been healthy since a rollback took a new image
+    """Return the advice for a service that has not started since a rollback took a new image
     away from it, or "" for any other service.
     """
     live = state.live_revision(name)
@@ -24,11 +25,10 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     own = [alloc for alloc in allocs if alloc.digest == live.digest]
     others = [alloc for alloc in allocs if alloc.digest != live.digest and alloc.started_ms]
     new = max(others, key=lambda alloc: alloc.started_ms, default=None)
-    if new is None or any(alloc.healthy_ms > new.started_ms for alloc in own):
+    if new is None or _is_older_image(state, name, new.digest, live.digest):
         return ""
-    deploy = state.deploys.get(new.deploy)
-    if deploy is not None and deploy.origin.kind == "rollback":
-        return ""  # that image was the older one
+    if any(alloc.healthy_ms > new.started_ms and not _has_only_crashed(alloc) for alloc in own):
+        return ""
     forward = f"deploy {new.image} again"
     source = state.sources.get(state.services[name].owner)
     if source is not None and source.head in source.quarantined:
@@ -47,17 +47,27 @@ def add_advice_on_downgrade(state: State, deploy: Deploy, failure: DeployFailure
     spec = state.spec_of_revision(live)
     if failure.has_external_cause or not may_migrate_data(spec):
         return failure
-    digests = [
-        revision.digest
-        for revision in state.services[spec.name].revisions
-        if revision.digest in (change.digest, live.digest)
-        and not ((origin := state.deploys.get(revision.deploy)) and origin.reverted_by)
-    ]
-    if digests[:1] != [change.digest]:
+    if not _is_older_image(state, spec.name, change.digest, live.digest):
         return failure
     back = _describe_way_back(state, spec, is_old_version_live=False)
     advice = f"{spec.image} may have upgraded its data: either keep that image, or {back}"
     return replace(failure, reason=f"{failure.reason}; {advice}")
+
+
+def _has_only_crashed(alloc: Allocation) -> bool:
+    """Return True if each start of a replica has failed, even if it was healthy for a moment."""
+    return 0 < alloc.restarts <= alloc.failed_starts and not is_probe_failure(alloc.reason)
+
+
+def _is_older_image(state: State, service: str, digest: str, other_digest: str) -> bool:
+    """Return True if a service ran `digest` before `other_digest`, apart from reverted deploys."""
+    digests = [
+        revision.digest
+        for revision in state.services[service].revisions
+        if revision.digest in (digest, other_digest)
+        and not ((origin := state.deploys.get(revision.deploy)) and origin.reverted_by)
+    ]
+    return digests[:1] == [digest]
 
 
 def _describe_way_back(state: State, spec: ServiceSpec, *, is_old_version_live: bool) -> str:

@@ -229,6 +229,37 @@ def test_service_returns_with_its_new_secret(stack: Stack, culprit: str) -> None
     assert (read_key(stack, "db"), read_key(stack, "blog")) == (OTHER_KEY, OTHER_KEY)
 
 
+@pytest.mark.parametrize("ending", ["deploy fails", "watch fails", "cancel"])
+def test_moment_of_health_does_not_count_as_a_start_of_the_old_image(
+    stack: Stack, ending: str
+) -> None:
+    """Redis opens its port before it reads its file, and then exits."""
+    upgrade_database(stack)
+    stack.faults["db", "v1"] = Fault("crash", after_s=3)
+    culprit = "web" if ending == "watch fails" else "blog"
+    stack.faults[culprit, "broken"] = Fault("crash", after_s=12 if culprit == "web" else 1)
+    stack.push("broken", PARTS[culprit])
+    if ending == "cancel":
+        stack.wait_until(lambda: stack.has_container("blog", "broken"), "the database is healthy")
+        stack.run(f"mill cancel {stack.reader.get_json('/v1/deploys')['deploys'][0]['id']}")
+    stack.cluster.wait(120)
+    if ending == "cancel":
+        assert "db:v2 may have upgraded its data" in read_alarms(stack)
+    else:
+        assert stack.list_serving("db") == {frozenset({"v2"})}
+
+
+def test_alarm_never_says_that_the_older_image_has_upgraded_the_data(stack: Stack) -> None:
+    push_beside_broken_blog(stack)
+    stack.settle()
+    stack.faults["db", "v2"] = Fault("crash")
+    stack.git("revert", "--no-commit", "HEAD")
+    stack.push("revert")
+    stack.cluster.wait(120)
+    assert "db is down" in read_alarms(stack)
+    assert "db:v1 may have upgraded" not in read_alarms(stack)
+
+
 def test_old_image_that_starts_stays(stack: Stack) -> None:
     commit = push_beside_broken_blog(stack)
     del stack.faults["db", "v1"]

@@ -16,13 +16,14 @@ from reconciler.fsm.deploy_ids import deploy_number, is_from_before_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.restart_policy import DATA_LOAD_MS
 
 DECISION_MARGIN_MS = 60_000
 """How long clients wait for a return to begin, in addition to the old version's deadline."""
 
 
 class PendingReturn(msgspec.Struct, frozen=True):
-    """A service whose old version has not been healthy since `rollback`, and its new version.
+    """A service whose old version has not stayed healthy since `rollback`, and its new version.
 
     `rollback` is the failed deploy itself, or the deploy that reverted it. `change` has the image,
     the secrets and the ownership of the new version.
@@ -63,7 +64,7 @@ def list_rollbacks_that_allow_returns(state: State) -> tuple[Deploy, ...]:
     return tuple(deploy for deploy in finished if deploy.kept_specs or deploy.reverts)
 
 
-def list_pending_returns(state: State, rollback: Deploy) -> list[PendingReturn]:
+def list_pending_returns(state: State, rollback: Deploy, now_ms: int) -> list[PendingReturn]:
     """Return the services that will return if their old version does not start."""
     failure = rollback.failure
     failed = state.deploys.get(rollback.reverts) if rollback.reverts else rollback
@@ -78,7 +79,7 @@ def list_pending_returns(state: State, rollback: Deploy) -> list[PendingReturn]:
         for change in rollback.changes
         if change.action == "update" and change.slots and change.service != failure.service
     )
-    return [item for item in candidates if item and _is_still_pending(state, item)]
+    return [item for item in candidates if item and _is_still_pending(state, item, now_ms)]
 
 
 def _find_new_version(
@@ -115,15 +116,20 @@ def _find_new_version(
     return PendingReturn(rollback, spec, new) if was_healthy else None
 
 
-def _is_still_pending(state: State, pending: PendingReturn) -> bool:
-    """Return False if the old version has been healthy again, or if a user has taken over."""
+def _is_still_pending(state: State, pending: PendingReturn, now_ms: int) -> bool:
+    """Return False if the old version has started again, or if a user has taken over."""
     name = pending.spec.name
     rollback = pending.rollback
     allocs = find_allocs_of_service(state.allocations, name)
     migrated_ms = max(a.healthy_ms for a in allocs if a.digest == pending.change.digest)
     for alloc in allocs:
         is_old = alloc.digest != pending.change.digest
-        if is_old and alloc.healthy_ms and (alloc.live or alloc.healthy_ms > migrated_ms):
+        if not (is_old and alloc.healthy_ms and (alloc.live or alloc.healthy_ms > migrated_ms)):
+            continue
+        has_lasted = alloc.status == "healthy" and now_ms - alloc.healthy_ms >= DATA_LOAD_MS
+        # The state does not say for how long a failed container was healthy.
+        is_recent = alloc.scheduled_ms > migrated_ms and _is_undecided(state, pending, now_ms)
+        if has_lasted or not is_recent:
             return False
     source = state.sources.get(state.services[name].owner)
     if source and source.hold and source.hold.at_ms >= rollback.started_ms:
@@ -143,15 +149,18 @@ def _is_still_pending(state: State, pending: PendingReturn) -> bool:
 
 def is_awaiting_returns(state: State, rollback: Deploy, now_ms: int) -> bool:
     """Return True if it is too early to say what runs after a rollback."""
-    returns = list_returns(state, rollback)
-    if not all(deploy.is_finished for deploy in returns):
+    if not all(deploy.is_finished for deploy in list_returns(state, rollback)):
         return True
-    since_ms = max(deploy.ended_ms or now_ms for deploy in (rollback, *returns))
-    old_specs = (state.live_spec(item.spec.name) for item in list_pending_returns(state, rollback))
-    return any(
-        now_ms < since_ms + DECISION_MARGIN_MS + spec.health.deadline_ms
-        for spec in filter(None, old_specs)
-    )
+    pending = list_pending_returns(state, rollback, now_ms)
+    return any(_is_undecided(state, item, now_ms) for item in pending)
+
+
+def _is_undecided(state: State, pending: PendingReturn, now_ms: int) -> bool:
+    """Return True while the old version's time to start has not passed."""
+    deploys = (pending.rollback, *list_returns(state, pending.rollback))
+    since_ms = max(deploy.ended_ms or now_ms for deploy in deploys)
+    spec = state.live_spec(pending.spec.name)
+    return spec is not None and now_ms < since_ms + DECISION_MARGIN_MS + spec.health.deadline_ms
 
 
 def describe_returns(state: State, rollback: Deploy) -> list[str]:

@@ -475,12 +475,13 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         failure = self.ctx.current_deploy_record.failure
 
         def count_remaining(state: State) -> int:
+            awaited = stopped_replicas_awaiting_replacement(state, self.ctx.current_deploy_record)
             return (
                 sum(
                     a.status not in ENDED_STATUSES
                     for a in state.allocs_of_deploy(self.ctx.deploy_id)
                 )
-                + len(stopped_replicas_awaiting_replacement(state, self.ctx.current_deploy_record))
+                + (len(awaited) or self._is_old_version_loading_data(state))
                 + sum(
                     not run.has_ended and run.deploy == self.ctx.deploy_id
                     for run in state.runs.values()
@@ -510,10 +511,24 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 )
             )
 
+    def _list_returning_services(self, state: State) -> tuple[str, ...]:
+        """Return the services that will return if their old version does not start."""
+        now_ms = self.ctx.ledger.clock.wall_ms()
+        pending = list_pending_returns(state, self.ctx.current_deploy_record, now_ms)
+        return tuple(item.spec.name for item in pending)
+
+    def _is_old_version_loading_data(self, state: State) -> bool:
+        """Return True if a restored replica is healthy, but may still exit because of its data."""
+        return any(
+            alloc.live and alloc.status == "healthy"
+            for name in self._list_returning_services(state)
+            for alloc in state.active_allocs_of_service(name)
+        )
+
     def _is_return_due(self) -> bool:
         """Return True if a service needs its new version back, and no container has yet to stop."""
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
-        names = (pending.spec.name for pending in list_pending_returns(state, deploy))
+        names = self._list_returning_services(state)
         return (
             any(describe_failed_start(state, self.ctx.agents, name) for name in names)
             and all(alloc.status != "stopping" for alloc in state.allocs_of_deploy(deploy.id))
@@ -523,7 +538,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
     async def _end_failed_rollback(self) -> None:
         """End the deploy. Keep what a return needs, and advise on the other services left down."""
         state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
-        returning = tuple(pending.spec.name for pending in list_pending_returns(state, deploy))
+        returning = self._list_returning_services(state)
         keep = state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
         for name in list_services_not_back(state, deploy):
             if name not in returning and (advice := advise_on_service_left_down(state, name)):

@@ -60,7 +60,7 @@ class ServiceReturnController(msgspec.Struct):
 
     async def _follow_rollback(self, deploy_id: str) -> None:
         while rollback := (state := self.ledger.state).deploys.get(deploy_id):
-            pending = list_pending_returns(state, rollback)
+            pending = list_pending_returns(state, rollback, self.ledger.clock.wall_ms())
             if not pending:
                 return
             for item in pending:
