@@ -77,8 +77,10 @@ def _describe_way_back(state: State, spec: ServiceSpec, *, is_old_version_live: 
     volumes = persistent_volumes(spec)
     if not volumes:
         return "restore a backup of its data from before the upgrade"
-    volume = next((item for item in volumes if not item.read_only), volumes[0]).name
-    restore = f"restore a backup from before the upgrade (mill volume restore {volume})"
-    if is_old_version_live:
-        return restore
-    return f"stop it (mill scale {spec.name}=0), {restore} and deploy the old image"
+    volume = next((item for item in volumes if not item.read_only), volumes[0])
+    steps = f"restore a backup from before the upgrade (mill volume restore {volume.name})"
+    if not is_old_version_live:
+        steps = f"stop it (mill scale {spec.name}=0), {steps} and deploy the old image"
+    if volume.backup is None:
+        steps += f"; first check that such a backup exists (mill volume show {volume.name})"
+    return steps

@@ -106,6 +106,7 @@ def test_commit_with_the_old_image_fails_and_names_both_ways_on(stack: Stack) ->
     for text in (" ".join(waited.text.split()), read_alarms(stack)):
         assert "db:v2 may have upgraded its data: either keep that image, or" in text
         assert "mill volume restore data" in text
+        assert "first check that such a backup exists" in text
     assert stack.list_serving("db") == {frozenset({"v2"})}
 
 
