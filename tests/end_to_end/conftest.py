@@ -7,6 +7,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -79,7 +80,7 @@ class EndToEndCluster:
 
     async def deploy(self, text: str, **options: object) -> list[tuple[str, object]]:
         """Deploy a manifest and return (phase or event, step) for each event. `REG` stands for the
-        registry.
+        registry. The events are printed with their times, to help diagnose a failed test.
         """
         steps = []
         async with self.client() as client:
@@ -88,6 +89,7 @@ class EndToEndCluster:
             )
             async for event in stream:
                 steps.append((event.step.phase or event.event, event.step))
+                print(datetime.now(UTC).time(), steps[-1][0], event.step.alloc, event.step.node)
         return steps
 
 

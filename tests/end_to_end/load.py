@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 TIMEOUT_S = 10.0
 REQUESTS_PER_S = 120
@@ -69,7 +70,7 @@ class LoadGenerator:
                 if keep_alive and not closes:
                     continue
             except (OSError, TimeoutError, ValueError, asyncio.IncompleteReadError) as error:
-                self.failures.append(f"worker {number}: {error!r}")
+                self.failures.append(f"worker {number} at {datetime.now(UTC).time()}: {error!r}")
             if connection is not None:
                 connection[1].close()
                 connection = None
