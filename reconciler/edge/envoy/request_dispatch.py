@@ -1,4 +1,4 @@
-"""Build the HTTP filter that spares requests with a plain path the path-matching script.
+"""Build the HTTP filter that lets requests with a plain path skip the path-matching script.
 
 It is Envoy's composite filter, which runs one of these for each request:
 
