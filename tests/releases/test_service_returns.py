@@ -110,6 +110,24 @@ def test_commit_with_the_old_image_fails_and_names_both_ways_on(stack: Stack) ->
     assert stack.list_serving("db") == {frozenset({"v2"})}
 
 
+def test_alarm_warns_if_a_revert_was_deployed_before_the_return(stack: Stack) -> None:
+    upgrade_database(stack)
+    stack.faults["web", "late"] = Fault("crash", after_s=12)
+    stack.push("late", "app")
+    stack.wait_until(lambda: stack.is_serving("web", "late"), "the switch")
+    stack.wait_until(lambda: stack.show()["status"] == "failing", "the rollback")
+    stack.git("revert", "--no-commit", "HEAD")
+    stack.push("revert")
+    stack.cluster.wait(60)
+    assert stack.show()["status"] == "synced"
+    assert stack.list_serving("db") == {frozenset({"v2"})}
+    assert "commit registry.test/db:v2 again, or the next commit will stop db" in read_alarms(stack)
+
+    set_database_tag(stack, "v2")
+    assert stack.run(f"mill git wait prod --commit {stack.push('keep', 'blog')}").code == 0
+    assert "db:v2" not in read_alarms(stack)
+
+
 def test_manual_deploy_waits_for_the_return(stack: Stack) -> None:
     upgrade_database(stack)
     stack.faults["blog", "broken"] = Fault("crash")

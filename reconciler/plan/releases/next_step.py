@@ -299,20 +299,36 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if source and find_running_hotfix(state, name):
         return None
     difference = find_service_difference(state, service)
-    if difference is None or difference.kind == "commit":
-        return None
-    if source and source.hold and difference.kind == "rollback":
+    if difference is None or (source and source.hold and difference.kind == "rollback"):
         return None
     situation, show = (
         f"{name} has drifted from source {service.owner}",
         f"mill git show {service.owner}",
     )
+    if difference.kind == "commit":
+        advice = _advise_after_return(state, source, name) if source else ""
+        return NextStep(situation, advice, show) if advice else None
     if difference.kind == "rollback":
         advice = advise_after_rollback(state, service.owner, difference.deploy)
         return NextStep(situation, f"it was rolled back: {advice}", show)
     if source and not _can_discard(state, source, name):
         return NextStep(situation, "commit the change", show)
     return NextStep(situation, "commit the change or discard it", f"mill hotfix discard {name}")
+
+
+def _advise_after_return(state: State, source: Source, name: str) -> str:
+    """Return the advice for a service that has returned to an image which the branch has reverted.
+
+    Returns "" while the head is not applied, because its deploy or its failure says what to do.
+    """
+    spec = state.live_spec(name)
+    has_returned = name in find_release_history(state, source.name).returned
+    if spec is None or not has_returned or source.head != source.applied:
+        return ""
+    return (
+        f"its previous image did not start: commit {spec.image} again, or the next commit will "
+        f"stop {name} to try the previous image"
+    )
 
 
 def find_comparison_with_head(source: Source, hotfix: RunningHotfix) -> HotfixComparison | None:
