@@ -316,7 +316,11 @@ class TlsTransport(PeerTransport):
             self._unauthenticated.append(PeerConnection(self, accepted, None))
 
     def _dial(self, member: RaftMember) -> None:
-        sock = socket.socket(socket.AF_INET6 if ":" in member.host else socket.AF_INET)
+        try:
+            sock = socket.socket(socket.AF_INET6 if ":" in member.host else socket.AF_INET)
+        except OSError as error:  # for example, no descriptor is free; the member is dialled again
+            _log.debug("log_dial_failed peer=%s why=%s", member.name, error)
+            return
         sock.setblocking(False)
         code = sock.connect_ex((member.host, member.port))
         if code not in (0, errno.EINPROGRESS):
@@ -441,6 +445,9 @@ class PeerConnection:
         context = (
             self._transport.server_tls if self.dialled_name is None else self._transport.client_tls
         )
+        # `wrap_socket` closes the descriptor if the peer has already reset the connection.
+        self._transport.poller.unsubscribe(self.descriptor)
+        self._mask = 0
         self._tls = context.wrap_socket(
             self._raw, server_side=self.dialled_name is None, do_handshake_on_connect=False
         )

@@ -11,7 +11,7 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -221,6 +221,53 @@ def test_handshakes_per_tick_are_limited_by_time_budget(
     transport.destroy()
     poller.close()
     assert sorted(set(answered_counts)) == list(range(9))
+
+
+@contextlib.contextmanager
+def listening_transport(cluster: ReplicaCluster, name: str) -> Iterator[TlsTransport]:
+    with contextlib.closing(EpollPoller()) as poller:
+        transport = TlsTransport(cluster.settings(name), poller)
+        transport.tryGetReady()
+        try:
+            yield transport
+        finally:
+            transport.destroy()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # Python 3.11 leaves the socket to the GC
+@pytest.mark.parametrize("sent", [b"", b"x"])
+def test_reset_before_the_handshake_closes_only_that_connection(
+    tmp_path: Path, sent: bytes
+) -> None:
+    """A peer that is killed just after it has connected causes such a reset."""
+    cluster = ReplicaCluster(tmp_path, 2)
+    me = cluster.settings("node-1").me
+    with listening_transport(cluster, "node-1") as transport:
+        with socket.create_connection((me.host, me.port)) as sock:
+            transport.poller.poll(TIMEOUT_S)
+            assert transport._unauthenticated
+            sock.sendall(sent)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        transport.poller.poll(TIMEOUT_S)
+        transport.tick()
+        assert not transport._unauthenticated
+
+
+def test_peer_is_dialled_again_once_a_descriptor_is_free(tmp_path: Path) -> None:
+    cluster = ReplicaCluster(tmp_path, 2)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with listening_transport(cluster, "node-1"), listening_transport(cluster, "node-2") as dialler:
+        dialler.set_members({"node-1": cluster.settings("node-1").me})
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
+        try:
+            dialler.tick()
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not dialler._dialled and time.monotonic() < deadline_s:
+            dialler.poller.poll(0.05)
+            dialler.tick()
+        assert dialler._dialled
 
 
 def test_raft_thread_does_not_spin_without_free_descriptors(tmp_path: Path) -> None:
