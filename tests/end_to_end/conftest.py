@@ -22,6 +22,7 @@ from reconciler.dev.cluster import (
     find_node_pids,
 )
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.containerd.daemon import find_daemon_pid
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.support.ports import free_base_port
@@ -39,12 +40,17 @@ def container_skip_reason() -> str:
 
 
 class HighPriorityDev(DevCluster):
-    """A `mill dev` cluster whose nodes get CPU priority over the tests in other lanes."""
+    """A `mill dev` cluster whose nodes get CPU priority over the tests in other lanes.
+
+    So does its containerd, or the nodes of other lanes would delay each container start by seconds.
+    """
 
     async def _spawn_node(self, name: str) -> None:
         await super()._spawn_node(name)
         if child := self._children.get(name):
             raise_priority(child.pid)
+        if pid := find_daemon_pid(self.data_dir / "containerd"):
+            raise_priority(pid)
 
 
 @dataclass

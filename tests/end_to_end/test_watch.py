@@ -82,8 +82,10 @@ async def test_healthy_version_that_fails_requests_is_rolled_back(cluster: EndTo
 async def test_no_request_fails_during_recreate_or_its_rollback(cluster: EndToEndCluster) -> None:
     await cluster.deploy(manifest("v1"))
     ports = (cluster.http_port("node-1"), cluster.http_port("node-2"))
+    # It must never listen: a replica that passes a probe gets requests, which its exit would fail.
+    crash = 'EXIT_AFTER_MS = "30"; READY_AFTER_MS = "60000"'
     async with generate_load(*ports, host="app.example.com") as traffic:
-        for extra, outcome in (("", "deployed"), ('EXIT_AFTER_MS = "30"', "rolled_back")):
+        for extra, outcome in (("", "deployed"), (crash, "rolled_back")):
             steps = await cluster.deploy(manifest("v2", extra, "recreate"))
             assert steps[-1][1].outcome == outcome
             assert "stopped" in [phase for phase, _ in steps]
