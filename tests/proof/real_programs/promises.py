@@ -112,7 +112,9 @@ def check_stops(cell: Cell) -> Iterator[str]:
         if stop.alloc == cell.crashed_alloc:
             continue
         if cell.program.clean_exit_lines[stop.service] not in stop.log:
-            yield f"{stop.alloc} did not shut down (verdict: {stop.verdict}): {stop.log[-200:]!r}"
+            _, line, rest = stop.log.partition(cell.program.signal_line)
+            excerpt = line + rest[:500] if line else stop.log[-200:]
+            yield f"{stop.alloc} did not shut down (verdict: {stop.verdict}): {excerpt!r}"
         elif stop.verdict != "exit" and stop.alloc not in cell.shut_down_allocs:
             yield f"{stop.alloc} shut down cleanly, but the verdict is {stop.verdict}"
 
