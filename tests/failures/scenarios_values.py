@@ -39,7 +39,8 @@ def test_unusable_certificate_is_reported_while_the_previous_one_is_served(site:
     site.mill("dev", "kill", "node-1")
     site.mill("dev", "start", "node-1")
     site.wait_until_serving("v1")
-    site.wait_for_alarm("certificate:app", "repeats", also=["service:web", "edge:"])  # starting
+    # While the node starts, its HTTP/3 listener may get the second version too.
+    site.wait_for_alarm("certificate:app", "repeats", also=["service:web", "edge:", "machine:"])
 
     def serves_previous_certificate() -> bool:
         # After a boot, Envoy must reject the second version again before it gets the first.
@@ -48,6 +49,7 @@ def test_unusable_certificate_is_reported_while_the_previous_one_is_served(site:
         return False
 
     wait_for(serves_previous_certificate)
+    wait_for(lambda: not any(alarm["kind"] == "machine" for alarm in site.alarms()))
     site.mill("secret", "set", "app", stdin=(renewed := create_with_openssl(*P256)))
     wait_for(lambda: fetch_certificate(site) in renewed)
     site.wait_for_no_alarms()
