@@ -23,6 +23,9 @@ TIMINGS = ((15, False), (60, False), (150, False), (60, True), (150, True))
 the first message, within the two minutes of an incident, or after them."""
 LEVELS = {"warning": 1, "error": 2, "critical": 3}
 SEVERITIES = {"soon": 1, "failed": 2, "now": 3}
+OWN_CAUSES = ("oom", "processes", "room", "maintenance")
+"""No other fault explains a service's own limits, or that a person has left its maintenance page
+on. So each is news once, even if the service was already named."""
 
 
 def get_name(alarm_id: str) -> str:
@@ -111,11 +114,8 @@ class Team:
         for entry in message.payload["began"]:
             names = self.list_names(entry, affected)
             news = [n for n in names if n in failures and not self.is_known(n, failures[n])]
-            # No fault under a service explains that it hits a limit of its own.
-            is_own_limit = (
-                entry["kind"] in ("oom", "processes", "room") and entry["id"] not in self.sent_ids
-            )
-            assert news or is_own_limit or self.may_repeat & names, f"not news: {entry['what']}"
+            is_own = entry["kind"] in OWN_CAUSES and entry["id"] not in self.sent_ids
+            assert news or is_own or self.may_repeat & names, f"not news: {entry['what']}"
             self.sent_ids.add(entry["id"])
             self.may_repeat -= names
         for entry in message.payload["began"]:
