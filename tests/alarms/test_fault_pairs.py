@@ -24,8 +24,8 @@ the first message, within the two minutes of an incident, or after them."""
 LEVELS = {"warning": 1, "error": 2, "critical": 3}
 SEVERITIES = {"soon": 1, "failed": 2, "now": 3}
 OWN_CAUSES = ("oom", "processes", "room", "maintenance")
-"""No other fault explains a service's own limits, or that a person has left its maintenance page
-on. So each is news once, even if the service was already named."""
+"""The kinds of alarm that no other fault can cause. Each may get one message of its own, even if an
+earlier message has named the same service."""
 
 
 def get_name(alarm_id: str) -> str:

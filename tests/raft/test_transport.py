@@ -239,7 +239,7 @@ def listening_transport(cluster: ReplicaCluster, name: str) -> Iterator[TlsTrans
 def test_reset_before_the_handshake_closes_only_that_connection(
     tmp_path: Path, sent: bytes
 ) -> None:
-    """A peer that is killed just after it has connected causes such a reset."""
+    """The kernel resets the connection if a peer is killed just after it has connected."""
     cluster = ReplicaCluster(tmp_path, 2)
     me = cluster.settings("node-1").me
     with listening_transport(cluster, "node-1") as transport:
