@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import json
 from typing import Any
 
-import hcl2
 import pytest
 
 from tests.importers.compose_keys import SERVICE_KEYS, expand_key_paths
@@ -64,12 +62,6 @@ SAMPLE_VALUES: dict[str, Any] = {
     "max_request_body": "40000000",
 }
 """Values for the keys on which the default sample value "7" would have no effect."""
-
-
-@pytest.fixture(autouse=True)
-def _cache_parse_trees(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parse each text only once, because most keys change only a comment."""
-    monkeypatch.setattr(hcl2, "parses_to_tree", functools.lru_cache(hcl2.parses_to_tree))
 
 
 def base_compose_file() -> dict[str, Any]:
