@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -30,7 +31,10 @@ def fork_server() -> Iterator[GitForkServer]:
 
     shared = GitForkServer()
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        runner.run(start())
+        with pytest.MonkeyPatch.context() as patch:
+            # Each reader would parse the whole bundle. OpenSSL's directory has the same CAs.
+            patch.setenv("SSL_CERT_FILE", os.devnull)
+            runner.run(start())
         yield shared
         runner.run(shared.close())
 

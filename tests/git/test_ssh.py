@@ -47,7 +47,9 @@ from tests.oci.unpack_context import unpack_context
 
 @pytest.fixture
 def sshd(tmp_path: Path) -> Iterator[SshServer]:
-    with run_sshd(tmp_path / "sshd", "AcceptEnv GIT_PROTOCOL") as server:
+    # The default key exchange doubles these tests' cost. test_fetch_fallbacks.py covers it.
+    settings = "AcceptEnv GIT_PROTOCOL\nKexAlgorithms curve25519-sha256"
+    with run_sshd(tmp_path / "sshd", settings) as server:
         yield server
 
 

@@ -168,6 +168,9 @@ class Forge:
         self.statuses: dict[tuple[str, str], dict[str, str]] = {}
         self.notifications: list[str] = []
         self._repo = Repo.init_bare(directory, mkdir=True)
+        with (directory / "config").open("a") as config:
+            # Otherwise each push starts a needless maintenance process.
+            config.write("[receive]\nautogc = false\n")
         self._location = GitLocation("local", "", str(directory))
 
     @property

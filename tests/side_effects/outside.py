@@ -40,6 +40,7 @@ from tests.releases.network import MemoryNetwork
 from tests.releases.runtime import OracleRuntime
 
 MIRROR_PORT = 5000
+_CHEAP_GIT_OPTIONS = ("-c", "maintenance.auto=false", "-c", "pack.threads=1")
 _query_results: dict[bytes, Any] = {}
 """Results by query and repository contents. Most tests push the same commits, and poll often."""
 
@@ -47,7 +48,7 @@ _query_results: dict[bytes, Any] = {}
 def run_git(directory: Path, *arguments: str) -> str:
     identity = ("-c", "user.name=Committer", "-c", "user.email=committer@example.com")
     dates = dict.fromkeys(("GIT_AUTHOR_DATE", "GIT_COMMITTER_DATE"), "1767600000 +0000")
-    command = ["git", "-C", str(directory), *identity, *arguments]
+    command = ["git", "-C", str(directory), *identity, *_CHEAP_GIT_OPTIONS, *arguments]
     return subprocess.check_output(command, text=True, env=os.environ | dates).strip()
 
 
