@@ -27,6 +27,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
 BIN := .venv/bin
 INSTALL = PYTHON="$(PYTHON)" bash scripts/install.sh
+# Run this before any test: the compiler has a low priority, so it barely advances beside test clusters.
+COMPILE_BUILDCTL = $(BIN)/python -c 'from reconciler.buildkitd.compiler import ensure_compiled; ensure_compiled("buildctl")'
 CAN_RUN_CONTAINERS = $(if $(shell bash scripts/missing-privileges.sh),,yes)
 
 DEV_PACKAGES := git ca-certificates containerd runc nftables iproute2 slirp4netns e2fsprogs restic
@@ -109,7 +111,7 @@ bench:
 	@bash scripts/require-privileges.sh $@
 	@$(INSTALL) $(BENCH_PACKAGES)
 	@bash scripts/buildkit.sh
-	@$(BIN)/python -c 'from reconciler.buildkitd.compiler import ensure_compiled; ensure_compiled("buildctl")'
+	@$(COMPILE_BUILDCTL)
 	$(BIN)/python -m bench
 
 screenshots:
@@ -119,6 +121,7 @@ screenshots:
 soak:
 	@$(INSTALL) $(SOAK_PACKAGES)
 	@bash scripts/buildkit.sh
+	@$(COMPILE_BUILDCTL)
 	@$(BIN)/python -m tests.runner.soak $(PARTS)
 
 soak-mutants: venv
