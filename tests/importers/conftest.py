@@ -12,5 +12,5 @@ _parse_hcl_once = functools.lru_cache(hcl2.parses_to_tree)
 
 @pytest.fixture(autouse=True)
 def _cache_parse_trees(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parse each text only once, although it is formatted, validated and then read by the test."""
+    """Cache parse trees, because the importer and the test parse each manifest several times."""
     monkeypatch.setattr(hcl2, "parses_to_tree", _parse_hcl_once)
