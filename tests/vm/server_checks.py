@@ -103,10 +103,11 @@ def check_upgrade_with_apt_keeps_containers_and_opens_forwarding(guest: Guest) -
     pid = guest.run(f"echo {_pid('web')}")
     assert not guest.succeeds(_fetch_from_container("web")), "the firewall must drop it so far"
     assert "is already installed" in guest.run(INSTALL)
-    # dpkg keeps both versions for a moment, which exceeds this disk's inodes.
+    # dpkg keeps both versions for a moment, which exceeds this disk's inodes. The running agent
+    # has already loaded what it needs of these files.
     guest.run(
         "cd /usr/lib/mill/lib/*/site-packages; find . -name __pycache__ -prune -exec rm -r {} +\n"
-        "rm -r tzdata/zoneinfo pygments/lexers"
+        "rm -r tzdata/zoneinfo pygments/lexers envoy"
     )
     guest.run("apt-get install -y --allow-change-held-packages mill && apt-mark hold mill")
     assert VERSION in guest.run("mill --version")
