@@ -20,6 +20,7 @@ from tests.end_to_end.skopeo import push_with_skopeo
 from tests.end_to_end.volume_jobs import list_volume_dirs, publish_shell, run_volume_job
 from tests.failures.rows import covers
 from tests.images.build import server_image
+from tests.support.schedules import find_distant_hour
 
 pytestmark = pytest.mark.containers
 
@@ -36,7 +37,7 @@ service "files" {
   volume "files" {
     path = "/data"
     size = "100M"
-    backup { schedule = "0 3 * * *" }
+    backup { schedule = "0 HOUR * * *" }
   }
 }
 
@@ -58,7 +59,7 @@ service "db" {
     }
   }
 }
-"""
+""".replace("HOUR", str(find_distant_hour()))
 LATE_STACK = STACK[STACK.index('service "db"') :].replace('"db"', '"late"')
 """A database that is deployed and backed up after the cluster's last backup."""
 

@@ -25,6 +25,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from tests.executor.agent import backup_node
 from tests.executor.world import ExecutorCluster, slow_start_service, world
+from tests.support.schedules import find_distant_hour
 
 TIMEOUT_S = 120.0
 DAY_MS = 24 * 3600 * 1000
@@ -36,6 +37,7 @@ class BackupHarness:
     def __init__(self, cluster: ExecutorCluster, node: backup_node.BackupTestNode) -> None:
         self.cluster, self.node = cluster, node
         self._ids = itertools.count()
+        self._due_hour = find_distant_hour()
         self._leading: asyncio.Task[None] | None = None
 
     async def set_up(self) -> None:
@@ -43,7 +45,9 @@ class BackupHarness:
             name="db",
             path="/data",
             size_bytes=1_000_000,
-            backup=VolumeBackupSpec(schedule="0 3 * * *", command=("dump",), restore_file="rows"),
+            backup=VolumeBackupSpec(
+                schedule=f"0 {self._due_hour} * * *", command=("dump",), restore_file="rows"
+            ),
         )
         ledger = self.cluster.ledger
         deploy = await self.cluster.deploy(slow_start_service("db", volumes=(volume,)))
@@ -108,7 +112,7 @@ class BackupHarness:
         """Advance the clock to one minute after the next scheduled backup."""
         clock = self.cluster.clock
         now = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
-        due = now.replace(hour=3, minute=1, second=0, microsecond=0)
+        due = now.replace(hour=self._due_hour, minute=1, second=0, microsecond=0)
         clock.step_ms += round((due - now).total_seconds() * 1000) + DAY_MS
 
 
