@@ -307,9 +307,40 @@ async def test_stopping_node_keeps_responding_while_requests_are_forwarded_to_it
         await send()
         stopping = asyncio.create_task(two_nodes.nodes[0].server.stop())
         for _ in range(4):
-            advance(app.FORWARD_QUIET_PERIOD_S / 2)
+            advance(app.FORWARD_DRAIN_TIMEOUT_S / 4.1)
             await send()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await stopping
     with pytest.raises(httpx.ConnectError):
         await two_nodes.client(0).get("/healthz")
+
+
+@pytest.mark.parametrize("held_s", [0, 5])
+async def test_stopping_node_keeps_connection_open_while_follower_may_reuse_it(
+    two_nodes: ApiTestCluster, held_s: float
+) -> None:
+    """The time counts from the response, because a leadership transfer holds a write."""
+    client, bystander = two_nodes.client(0), two_nodes.client(1)
+    headers = {"mill-forwarded": "node-2", "content-type": "application/json"}
+
+    async def let_server_run() -> None:
+        for _ in range(3):
+            await bystander.get("/healthz")
+
+    with frozen_loop_time() as advance:
+
+        async def slow_body():
+            await let_server_run()
+            advance(held_s)
+            yield b'{"value": "x"}'
+
+        first = await client.put("/v1/secrets/a", content=slow_body(), headers=headers)
+        stopping = asyncio.create_task(two_nodes.nodes[0].server.stop())
+        await let_server_run()
+        advance(leader_forwarding.IDLE_CONNECTION_TIMEOUT_S)
+        await let_server_run()
+        second = await client.put("/v1/secrets/a", json={"value": "y"}, headers=headers)
+        while not stopping.done():
+            await let_server_run()
+            advance(0.1)
+    assert (first.status_code, second.status_code) == (200, 200)

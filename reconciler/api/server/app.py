@@ -84,7 +84,11 @@ from reconciler.api.server.handlers.image_registry import (
     RegistryServer,
     describe_image_request_for_audit_log,
 )
-from reconciler.api.server.leader_forwarding import FORWARDED_HEADER, LeaderForwarder
+from reconciler.api.server.leader_forwarding import (
+    FORWARDED_HEADER,
+    IDLE_CONNECTION_TIMEOUT_S,
+    LeaderForwarder,
+)
 from reconciler.api.server.openapi import create_openapi_endpoint
 from reconciler.api.server.read_pacing import ReadPacer
 from reconciler.api.server.request_bodies import read_body
@@ -106,9 +110,9 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
 
-FORWARD_QUIET_PERIOD_S, FORWARD_DRAIN_TIMEOUT_S = 0.3, 3.0
+FORWARD_QUIET_PERIOD_S, FORWARD_DRAIN_TIMEOUT_S = IDLE_CONNECTION_TIMEOUT_S + 0.5, 3.0
 """Before closing, wait until no node has forwarded a request for the quiet period, up to the
-timeout. Other nodes learn of a new leader in about 0.1 s, or later on a busy machine.
+timeout. By then, even a node that does not know the new leader no longer reuses its connections.
 """
 EXEC_CLOSE_TIMEOUT_S = 1.0
 """Time allowed for sending the final frame to open exec sessions."""
@@ -249,6 +253,8 @@ class ApiApp:
         if request.method == "HEAD" and isinstance(response, ClosingStreamingResponse):
             response = await response.to_head_response()
         await response(scope, receive, send)
+        if FORWARDED_HEADER in request.headers:
+            self.server_context.forwarded_requests.record()  # its connection is idle from now on
 
     async def _handle_websocket(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an exec websocket: authorize the handshake as an HTTP request, then run the
@@ -566,10 +572,10 @@ class ApiServer:
         First wait until other nodes stop forwarding to this node: closing a connection just as it
         is used would leave the outcome of a write unknown.
         """
-        self.api.server_context.closing.set()
         await self.api.server_context.forwarded_requests.wait_until_requests_stop_arriving(
             FORWARD_QUIET_PERIOD_S, FORWARD_DRAIN_TIMEOUT_S
         )
+        self.api.server_context.closing.set()
         if self.api.server_context.exec_sessions:
             await asyncio.wait(self.api.server_context.exec_sessions, timeout=EXEC_CLOSE_TIMEOUT_S)
         for server in self._running.values():

@@ -87,7 +87,7 @@ class ForwardedRequestTracker:
         self._last_s = float("-inf")
 
     def record(self) -> None:
-        """Record that a forwarded request has arrived."""
+        """Record that a forwarded request has arrived, or has got its response."""
         self._last_s = asyncio.get_running_loop().time()
 
     async def wait_until_requests_stop_arriving(self, quiet_s: float, timeout_s: float) -> None:
