@@ -19,5 +19,8 @@ async def stop_services_and_check_warnings(cluster: EndToEndCluster) -> None:
             async def has_stopped(name: str = row.name) -> bool:
                 return not (await client.service(name)).allocations
 
-            await eventually(has_stopped, 180)
+            try:
+                await eventually(has_stopped, 180)
+            except TimeoutError:
+                raise TimeoutError(f"not stopped: {await client.service(row.name)}") from None
         assert_no_rescue_warning("\n".join((await client.status()).warnings))
