@@ -44,6 +44,7 @@ from reconciler.language.spec import (
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.commit_deploys import list_released_changes
 from reconciler.plan.releases.hotfixes import has_recorded_hotfix
+from reconciler.plan.releases.running import find_service_difference
 from reconciler.plan.same_version import without_build_inputs
 
 MANUAL_OWNER = "manual"
@@ -387,7 +388,8 @@ def _diff_keeping_hotfix(
     spec = state.specs[live.spec_hash]
     hotfix = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
     diff = _diff_service(hotfix, state, MANUAL_OWNER, discard_hotfix=False)
-    warning = f"{service.name} keeps its hotfix, and restarts with the changed secrets"
+    change = _name_manual_change(state, service.name)
+    warning = f"{service.name} keeps its {change}, and restarts with the changed secrets"
     return replace(diff, warnings=(*diff.warnings, warning))
 
 
@@ -449,7 +451,7 @@ def _diff_for_unchanged(
     has_metadata_change = new_owner != service.owner or stays_diverged != service.diverged
     warnings = _stale_secret_warnings(state.specs[live.spec_hash], live.secrets, state)
     if diverged:
-        warnings += (describe_kept_hotfix(service.name),)
+        warnings += (describe_kept_change(state, service.name),)
     return ServiceDiff(
         service=service.name,
         action="unchanged",
@@ -472,8 +474,18 @@ def _diff_for_unchanged(
     )
 
 
-def describe_kept_hotfix(name: str) -> str:
-    return f"{name} keeps its hotfix: this commit does not change it"
+def describe_kept_change(state: State, name: str) -> str:
+    return f"{name} keeps its {_name_manual_change(state, name)}: this commit does not change it"
+
+
+def _name_manual_change(state: State, name: str) -> str:
+    """Return "rollback" or "hotfix" for a service or task that differs from its source."""
+    deploy = None
+    if task := state.tasks.get(name):
+        deploy = state.deploys.get(task.deploy)
+    elif difference := find_service_difference(state, state.services[name]):
+        deploy = difference.deploy
+    return "rollback" if deploy and deploy.origin.kind == "rollback" else "hotfix"
 
 
 def find_digest_keeping_hotfix(

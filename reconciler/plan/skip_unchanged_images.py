@@ -20,7 +20,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
 from reconciler.plan.deploy_plan import make_deploy_plan
-from reconciler.plan.diff import DesiredService, describe_kept_hotfix, latest_secret_versions
+from reconciler.plan.diff import DesiredService, describe_kept_change, latest_secret_versions
 from reconciler.plan.tasks import is_same_task_ignoring_build
 
 
@@ -42,7 +42,7 @@ def revise_deploy_for_unchanged_images(
     return changes, tuple(change for change in tasks if change not in deploy.tasks)
 
 
-def revise_warnings_for_kept_hotfixes(deploy: Deploy) -> tuple[str, ...] | None:
+def revise_warnings_for_kept_hotfixes(state: State, deploy: Deploy) -> tuple[str, ...] | None:
     """Return a built deploy's warnings if it keeps a hotfix that it was planned to replace."""
     names = [change.service for change in deploy.changes if _keeps_hotfix(change)]
     names += [change.task for change in deploy.tasks if _keeps_hotfix(change)]
@@ -51,7 +51,7 @@ def revise_warnings_for_kept_hotfixes(deploy: Deploy) -> tuple[str, ...] | None:
         rf"this commit replaces the \w+ of ({name}(, | and ))*{name}( by |, unless )"
     )
     kept = (warning for warning in deploy.warnings if not outdated.match(warning))
-    return (*kept, *map(describe_kept_hotfix, names)) if names else None
+    return (*kept, *(describe_kept_change(state, item) for item in names)) if names else None
 
 
 def _keeps_hotfix(change: ServiceChange | TaskChange) -> bool:

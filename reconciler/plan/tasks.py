@@ -33,7 +33,7 @@ from reconciler.plan.diff import (
     UNLESS_SAME_IMAGE,
     OwnershipConflictError,
     changed_fields,
-    describe_kept_hotfix,
+    describe_kept_change,
     describe_owner,
     find_digest_keeping_hotfix,
     is_pruned_with_project,
@@ -280,7 +280,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
             if new_owner != task.owner
             else (),
             is_recorded=new_owner != task.owner or diverged != task.diverged,
-            warnings=(describe_kept_hotfix(task.name),) if keeps_hotfix else (),
+            warnings=(describe_kept_change(state, task.name),) if keeps_hotfix else (),
         )
     before, after = (
         format_pinned_image(old.image, task.digest),

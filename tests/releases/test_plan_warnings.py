@@ -50,3 +50,12 @@ def test_cluster_plan_warns_of_a_variable_that_the_running_commit_lacks(
     assert "does not declare the variable color" in plan_with("color")
     assert "mode" in (plan := plan_with("mode"))
     assert "declare" not in plan
+
+
+def test_kept_manual_rollback_is_not_called_a_hotfix(world: StoryWorld) -> None:  # noqa: F811
+    release(world, web="v2")
+    world.ada.read("mill rollback web")
+    world.settle()
+    plan = world.ada.read("mill plan --source prod")
+    assert "web keeps its rollback: this commit does not change it" in plan
+    assert "keeps its hotfix" not in plan

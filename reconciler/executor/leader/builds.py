@@ -270,7 +270,7 @@ def revise_deploy_command_after_builds(
             for change in changes
         ),
         tasks,
-        warnings=revise_warnings_for_kept_hotfixes(deploy),
+        warnings=revise_warnings_for_kept_hotfixes(state, deploy),
     )
 
 
