@@ -254,3 +254,13 @@ def test_release_waits_quietly_for_a_slow_fetch(tmp_path: Path) -> None:
         result = stack.run(RELEASE, yes)
         assert result.code == 0
         assert "waiting: " not in result.text
+
+
+def test_release_without_a_question_prints_each_warning_once(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.edit("fix", "app")
+        assert stack.run("mill deploy").code == 0
+        stack.git("clean", "-qf")
+        stack.user.read("mill git gate prod --approval")
+        commit = stack.push("post", "blog")
+        assert stack.user.read(f"{RELEASE} --commit {commit}").count("keeps its hotfix") == 1

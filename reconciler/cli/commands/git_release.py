@@ -13,15 +13,9 @@ from reconciler.api.calls.sources import ReleaseCommit, ShowSource
 from reconciler.api.source_display import build_release_refusal, describe_obstacle
 from reconciler.cli.api_requests import Reply, run_with_client, send_call
 from reconciler.cli.commands.git_rollback import POLL_INTERVAL_S, validate_commit_option
-from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
+from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options, show_plan
 from reconciler.cli.options import MillCommand, pass_settings
-from reconciler.cli.output import (
-    format_plan,
-    print_notice,
-    print_result,
-    print_success,
-    sanitize_line,
-)
+from reconciler.cli.output import format_plan, print_notice, print_result, sanitize_line
 from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, MillError, Unavailable
@@ -94,8 +88,8 @@ def release_commit(settings: CliSettings, name: str, commit: str, dry_run: bool,
     elif asks and steps.is_needed:
         confirm_plan(lines, sanitize_line(" ".join((*steps.notes, f"Release {short} to {name}?"))))
         call = replace(call, hold=steps.hold, retry=steps.retry)
-    elif not settings.json:
-        print_success(settings, raw, lambda: lines)
+    elif settings.shows_progress:
+        show_plan(lines)
     if steps.blockers:
         raise build_release_refusal(name, steps)
     if dry_run:
