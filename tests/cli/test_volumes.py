@@ -55,6 +55,11 @@ def test_empty_binary_or_missing_secret_file_is_rejected(tmp_path: Path) -> None
             "  db: backed up (79ee7f52, 12M, 5.0s)",
         ),
         (
+            ProgressEventData(phase="done", snapshot="79ee7f52", bytes=512, elapsed=5.04),
+            "backup",
+            "  db: backed up (79ee7f52, 512B, 5.0s)",
+        ),
+        (
             ProgressEventData(phase="done", snapshot="79ee7f52", elapsed=5.04),
             "verify",
             "  db: verified (79ee7f52, 5.0s)",
