@@ -449,6 +449,8 @@ class DeployRehearsalScenario:
             )
             if spec is not None and healthy_count < state.desired_replicas(spec):
                 missing[name] = state.desired_replicas(spec) - healthy_count
+        # A deploy may still be running when the simulation reaches its time limit.
+        elapsed_ms = (deploy.ended_ms or self.clock.wall_ms()) - deploy.started_ms if deploy else 0
         return RehearsalScenarioResult(
             trouble=self.fault.description,
             subject=self.fault.service or self.fault.lost_node or self.fault.full_disk_node,
@@ -458,7 +460,7 @@ class DeployRehearsalScenario:
             if deploy.reverted_by
             else deploy.outcome,
             reason=deploy.failure.reason if deploy and deploy.failure else "",
-            elapsed=(deploy.ended_ms - deploy.started_ms) / 1000 if deploy else 0.0,
+            elapsed=elapsed_ms / 1000,
             visitors=self._client_impact(),
             missing=missing,
         )
