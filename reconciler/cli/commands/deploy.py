@@ -322,8 +322,8 @@ class _RevisionOrDeploy(click.IntRange):
 @click.option(
     "--hold/--no-hold",
     default=None,
-    help="Pause automatic deploys of the services' git source until `mill git release` "
-    "(default: ask on a terminal, otherwise do not hold)",
+    help="Pause automatic deploys of the services' git source until `mill git release`, or until "
+    "the branch is reverted (default: ask on a terminal, otherwise do not hold)",
 )
 @click.option(
     "--reason",
