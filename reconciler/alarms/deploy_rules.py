@@ -63,7 +63,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     text,
                     since_ms=deploy.started_ms,
                     who="; ".join(filter(None, (exceptions, *list_lasting_effects(deploy)))),
-                    hint=_add_ways_out(state, deploy, "fix the cause and deploy again"),
+                    hint=_add_recovery_options(state, deploy, "fix the cause and deploy again"),
                     line=f"mill deploy-show {deploy.id}",
                 )
             elif not changed_names & superseded and _is_recent_rollback(deploy, now_ms):
@@ -76,7 +76,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
                     who=_describe_impact(state, deploy),
-                    hint=_add_ways_out(
+                    hint=_add_recovery_options(
                         state, deploy, add_dependency_advice(f"fix the cause and {step}", deploy)
                     ),
                     line=f"mill deploy-show {deploy.id}",
@@ -85,7 +85,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 superseded |= changed_names
 
 
-def _add_ways_out(state: State, rollback: Deploy, hint: str) -> str:
+def _add_recovery_options(state: State, rollback: Deploy, hint: str) -> str:
     """Return a hint with the advice for each service that has rolled forward after `rollback`."""
     for deploy in list_roll_forwards(state, rollback):
         if kept := find_kept_image(state, deploy):

@@ -43,7 +43,9 @@ CRASH_LOOP_RESTARTS, CRASH_LOOP_WINDOW_MS = 3, 600_000
 OOM_WINDOW_MS = 3_600_000
 OUT_OF_MEMORY = "out of memory"
 MAX_EXCUSED_START_MS = 300_000
-"""A longer health `deadline` is time for a recovery, which is an outage that users must know of."""
+"""The limit on the alarm's delay. A longer health `deadline` allows for a database's recovery, but
+that is an outage which users must know of.
+"""
 MAX_PLACEMENT_CHECKS = 20
 """Limits the placement attempts in one evaluation. More unplaceable services than this share one
 cause anyway.

@@ -268,11 +268,13 @@ class EdgeController:
         )
 
     def was_polled_within(self, seconds: float) -> bool:
-        """Return True if another machine has requested the health path that recently."""
+        """Return True if another machine has requested the health path within the given period."""
         return self._supervisor.was_polled_within(seconds)
 
     async def set_departing(self, *, is_departing: bool) -> None:
-        """Start or stop failing the health path, and asking clients to reconnect after their next
+        """Set whether this node is about to shut down or leave.
+
+        While it is, the health path fails, and clients are asked to reconnect after their next
         response. Requests are routed as before.
         """
         if is_departing == self._supervisor.is_departing:

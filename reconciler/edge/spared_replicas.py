@@ -1,4 +1,4 @@
-"""Decide which replicas on silent nodes keep their connections. Pure.
+"""Decide which replicas on unresponsive nodes keep their connections. Pure.
 
 Aborting a request helps only if another replica can take its retry. Otherwise it turns a short
 network pause into an error, although the service may have carried the request out.
@@ -17,11 +17,13 @@ from reconciler.edge.routing_table import EdgeRoutingTable, UpstreamCluster
 MAX_SPARED_PINGS = 60
 """A replica keeps its connections until its node has missed this many pings, which takes 15 s."""
 MAX_REACHABLE_PINGS = 3
-"""A node that has missed more is no alternative. Nodes that are cut off together may fall silent a
-ping apart.
+"""A node that has missed more pings than this does not count as a target for retries. Nodes that
+are cut off together may stop responding one ping apart.
 """
 RECOVERY_ROUNDS = 5
-"""Such nodes also return one after another, so the first to return aborts nothing for this long."""
+"""How many rounds of pings a replica keeps its connections after another replica becomes reachable.
+Nodes that were cut off together do not all recover at the same moment.
+"""
 
 
 class _SparedReplica(msgspec.Struct):

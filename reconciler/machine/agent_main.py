@@ -278,7 +278,7 @@ class MachineShutdownHandler:
                     await asyncio.sleep(CONNECTION_POLL_INTERVAL_S)
 
     async def _wait_for_balancer(self, ledger: Ledger, departure: DepartureAnnouncer) -> None:
-        """Keep serving for the rest of the notice period, as far as the containers can spare it."""
+        """Keep serving until the notice period ends, but leave the containers time to stop."""
         limit_s = await asyncio.to_thread(read_shutdown_limit_s)
         while departure.needs_notice:
             notice_s = compute_notice_period_s(

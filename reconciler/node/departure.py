@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from reconciler.edge.controller import EdgeController
 
 NOTICE_PERIOD_S = 27.0
-"""The balancer's time to take the node out. The rest of the promised 30 s is for the exit."""
+"""How long the load balancer gets to take the node out of rotation. The rest of the documented 30 s
+is reserved for the agent's exit.
+"""
 RECENT_POLL_S = 60.0
 """A balancer that polls less often would not notice a warning."""
 CHECK_INTERVAL_S = 1.0
@@ -35,7 +37,7 @@ SOCKET_NAME = "leave.sock"
 
 
 class IngressReadinessQuery(VersionedStruct, frozen=True, since=READINESS_FORMAT):
-    """A request to tell whether a node can take over the caller's visitors."""
+    """A request that asks whether a node can take over the caller's ingress traffic."""
 
 
 class IngressReadiness(VersionedStruct, frozen=True, since=READINESS_FORMAT):
@@ -50,7 +52,7 @@ INGRESS_READINESS_RPC = RpcMethod(
 
 
 async def is_peer_ingress_ready(peers: PeerClient, node: Node) -> bool:
-    """Return True if another node confirms that it can take over this node's visitors."""
+    """Return True if another node confirms that it can take over this node's ingress traffic."""
     try:
         if node.format < READINESS_FORMAT:  # only its drain shows that it may be departing
             await query_healthy_allocs(peers, node.name)
@@ -62,7 +64,7 @@ async def is_peer_ingress_ready(peers: PeerClient, node: Node) -> bool:
 
 
 class DepartureAnnouncer:
-    """Fails one node's health path for as long as a departure needs and allows that."""
+    """Fails a node's health path before it shuts down or leaves, if another node can take over."""
 
     def __init__(
         self,
@@ -86,8 +88,9 @@ class DepartureAnnouncer:
         return not self._may_go.is_set()
 
     def begin(self) -> None:
-        """Record that this node is about to go. That precedes the query of its peers, so two nodes
-        never rely on each other.
+        """Record that this node is about to shut down or leave.
+
+        This happens before its peers are queried, so two departing nodes never rely on each other.
         """
         self._departures += 1
         if len(self._get_state().nodes) > 1 and self._edge.was_polled_within(RECENT_POLL_S):
@@ -95,7 +98,10 @@ class DepartureAnnouncer:
         self._changed.set()
 
     async def wait_until_unneeded(self) -> None:
-        """Wait until there is no warning. The caller limits this wait to the notice period."""
+        """Wait until the load balancer no longer needs a warning.
+
+        The caller limits this wait to the notice period.
+        """
         await self._may_go.wait()
 
     async def report_readiness(self, _query: IngressReadinessQuery) -> IngressReadiness:

@@ -70,7 +70,8 @@ class ContextTree:
     ) -> set[str]:
         """Return `sources` with the targets of all links that they reach.
 
-        The result stays valid while its hash does, because that covers each link's target.
+        The result stays valid while the hash of the selected paths is unchanged, because the hash
+        includes each link's target.
         """
         reached = set(sources)
         pending = set(reached)

@@ -64,10 +64,10 @@ class DataRollbackPlan(NamedTuple):
 
 
 def plan_data_rollback(state: State, name: str, to: int | str | None) -> DataRollbackPlan:
-    """Plan the way back past a live service's last upgrade, or past the one that `to` names by its
-    old revision or by its deploy's id.
+    """Plan a rollback of a live service and its data to the state before an upgrade.
 
-    Raises Conflict if a backup or an old version is missing.
+    `to` selects the upgrade by its old revision or by its deploy's id; the default is the last
+    upgrade. Raises Conflict if a backup or an old version is missing.
     """
     if isinstance(to, str):
         upgrade = last = _find_upgrade_of_deploy(state, name, to)

@@ -1,8 +1,9 @@
-"""Answer the question "does this replica serve?" for each of its callers. Pure.
+"""Decide whether a replica is serving, for routing, drains, watches and alarms. Pure.
 
-The answers differ because a mistake costs each caller something else. Traffic needs a probe's
-response, because a wrong "yes" fails requests. A drain or a watch needs proof of failure, because a
-wrong "no" stops the last replica that serves. An alarm only chooses its words.
+The rules differ because a mistake has a different cost for each caller. Routing requires a response
+to a probe, because a false positive fails requests. A drain or a watch requires proof of failure,
+because a false negative stops the last serving replica. For an alarm, the result only affects the
+message.
 """
 
 from __future__ import annotations
@@ -20,9 +21,11 @@ from reconciler.plan.stored_reasons import is_probe_failure, is_refused_probe
 from reconciler.plan.worker_failures import list_replicas
 
 MAX_SIGN_AGE_MS = 120_000
-"""A quiet site has few requests, and its alarm must not change its words between them."""
+"""How long a served request counts as evidence. On a site with little traffic, an alarm's message
+must not change between requests.
+"""
 MIN_FAILED_REQUESTS = 3
-"""One visit to a broken page says nothing about the other pages."""
+"""The failed requests needed for the verdict `down`. One failure may be a single broken page."""
 MIN_WINDOW_S = 3
 """The access log lags by a second, and is counted in whole seconds."""
 
@@ -137,7 +140,8 @@ def judge_responses(counts: ResponseCounts) -> ServingVerdict:
 def judge_stopped_replicas(replicas: Sequence[Allocation]) -> ServingVerdict:
     """Judge a service of which no replica accepts requests.
 
-    A slow start of the old version can outlast the five minutes before healing's restart.
+    Replicas that are restarting after failed probes give `unknown`. Healing restarts them after
+    five minutes, and the old version may take longer than that to start.
     """
     is_restarting = any(
         is_probe_failure(alloc.reason) and not is_refused_probe(alloc.reason)
@@ -150,7 +154,7 @@ def judge_stopped_replicas(replicas: Sequence[Allocation]) -> ServingVerdict:
 def has_confirmed_replica(
     state: State, service: str, is_reported_well: Callable[[Allocation], bool]
 ) -> bool:
-    """Return True if a service is certainly up, so that it excuses no worker's failure.
+    """Return True if a service is certainly up, and so cannot be the cause of a worker's failure.
 
     The recorded status is not enough: it stays `healthy` for a while after a power cut.
     """

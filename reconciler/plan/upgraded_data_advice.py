@@ -56,11 +56,11 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     if source is not None and source.head in source.quarantined:
         retry = advise_release(source, f"mill git sync {source.name} --retry")
         forward += f" (push a fix, or run: {retry})"
-    return _describe_ways_out(state, spec, spec.image, live.digest, new.image, forward)
+    return _describe_recovery_options(state, spec, spec.image, live.digest, new.image, forward)
 
 
 def add_advice_on_downgrade(state: State, deploy: Deploy, failure: DeployFailure) -> DeployFailure:
-    """Return the failure with the ways out, if a service has failed on one of its older images."""
+    """Add recovery options to the failure, if a service has failed on one of its older images."""
     change = deploy.find_service_change(failure.service)
     live = state.live_revision(failure.service)
     if change is None or live is None or change.digest == live.digest or is_roll_forward(deploy):
@@ -77,9 +77,9 @@ def add_advice_on_downgrade(state: State, deploy: Deploy, failure: DeployFailure
 def advise_on_kept_image(
     state: State, live: ServiceSpec, old: WorkloadVersion, forward: str = "keep that image"
 ) -> str:
-    """Name the ways out for a service that runs a new image, and has not started on `old`."""
+    """Describe the recovery options for a service that runs a new image after failing on `old`."""
     old_image = old.spec.image if old.spec else ""
-    return _describe_ways_out(state, live, old_image, old.digest, live.image, forward)
+    return _describe_recovery_options(state, live, old_image, old.digest, live.image, forward)
 
 
 def _has_only_crashed(alloc: Allocation) -> bool:
@@ -98,7 +98,7 @@ def is_older_image(state: State, service: str, digest: str, other_digest: str) -
     return digests[:1] == [digest]
 
 
-def _describe_ways_out(
+def _describe_recovery_options(
     state: State, live: ServiceSpec, old_image: str, old_digest: str, new_image: str, forward: str
 ) -> str:
     if has_same_data_format(old_image, new_image):

@@ -155,7 +155,8 @@ def add_upgrade_record(
 ) -> tuple[UpgradeRecord, ...]:
     """Return the upgrades that a service keeps once a deploy has made its backups.
 
-    A downgrade to an earlier image adds none, so that the way back still leads past the upgrade.
+    A downgrade to an earlier image adds no record, so that a rollback with data still restores the
+    backups from before the upgrade.
     """
     name, spec = change.service, state.specs[change.spec_hash]
     kept = list_kept_upgrades(state, name)

@@ -18,7 +18,11 @@ MAX_NAMED_COMMITS = 20
 
 
 class ReleasedCommit(NamedTuple):
-    """A commit and its gates. With `is_chosen`, it becomes the next commit only by an approval."""
+    """A commit to release, and the state of its gates.
+
+    `is_chosen` is True if the user named it instead of the source's next commit. It then becomes
+    the next commit only once it is approved.
+    """
 
     manifests: CommitManifests
     verdict: GateVerdict | None

@@ -15,18 +15,21 @@ from collections.abc import AsyncIterator, Callable, Hashable
 MAX_CONCURRENT_READS = 8
 """A read takes a few milliseconds."""
 MAX_TURN_S = 0.05
-"""A slower read continues without its turn, because it may be waiting for another node or read."""
+"""How long a read counts against the concurrency limit. A slower read keeps running but frees its
+slot, because it may be waiting for another node or another read.
+"""
 FLOOD_READS = 32
-"""More waiting reads than this are a flood, which gives way to writes and deploys."""
+"""If more reads than this are waiting, they are throttled during writes and deploys."""
 MAX_PAUSE_S = 0.02
-"""With MAX_TURN_S, this leaves a flood about 14 reads a second or more."""
+"""The longest pause between throttled reads. With MAX_TURN_S, it allows at least 14 per second."""
 
 
 class ReadPacer:
     """Limits the reads in progress. Waiting reads of different kinds alternate, so that a flood
     does not delay the few reads that a push or a deploy needs.
 
-    While a flood gives way, only one read runs, and a pause of the same length follows it.
+    While reads are throttled, they run one at a time. Each is followed by a pause as long as the
+    read, up to MAX_PAUSE_S.
     """
 
     def __init__(self, is_deploying: Callable[[], bool]) -> None:

@@ -24,9 +24,11 @@ class RollbackWithDataRequest(
 
 
 class UpgradeChoiceRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The backups that the deploy `upgrade` began `at` that time, while `image` was live.
+    """An upgrade whose backups can be restored.
 
-    With `may_be_migrated`, an earlier attempt may already have migrated their data.
+    `upgrade` is the ID of its deploy, `at` is the time when the backups started, and `image` is the
+    image that was running then. `may_be_migrated` is true if an earlier attempt at the upgrade may
+    already have migrated the data in these backups.
     """
 
     upgrade: str

@@ -1,4 +1,4 @@
-"""The API types for long work on volumes."""
+"""The API types for long-running operations on volumes."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ UNCHECKED_ITEMS = (
     "mail and other outside settings",
     "seed data, such as a demo administrator",
 )
-"""No reading of source code can settle these, so `mill new` lists them for every project."""
+"""These cannot be checked by reading source code, so `mill new` lists them for every project."""
 
 
 class LocalProjectDirectory:

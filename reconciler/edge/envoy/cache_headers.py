@@ -1,4 +1,4 @@
-"""Keep responses that are meant for one visitor or one moment out of shared caches, such as CDNs.
+"""Keep private responses and temporary errors out of shared caches, such as CDNs.
 
 Envoy applies these steps to a response in order: the route's headers, `NO_STORE_HEADERS` if the
 response is Envoy's own error, the filter for 404, and the script that makes the response private.

@@ -406,8 +406,9 @@ could otherwise send a request into a closing connection. TCP keepalive detects 
 """
 
 DELAYED_CLOSE_TIMEOUT = "30s"
-"""How long a closing connection may take no bytes before Envoy discards the rest. With the default
-of 1 s, slow clients lose the end of a download. `prompt_close.c` keeps the other closes quick.
+"""How long a closing connection may stall before Envoy discards its unsent data. With the default
+of 1 s, slow clients lose the end of a download. `prompt_close.c` keeps this timeout from delaying
+the close of other connections.
 """
 
 UPGRADE_PROTOCOLS = ("websocket", "tcp", "tailscale-control-protocol", "spdy/3.1")
@@ -632,7 +633,7 @@ def build_filter_chain_matcher(name: str, ingress: IngressConfig, hosts: ChainAs
 
 
 def _add_mapped_networks(networks: Sequence[str]) -> list[str]:
-    """Return the networks, and those of IPv4 also as a dual-stack balancer conveys them."""
+    """Return the networks and their IPv4-mapped forms, which a dual-stack load balancer sends."""
     ipv4 = (ipaddress.IPv4Network(text) for text in networks if ":" not in text)
     return [*networks, *(f"::ffff:{item.network_address}/{96 + item.prefixlen}" for item in ipv4)]
 

@@ -64,7 +64,7 @@ SUCCESSOR_SUFFIX, PREDECESSOR_SUFFIX = "next", "last"
 DRAIN_TIME_S = 60
 """How long the connections of a replaced listener may stay open."""
 DRAINING_STATUS = "DRAINING"
-"""The response to `/ready`, with status 503, of an Envoy that serves but keeps no connection."""
+"""The response to `/ready` (status 503) while Envoy serves requests with keep-alive disabled."""
 
 UNUSED_TIMER_INTERVAL = "60s"
 """For Envoy's timers that cannot be turned off. Its watchdogs, which by default wake its threads 30

@@ -172,7 +172,7 @@ class EnvoySupervisor:
                 await self._envoy.admin_request(path, "POST")
 
     def was_polled_within(self, seconds: float) -> bool:
-        """Return True if another machine has requested the health path that recently."""
+        """Return True if another machine has requested the health path within the given period."""
         for envoy in self._processes():
             with contextlib.suppress(OSError):
                 if abs(time() - (envoy.directory / HEALTH_POLL_FILE).stat().st_mtime) <= seconds:

@@ -32,8 +32,8 @@ CONNECT_TIMEOUT = "5s"
 removed from the table before then; see `tcp_udp_ports.py`.
 """
 SPARED_CONNECT_TIMEOUT_S = 20
-"""Outlasts a network pause of 15 s, and the next SYN. Retries cannot do that: each connection that
-times out costs every waiting request one attempt.
+"""This timeout covers a network pause of 15 s and the next SYN retransmission. Retries cannot
+replace it, because each connection timeout uses up one attempt of every waiting request.
 """
 
 HTTP_SOCKET_MARK = 0x4D

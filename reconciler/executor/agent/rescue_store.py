@@ -28,7 +28,9 @@ from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.util.clock_jumps import settled_time_ms
 
 MAX_REPORTED_RESCUES = 200
-"""Every heartbeat lists them. The others are kept too, and are listed once there is room."""
+"""The limit on reported rescues, because every heartbeat lists them. Further rescues stay on disk,
+and are reported once there is room in the list.
+"""
 
 
 class RescueStore:

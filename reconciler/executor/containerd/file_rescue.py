@@ -31,7 +31,7 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     list_recorded_mounts,
 )
-from reconciler.executor.containerd.written_files import FoundData, WrittenFileSearch
+from reconciler.executor.containerd.written_files import DirectoryToRescue, WrittenFileSearch
 from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
 from reconciler.util.files import sync_directory, write_private_file
 
@@ -39,7 +39,9 @@ log = structlog.get_logger()
 
 MAX_RESCUES_PER_CONTAINER = 20
 MAX_HEALTH_CHANGES = 1001
-"""An odd number, so that every write counts once a container has restarted too often to record."""
+"""The limit on recorded health changes. It is odd so that the last record means "healthy": all
+later writes then count as data.
+"""
 SHORT_DISK_FAILURE = "the node's disk is short of space"
 _HEALTH_DIR = ".health"
 
@@ -51,8 +53,8 @@ def rescues_dir(data_dir: str | Path) -> Path:
 def get_rescue_limit_bytes(total_bytes: int, free_bytes: int) -> int:
     """Return the space that all rescues may use on a disk.
 
-    It is 0 before any anonymous volume is deleted. Until then small rescues stay, because deleting
-    them would lose data and free little.
+    The limit drops to 0 before the disk is so full that anonymous volumes are deleted. Until then,
+    small rescues are kept, because deleting them would lose data and free little space.
     """
     reserve_bytes = min(total_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
     if free_bytes < reserve_bytes:
@@ -63,8 +65,10 @@ def get_rescue_limit_bytes(total_bytes: int, free_bytes: int) -> int:
 def record_health_change(
     client: ContainerdClient, container_id: str, *, is_healthy: bool, ago_s: float = 0.0
 ) -> None:
-    """Record that a container became healthy, or starts again. Only a container with such a record
-    is searched. It is a file, because another process removes the containers at a shutdown.
+    """Record that a container has become healthy, or is restarting.
+
+    Only a container with such a record is searched for data. The record is a file, because another
+    process removes the containers at a shutdown.
     """
     if client.rescues_dir is None:
         return
@@ -87,8 +91,10 @@ def _read_health_changes(path: Path) -> list[int]:
 
 
 async def rescue_written_files(client: ContainerdClient, container_id: str) -> None:
-    """Move a stopped container's data to the rescues. Only an unreachable containerd is raised,
-    because no other error may block the removal.
+    """Move a stopped container's data to the rescue directory.
+
+    Raises an error only if containerd is unreachable, because no other failure may block the
+    container's removal.
     """
     if client.rescues_dir is None:
         return
@@ -172,7 +178,7 @@ def keep_found_data(
         yield record_failure(directory, rescue, "the search reached its limit of time or size")
 
 
-def _move_data(data: FoundData, layer: Path, directory: Path, rescue: Rescue) -> None:
+def _move_data(data: DirectoryToRescue, layer: Path, directory: Path, rescue: Rescue) -> None:
     disk = shutil.disk_usage(layer)
     if data.bytes > get_rescue_limit_bytes(disk.total, disk.free):
         raise OSError(errno.ENOSPC, SHORT_DISK_FAILURE)

@@ -26,7 +26,7 @@ class Rescue(VersionedStruct, frozen=True, kw_only=True):
     failure: str = ""
     """The reason why the files were not kept."""
     is_search_incomplete: bool = False
-    """This only records that the search of the container reached a limit."""
+    """True if this record only reports that the search of the container reached a limit."""
 
     @property
     def until_ms(self) -> int:

@@ -21,9 +21,11 @@ from reconciler.executor.containerd.rootfs import OverlayFileEntry, find_overlay
 SEARCH_TIMEOUT_S, MAX_SEARCHED_ENTRIES, MAX_DEPTH = 5.0, 100_000, 64
 """The limits of a search, which delays the next container of a service with a volume."""
 IMAGE_TIMEOUT_S = 1.0
-"""The extra time to look for code in the image. After it, every directory may hold code."""
+"""The extra time to look for code in the image. After it, directories are assumed to hold code."""
 MAX_SIBLING_VOLUMES = 5
-"""More data directories side by side are probably created by the app, such as one per user."""
+"""If more sibling directories than this hold data, the app probably creates them at run time, for
+example one per user.
+"""
 _ROOT = PurePosixPath("/")
 _SYSTEM_DIRECTORY_RE = re.compile(r"/(etc|home|opt|root|usr(/local|/share|/src)?|var(/lib)?)?")
 _PLAIN_NAME_RE = re.compile(r"[\w.@+ -]+")
@@ -44,9 +46,11 @@ class WrittenDirectory(msgspec.Struct):
     has_generated_code: bool = False
 
 
-class FoundData(msgspec.Struct, frozen=True):
-    """A directory to keep. If no volume may cover it, only its `entries` are kept, and `names` are
-    those that hold data.
+class DirectoryToRescue(msgspec.Struct, frozen=True):
+    """A directory with data to rescue.
+
+    If a volume cannot be mounted at `path`, only the `entries` are rescued, and `names` lists the
+    entries that hold data.
     """
 
     path: PurePosixPath
@@ -78,8 +82,12 @@ class WrittenFileSearch:
         self._entries_left = MAX_SEARCHED_ENTRIES
         self.is_complete = True
 
-    def find_data(self) -> list[FoundData]:
-        """Search breadth first, so that one large tree hides little else. Blocks."""
+    def find_data(self) -> list[DirectoryToRescue]:
+        """Return the directories to rescue. Blocks.
+
+        The search is breadth-first, so that one large tree does not use up its limits before the
+        other directories are seen.
+        """
         pending = deque([self._root])
         scanned = []
         while pending and self._is_within_limits():
@@ -178,12 +186,14 @@ class WrittenFileSearch:
         elif file_kinds.CODE_FILE_RE.fullmatch(name) and status.st_size:
             directory.has_generated_code = True
 
-    def _select(self, directory: WrittenDirectory) -> Iterator[FoundData]:
+    def _select(self, directory: WrittenDirectory) -> Iterator[DirectoryToRescue]:
         """Yield the topmost directories that a volume may cover, and the data outside them."""
         children = [child for child in directory.children if child.has_data]
         is_database = file_kinds.is_database_directory(directory.file_sizes)
         if self._can_be_volume(directory, children):
-            yield FoundData(directory.path, directory.bytes, directory.has_database or is_database)
+            yield DirectoryToRescue(
+                directory.path, directory.bytes, directory.has_database or is_database
+            )
             return
         created = [c for c in children if c.image is None and c.path not in self._uncoverable]
         if len(created) <= MAX_SIBLING_VOLUMES and not is_database:
@@ -193,7 +203,7 @@ class WrittenFileSearch:
             entries = {*directory.file_sizes, *names}
             if is_database:
                 entries.update(entry.name for entry in directory.host_path.iterdir())
-            yield FoundData(
+            yield DirectoryToRescue(
                 directory.path,
                 sum(directory.file_sizes.values()) + sum(child.bytes for child in created),
                 is_database or directory.has_database,
@@ -226,7 +236,7 @@ class WrittenFileSearch:
     def _classify_image_files(
         self, directory: WrittenDirectory
     ) -> Literal["none", "samples", "code"]:
-        """Say which files of the image a volume at this directory would freeze."""
+        """Classify the image's files that would no longer be updated if this were a volume."""
         content: Literal["none", "samples"] = "none"
         pending = deque([directory.image] if directory.image else [])
         while pending:

@@ -39,7 +39,7 @@ from reconciler.plan.releases.sync_requests import SyncOptions
 MAX_RECENT_COMMITS = 100
 """How many commits before the live one an abbreviated id is compared with."""
 COUNT_TIMEOUT_S = 5.0
-"""How long a deploy waits for the number of its commits, which only a message shows."""
+"""How long a deploy waits for its commits to be counted. The count is only used in a message."""
 _FULL_ID_CHARS = 40
 NO_OPTIONS = SyncOptions()
 

@@ -60,7 +60,10 @@ def add_upgrade_blocks(
 
 
 def _advise_upgrade_block(app: ImportedService, databases: list[ImportedService]) -> None:
-    """Offer the block to an unknown image. It stays a choice, as the image may be the team's."""
+    """Suggest an `upgrade` block for an unknown image.
+
+    The block is not added automatically, because the image may be the team's own.
+    """
     has_volume = any("read_only" not in item.attributes for item in persistent_volumes(app))
     is_own = app.is_own_image or app.get_yaml_node("build") is not None
     names = {name for database in databases for name in _list_data_volumes(database)}

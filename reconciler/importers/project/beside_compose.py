@@ -147,7 +147,7 @@ class ComposeProject:
         if options.databases:
             omit_queue_backup(block, self._directory)
         if options.domain != ImportOptions().domain:
-            # The rest of the note is a doubt about the protocol, which a web page settles.
+            # The rest of the note asks whether the port serves HTTP, which a web app does.
             is_settled = _PLACEHOLDER_RE.fullmatch
             if self._is_own_web_app(block):
                 is_settled = _PLACEHOLDER_RE.match

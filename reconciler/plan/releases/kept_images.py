@@ -20,8 +20,10 @@ from reconciler.plan.upgraded_data_advice import advise_on_kept_image, is_older_
 
 
 class KeptImage(msgspec.Struct, frozen=True):
-    """A service's `live` spec, the `old` version that did not start, and the `deploy` that has the
-    evidence.
+    """A new image that a service keeps running because its old version did not start.
+
+    `live` is the running spec, and `old` is the version that did not start. `deploy` is the roll
+    forward or the failed rollback that showed this.
     """
 
     live: ServiceSpec
@@ -29,7 +31,10 @@ class KeptImage(msgspec.Struct, frozen=True):
     deploy: Deploy
 
     def is_repeated_by(self, state: State, change: ServiceChange, version: WorkloadVersion) -> bool:
-        """Return True for exactly the old version. A secret that is new since then may be a fix."""
+        """Return True if a change would deploy exactly the old version again.
+
+        A change with a newer secret does not count, because that secret may fix the failure.
+        """
         known = {*self.old.secrets, *(pin for item in self.deploy.changes for pin in item.secrets)}
         is_same = version.has_same_settings(get_version(state, self.old))
         return change.service == self.live.name and is_same and known.issuperset(change.secrets)

@@ -318,7 +318,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
 
 
 def _advise_after_roll_forward(state: State, source: Source, name: str) -> str:
-    """Return the ways out for a service that has rolled forward, or "" for any other."""
+    """Return the recovery options for a service that has rolled forward, or "" for any other."""
     for kept in iter_kept_images(state, source.name):
         if kept.live.name == name:
             is_reverted = source.head == source.applied

@@ -87,7 +87,8 @@ def find_reverted_task_digest(spec: Workload, specs: Sequence[Workload], state: 
 def iter_attempted_versions(
     state: State, source: str, name: str, own: Sequence[WorkloadVersion]
 ) -> Iterator[WorkloadVersion]:
-    """Yield a workload's versions in the commits since it last got one of `own`, newest first.
+    """Yield the versions of a workload that commits have tried to deploy, newest first, back to the
+    last successful deploy of a version in `own`.
 
     A version that has failed is recognized by its digest, which another build might change.
     """

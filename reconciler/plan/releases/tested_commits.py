@@ -26,7 +26,7 @@ from reconciler.plan.releases.versions import list_changes, list_versions
 from reconciler.plan.stored_reasons import is_routine_wait
 
 MAX_LATER_COMMITS = 10
-"""A commit's images are kept until more than this many commits have passed the stage after it."""
+"""A commit's images are kept while at most this many later commits have passed the stage."""
 
 
 def list_tested_commits(state: State, source: Source, now_ms: int) -> list[str]:
@@ -113,7 +113,8 @@ def has_lost_precedence(
     if not approval.outlasts_later_commits:
         return True
     for deploy in list_deploys_of_source(state, source.name):
-        # Only these deploys outlive the history. Any other would end the precedence for a day only.
+        # Count only rollbacks and failed commits, whose records are retained. Other records expire
+        # after a day, and the approval would then regain its precedence.
         cause = state.deploys.get(deploy.reverts, deploy)
         has_failed = cause.failure is not None and not cause.failure.has_external_cause
         is_setback = cause.origin.kind == "rollback" or (cause.origin.kind == "git" and has_failed)

@@ -107,7 +107,7 @@ class _BackupJob(msgspec.Struct):
     updated: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
     stored: BackupJobReport | None = None
-    """The result of a backup whose snapshot exists, so that a cancel comes too late."""
+    """The result of a backup, set once its snapshot exists. It can then no longer be cancelled."""
 
     def publish(self, report: BackupJobReport) -> None:
         """Add a progress or result report of this backup job, for all current and

@@ -271,7 +271,8 @@ def _select_read_paths(
 ) -> set[str] | None:
     """Return the paths that a hotfix's build reads in either listing, or None if that is unknown.
 
-    A build of one of `digests` tells, if it had the hotfix's Dockerfile and reached the same links.
+    The paths come from a recorded build of one of `digests`. That build must have used the hotfix's
+    Dockerfile and followed the same symbolic links.
     """
     assert spec.build is not None
     records = [item for digest in digests for item in list_build_records(state, spec.build, digest)]

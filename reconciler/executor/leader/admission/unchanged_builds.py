@@ -1,7 +1,8 @@
-"""Find the workloads that keep an image because all that its build read is unchanged.
+"""Find the workloads that keep their image because no file read by its build has changed.
 
-An image's name covers its whole context, which a neighbour's commit changes too. Without a record
-of the build or a listing of the new context, the name decides.
+An image's name is derived from its whole build context, so it also changes with a commit to another
+workload in that context. Without a record of the build or a listing of the new context, an image is
+reused only if its name is the same.
 """
 
 from __future__ import annotations
@@ -96,10 +97,11 @@ def _list_candidates(
     specs: Sequence[Workload], state: State, request: DeployRequest
 ) -> dict[str, list[_Candidate]]:
     """Return the builds that each workload of one context could keep, best first."""
-    # A context has the files that any of its Dockerfiles sees. With only one, the image's name
-    # decides for a build that read everything, which saves the listing.
+    # A context contains the files that are visible to any of its Dockerfiles. If it has only one
+    # Dockerfile, and the build read every file, comparing image names is enough. The context then
+    # need not be listed.
     is_shared = len({spec.build.dockerfile for spec in specs if spec.build}) > 1
-    relatives = _list_relatives(specs, state, request)
+    relatives = _list_related_versions(specs, state, request)
     candidates: dict[str, list[_Candidate]] = {}
     for spec in specs:
         if spec.build is None or spec.pull == "always":
@@ -137,7 +139,7 @@ def _list_own_versions(name: str, state: State, request: DeployRequest) -> list[
     return versions[::-1] if request.origin.kind == "git" else versions
 
 
-def _list_relatives(
+def _list_related_versions(
     specs: Sequence[Workload], state: State, request: DeployRequest
 ) -> list[WorkloadVersion]:
     """Return the running versions of these workloads and, for a preview, of its source."""

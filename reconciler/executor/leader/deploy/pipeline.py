@@ -517,7 +517,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                         if self._is_stopping_containers():
                             continue
                         activity.record_wait(ROLL_FORWARD_POLL_INTERVAL_S)
-                        if activity.has_ceased or self._is_roll_forward_due():
+                        if activity.has_idle_timeout_expired or self._is_roll_forward_due():
                             await self._end_failed_rollback()
                             return
         except TimeoutError:

@@ -24,7 +24,7 @@ async def wait_for_restored_services(ctx: DeployContext) -> None:
     activity = StartActivity(ctx, waiting)
 
     async def wait_while_starting() -> None:
-        while not activity.has_ceased and not await ledger.wait_until_or_timeout(
+        while not activity.has_idle_timeout_expired and not await ledger.wait_until_or_timeout(
             POLL_INTERVAL_S, lambda state: not list_unhealthy_services(state, deploy_id)
         ):
             activity.record_wait(POLL_INTERVAL_S)

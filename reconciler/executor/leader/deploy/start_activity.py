@@ -15,11 +15,13 @@ from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.language.spec import ServiceSpec
 
 MAX_IDLE_S = 130.0
-"""As long as a rollback waits for a service with the default settings."""
+"""The limit on idle time. It equals a rollback's timeout for a service with default settings."""
 
 
 class StartActivity:
-    """Adds up the time in which none of the services uses its own time to stop or to start."""
+    """Tracks a rollback's idle time, in which no service is stopping or starting within its own
+    timeouts.
+    """
 
     def __init__(self, ctx: DeployContext, specs: Iterable[ServiceSpec]) -> None:
         self._ctx = ctx
@@ -27,11 +29,14 @@ class StartActivity:
         self._idle_s = 0.0
 
     @property
-    def has_ceased(self) -> bool:
+    def has_idle_timeout_expired(self) -> bool:
         return self._idle_s >= MAX_IDLE_S
 
     def record_wait(self, elapsed_s: float) -> None:
-        """Charge a wait to one busy service, because the others may be waiting for that one."""
+        """Deduct a wait from the remaining time of one busy service, or else count it as idle.
+
+        Only one service's time is reduced, because the others may be waiting for that service.
+        """
         for name in sorted(self._left_s, key=self._left_s.__getitem__, reverse=True):
             if self._left_s[name] > 0 and self._is_busy(name):
                 self._left_s[name] -= elapsed_s

@@ -237,7 +237,7 @@ class _DrainReporter(msgspec.Struct):
         for volume, reason in tuple(loop.blocked_reasons.items()) if loop else ():
             if volume in self._volumes and reason:
                 yield f"volume {volume} cannot move: {reason}"
-        if list_cancelled_moves(state, self.name) and not self._is_left_to_user(state):
+        if list_cancelled_moves(state, self.name) and not self._is_blocked_only_by_cancels(state):
             yield describe_cancelled_moves(state, self.name)
         for service, is_overdue in self._list_starting_services(state):
             if is_overdue:
@@ -298,7 +298,7 @@ class _DrainReporter(msgspec.Struct):
                 elapsed=elapsed,
                 reason=f"the drain of {self.name} was cancelled",
             )
-        if self._is_left_to_user(state) and not awaits_start:
+        if self._is_blocked_only_by_cancels(state) and not awaits_start:
             return NodeDrainProgress(
                 phase="failed",
                 node=self.name,
@@ -321,7 +321,7 @@ class _DrainReporter(msgspec.Struct):
             )
         return None
 
-    def _is_left_to_user(self, state: State) -> bool:
+    def _is_blocked_only_by_cancels(self, state: State) -> bool:
         """Return True if only cancelled moves keep the drain from finishing."""
         cancelled = list_cancelled_moves(state, self.name)
         if not cancelled or self._volumes.keys() - cancelled:

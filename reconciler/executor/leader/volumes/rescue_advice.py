@@ -124,10 +124,12 @@ def list_rescue_warnings(
         for orphan in agent.heartbeat.space.left
     }
     for _, group in sorted(groups.items()):
-        yield " ".join(_write_sentences(group, spec, used_names, with_orphans)).removesuffix(".")
+        yield " ".join(_iter_warning_sentences(group, spec, used_names, with_orphans)).removesuffix(
+            "."
+        )
 
 
-def _write_sentences(
+def _iter_warning_sentences(
     group: Sequence[Rescue],
     spec: ServiceSpec | None,
     used_names: set[str],

@@ -180,7 +180,7 @@ class RescueOperations:
             folder=record.folder,
             source=target.source,
             target=target.target,
-            adds_databases=by_id or not self._has_rival_database(rescue),
+            adds_databases=by_id or not self._has_database_in_other_rescue(rescue),
         )
         response = await self._client.call(record.node, MERGE_RESCUE_RPC, request, ADOPT_TIMEOUT_S)
         self._require_settled_volume(record.name, record.folder)
@@ -208,7 +208,7 @@ class RescueOperations:
             outcome.notes += self._explain_conflicts(rescue, record, directory, response)
         return bool(response.conflicts)
 
-    def _has_rival_database(self, rescue: Rescue) -> bool:
+    def _has_database_in_other_rescue(self, rescue: Rescue) -> bool:
         return any(
             other.has_database and (other.service, other.path) == (rescue.service, rescue.path)
             for other in self._nodes

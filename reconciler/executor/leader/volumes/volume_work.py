@@ -1,4 +1,4 @@
-"""List and cancel the long work on volumes: backups, verifications, restores and moves."""
+"""List and cancel long-running volume operations: backups, verifications, restores and moves."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from reconciler.plan.volumes import volume_not_found_error, volumes_moving_toget
 from reconciler.versioned_structs import DataFormatRequirement
 
 STOP_WAIT_S = 20.0
-"""How long a cancel waits for the work to end, so that the user's next command finds none."""
+"""How long a cancel waits for the operation to end, so that it does not block the next command."""
 _REQUIREMENT = DataFormatRequirement(c.CancelVolumeWork.__since__, "mill volume cancel")
 
 
@@ -136,7 +136,8 @@ def _build_command(
     elif "move" in kinds and job is None:
         group = volumes_moving_together(state, volume)
         moving = tuple(name for name in group if state.volumes[name].node == record.node)
-    # After a user's test too, because the automatic one would start the same load again.
+    # Skip the automatic verification even if the cancelled one was manual, because it would start
+    # loading the same backup again.
     due = find_backup_to_verify(state, volume, now_ms) if "verify" in kinds else None
     return c.CancelVolumeWork(
         volume=volume,

@@ -153,7 +153,10 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
 
 
 async def record_approval(ctx: RequestContext, source: str, commit: str, *, renews: bool) -> None:
-    """Approve a commit. `renews` replaces an earlier approval, which may have lost precedence."""
+    """Approve a commit.
+
+    With `renews`, replace its earlier approval, which may have lost precedence over later commits.
+    """
     state = ctx.local_cluster_state
     can_withdraw = state.all_nodes_support_format(WITHDRAWAL_FORMAT)
     if renews and can_withdraw and find_approval(require_source(state, source), commit):
