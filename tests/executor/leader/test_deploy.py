@@ -11,7 +11,7 @@ from reconciler.executor.agent.alloc_supervisor import MAX_CONCURRENT_STARTS
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure
-from reconciler.language.spec import HealthCheckSpec
+from reconciler.language.spec import HealthCheckSpec, ListenPortSpec, Route, Volume
 from tests.edge.dns.lookups import build_dns_zone
 from tests.executor.world import service, virtual_time_world, world
 
@@ -181,6 +181,38 @@ async def test_busy_allocation_stops_soon_if_its_service_is_down_meanwhile(
 
         assert not await w.ledger.wait_until_or_timeout(1, has_stopped)
         assert await w.ledger.wait_until_or_timeout(10, has_stopped)
+
+
+@pytest.mark.parametrize("event", ["scale", "remove"])
+@pytest.mark.parametrize(
+    ("changes", "stops_soon"),
+    [
+        ({}, True),
+        ({"volumes": ()}, False),
+        ({"routes": (Route(host="db.example.com"),)}, False),
+        ({"listens": (ListenPortSpec(protocol="tcp", port=5432),)}, False),
+    ],
+)
+async def test_stopped_database_does_not_wait_its_whole_timeout_for_connection_pools(
+    tmp_path: Path, event: str, changes: dict, stops_soon: bool
+) -> None:
+    data = Volume(name="data", path="/data", size_bytes=1 << 20)
+    settings = {"volumes": (data,), "stop_timeout_ms": 300_000, **changes}
+    async with virtual_time_world(tmp_path, 1) as w:
+        await w.has_ended(await w.deploy(service("db", **settings)))
+        (old,) = w.ledger.state.active_allocs_of_service("db")
+        w.nodes[old.node].busy = (old.address,)
+        if event == "scale":
+            await w.deploy(service("db", replicas=0, **settings), scale=True)
+        else:
+            await w.deploy(remove=("db",))
+        await w.until(lambda s: s.allocations[old.id].status == "stopping")
+
+        def has_stopped(_: State) -> bool:
+            return old.id not in w.containers()
+
+        assert not await w.ledger.wait_until_or_timeout(9, has_stopped)
+        assert bool(await w.ledger.wait_until_or_timeout(6, has_stopped)) == stops_soon
 
 
 @pytest.mark.parametrize(("connect_delay_s", "is_kept"), [(5.0, True), (3_600.0, False)])

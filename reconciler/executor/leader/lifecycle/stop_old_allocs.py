@@ -27,11 +27,16 @@ from reconciler.fsm.allocation_index import (
 )
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, persistent_volumes
 from reconciler.fsm.stop_verdict import StopVerdict
+from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
-from reconciler.plan.dependency_order import MAX_STOP_WAIT_S, select_services_that_stop_later
+from reconciler.plan.dependency_order import (
+    MAX_STOP_WAIT_S,
+    is_meant_to_run,
+    select_services_that_stop_later,
+)
 from reconciler.plan.serving import is_serving
 from reconciler.util.containment import contain
 
@@ -42,6 +47,10 @@ STOP_RESEND_INTERVAL_S = 5.0
 MAX_DRAIN_WHILE_DOWN_MS = 2_000
 """The longest wait for in-flight requests while no replica serves. New requests wait meanwhile,
 and the replacement usually cannot start yet.
+"""
+MAX_DATABASE_DRAIN_MS = 10_000
+"""The longest wait for the connections to a database that is removed or scaled to zero. Connection
+pools never close them, and the database's long `stop_timeout` is meant for its shutdown.
 """
 RECONNECT_GRACE_S = 10.0
 """How long a disconnected agent delays a stop. Its Envoy keeps sending requests while the agent
@@ -224,7 +233,7 @@ def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
 
 def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     """Return how long in-flight requests may take before the container is stopped: its own stop
-    timeout, or less if its service is down meanwhile.
+    timeout, or less if its service is down meanwhile or is a database that stays stopped.
 
     This is read when the allocation starts stopping. A removed service's specs are kept only until
     the next deploy finishes, so a later leader uses the default.
@@ -235,10 +244,10 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     if spec is not None:
         if _is_service_down(state, holder.service):
             return min(spec.stop_timeout_ms, MAX_DRAIN_WHILE_DOWN_MS)
-        return spec.stop_timeout_ms
+        return _drain_timeout_of_spec_ms(state, spec)
     return max(
         (
-            stored.stop_timeout_ms
+            _drain_timeout_of_spec_ms(state, stored)
             for stored in state.specs.values()
             if (stored.name, stored.image) == (holder.service, holder.image)
         ),
@@ -246,11 +255,14 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     )
 
 
+def _drain_timeout_of_spec_ms(state: State, spec: ServiceSpec) -> int:
+    is_internal_database = persistent_volumes(spec) and not (spec.routes or spec.listens)
+    if is_internal_database and not is_meant_to_run(state, spec.name):
+        return min(spec.stop_timeout_ms, MAX_DATABASE_DRAIN_MS)
+    return spec.stop_timeout_ms
+
+
 def _is_service_down(state: State, service: str) -> bool:
     """Return True if a service should have a replica, but none serves."""
-    spec = state.live_spec(service)
-    return (
-        spec is not None
-        and state.desired_replicas(spec) > 0
-        and not any(map(is_serving, find_allocs_of_service(state.allocations, service)))
-    )
+    allocs = find_allocs_of_service(state.allocations, service)
+    return is_meant_to_run(state, service) and not any(map(is_serving, allocs))
