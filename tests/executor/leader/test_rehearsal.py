@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
-from reconciler.executor.leader.rehearsal import deploy_simulation, simulation_runner
 from reconciler.executor.leader.rehearsal import simulation_process as rehearsing
+from reconciler.executor.leader.rehearsal import simulation_runner
 from reconciler.executor.leader.rehearsal.deploy_simulation import (
     DeployRehearsalInput,
     DeployRehearsalScenario,
@@ -266,11 +266,13 @@ async def test_time_limit_of_a_deploy_covers_the_first_start_on_a_new_volume(
     assert new - old == 9 * 60_000
 
 
-async def test_unfinished_deploy_reports_the_time_that_it_has_run(
-    rehearsal_harness: RehearsalHarness, monkeypatch: pytest.MonkeyPatch
+async def test_deadline_beyond_the_simulation_is_not_waited_for(
+    rehearsal_harness: RehearsalHarness,
 ) -> None:
-    monkeypatch.setattr(deploy_simulation, "MAX_DEPLOY_DURATION_S", 5.0)  # before web's deadline
-    copy = await rehearsal_harness.copy(web_manifest("3" * 64))
-    fault = InjectedFault(service="web", behavior="never")
+    """Half an hour of probes would use up the time of all other scenarios."""
+    manifest = db_manifest(NEW).replace('{ path = "/" }', '{ path = "/"; deadline = "1h" }')
+    copy = await rehearsal_harness.copy(manifest)
+    fault = InjectedFault(service="db", behavior="never")
     result = await run_in_thread(lambda path: DeployRehearsalScenario(copy, fault, path).simulate())
-    assert result.elapsed == pytest.approx(5 + fault.observe_s, abs=1)
+    assert result.impact_summary == "db is down until an operator intervenes"
+    assert 0 < result.elapsed < 120  # simulated seconds

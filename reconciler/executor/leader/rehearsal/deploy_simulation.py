@@ -63,6 +63,8 @@ MAX_REQUEST_HOLD_S = 12.0
 """How long the edge holds a request between old and new containers (see `edge/envoy/upstreams.py`).
 """
 WARM_UP_S, MAX_DEPLOY_DURATION_S = 2.0, 1_800.0
+OBSERVE_STUCK_START_S = 60.0
+"""How long an unhealthy container is simulated if its deadline exceeds `MAX_DEPLOY_DURATION_S`."""
 CRASH_DELAY_S = 5.0
 """How long after becoming healthy a crashing container exits."""
 
@@ -223,6 +225,8 @@ class SimulatedNode(SimulatedContainerRuntime):
         applies.
         """
         behavior = self._scenario.injected_container_behavior(request)
+        if behavior == "never":
+            self._scenario.skip_unreachable_deadline()
         serves_at_s = (
             self._scenario.now_s
             + self._scenario.inputs.container_timings.get(
@@ -256,6 +260,7 @@ class DeployRehearsalScenario:
         self.ledger = Ledger(self.log, machine, self.clock)  # type: ignore[arg-type]  # a fake
         self.machines = {name: SimulatedNode(self, name) for name in inputs.state.nodes}
         self.deploy_id, self.deploy_started_s = "", 0.0
+        self._end_s = float("inf")
         self._ids = count(inputs.state.index)  # avoids ids that exist in the state
         self._last_sample: tuple[int, frozenset[str]] = (0, frozenset())
         self._availability: dict[str, list[tuple[float, str]]] = defaultdict(list)
@@ -297,6 +302,17 @@ class DeployRehearsalScenario:
             else "well"
         )
 
+    def skip_unreachable_deadline(self) -> None:
+        """End the scenario soon if it would end before the health deadline anyway.
+
+        The result is the same, and the other scenarios get the processor time.
+        """
+        state = self.ledger.state
+        change = state.deploys[self.deploy_id].find_service_change(self.fault.service)
+        assert change is not None, "only a changed service gets a fault"
+        if state.specs[change.spec_hash].health.deadline_ms / 1000 > MAX_DEPLOY_DURATION_S:
+            self._end_s = min(self._end_s, self.now_s + OBSERVE_STUCK_START_S)
+
     def simulate(self) -> RehearsalScenarioResult:
         """Run the whole scenario and return its result."""
         try:
@@ -305,7 +321,7 @@ class DeployRehearsalScenario:
             self._advance(
                 MAX_DEPLOY_DURATION_S,
                 lambda: (
-                    self.simulated_deploy_record.is_finished
+                    self.simulated_deploy_record.is_finished or self.now_s >= self._end_s
                     if self.simulated_deploy_record
                     else start_task.done()
                 ),
