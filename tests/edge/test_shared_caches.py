@@ -103,6 +103,21 @@ async def test_response_that_passed_a_rule_is_private(site: Site, rule: str, sou
     assert received.keys() - {"date", "content-length"} == {"cache-control", "etag"}
 
 
+async def test_private_response_keeps_headers_that_forbid_caching(site: Site) -> None:
+    await site.publish(AUTH, 'headers { X-Accel-Expires = "0" }')
+    assert (await site.get(200)).values("x-accel-expires") == ["0"]
+    denial = await visit(site.address, CDN)
+    assert (denial.status, denial.values("x-accel-expires")) == (401, ["0"])
+    for name, values in {
+        "edge-control": ("bypass-cache",),
+        "surrogate-control": ("max-age=0",),
+        "cdn-cache-control": ("No-Store", "max-age=60"),
+        "any-cache-control": ("max-age=60", 'private="a"'),
+    }.items():
+        response = await site.get(200, *(f"{name}: {value}" for value in values))
+        assert response.values(name) == ["no-store"]
+
+
 async def test_allow_keeps_the_headers_for_a_direct_client(site: Site) -> None:
     await site.publish(ALLOW)
     assert await site.get_policy(200, FOR_A_YEAR, source=OFFICE) == FOR_A_YEAR
@@ -153,7 +168,7 @@ async def test_routes_policy_gives_errors_no_lifetime(
     for status in (200, 304, 399):
         assert await site.get_policy(status, "max-age=1") == policy.strip()
     for status in (400, 404, 503):
-        assert await site.get_policy(status, source=OFFICE) == for_errors.strip()
+        assert await site.get_policy(status, source=OFFICE) == (for_errors.strip() or "no-cache")
         assert await site.get_policy(status, "max-age=1") == (for_errors.strip() or "max-age=1")
         assert (await site.get(status)).headers["x-frame-options"] == "DENY"
 

@@ -44,7 +44,7 @@ NO_STORE_HEADERS = [
 _PRIVATE_LUA = (
     f"""
 local MIN_ERROR_STATUS = {MIN_ERROR_STATUS}
-local CDN_HEADERS = {{{", ".join(f'["{name}"] = true' for name in _CDN_HEADERS)}}}
+local CDN_HEADERS = {{{", ".join(f'["{key}"] = "{value}"' for key, value in _CDN_HEADERS.items())}}}
 """
     + r"""
 -- `private="Set-Cookie"` would let a shared cache keep the rest of the response.
@@ -59,19 +59,32 @@ local function add_kept_directives(kept, value)
   end
 end
 
+-- A cache may be set to ignore `Cache-Control`, so a prohibition in its own header must stay.
+local PROHIBITIONS = {"^0$", "age=0", "no%-store", "no%-cache", "private", "bypass%-cache"}
+
+local function forbids_caching(value)
+  for _, pattern in ipairs(PROHIBITIONS) do
+    if value:lower():find(pattern) then return true end
+  end
+  return false
+end
+
 function envoy_on_response(handle)
   local headers = handle:headers()
   local is_error = tonumber(headers:get(":status")) >= MIN_ERROR_STATUS
   if handle:filterContext():get("only_errors") and not is_error then return end
-  local kept, removed = {"private"}, {}
+  local kept, is_forbidden_by = {"private"}, {}
   for name, value in pairs(headers) do
     if name == "cache-control" then
       add_kept_directives(kept, value)
     elseif CDN_HEADERS[name] or name:find("%-cache%-control$") then  -- the convention of RFC 9213
-      removed[name] = true
+      is_forbidden_by[name] = is_forbidden_by[name] or forbids_caching(value)
     end
   end
-  for name in pairs(removed) do headers:remove(name) end
+  for name, is_forbidden in pairs(is_forbidden_by) do
+    headers:remove(name)
+    if is_forbidden then headers:add(name, CDN_HEADERS[name] or "no-store") end
+  end
   if is_error and headers:get("cache-control") == "no-store" then return end
   headers:remove("cache-control")
   headers:add("cache-control", table.concat(kept, ", "))
@@ -145,7 +158,10 @@ def limit_lifetime_to_successes(header_format: str) -> str:
     if for_errors == value:
         return header_format
     is_error = f"int(response.headers[':status']) >= {MIN_ERROR_STATUS}"
-    return f"%CEL({is_error} ? {_quote_for_cel(for_errors)} : {_quote_for_cel(value)})%"
+    error_value = _quote_for_cel(for_errors)
+    if not for_errors:  # A cache's default lifetime may be longer than the route's.
+        error_value = f"('{CACHE_CONTROL}' in response.headers ? '' : 'no-cache')"
+    return f"%CEL({is_error} ? {error_value} : {_quote_for_cel(value)})%"
 
 
 def _quote_for_cel(text: str) -> str:
