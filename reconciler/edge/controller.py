@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, product
 from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING, Any, get_args
@@ -30,7 +30,7 @@ from reconciler.edge.envoy.tcp_udp_ports import (
     TcpUdpPortTracker,
     raw_port_resource_name,
 )
-from reconciler.edge.envoy.upstreams import http_cluster_name
+from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK, http_cluster_name
 from reconciler.edge.envoy.xds import RDS, AdsServer, XdsPublishResult, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.hang_detector import CHECK_INTERVAL_S, HangDetector
@@ -61,6 +61,7 @@ from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import StateSource
 from reconciler.net.ipv6_addresses import list_ipv6_addresses
+from reconciler.net.tcp_sockets import list_tcp_connections
 from reconciler.pki.certificates import TlsIdentity
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.sweeping_cache import SweepingCache
@@ -146,6 +147,8 @@ class EdgeController:
         self._rejections = EnvoyRejections(certificates)
         self._avoided_networks: frozenset[str] = frozenset()
         self._spared_services: frozenset[str] = frozenset()
+        self._uncounted_ips: set[str] = set()
+        """Replicas whose Envoy cluster a network pause has replaced, which resets its counts."""
         self._recovered_at: dict[str, float] = {}
         self._exclusions_published = asyncio.Event()
         self._zone: control_messages.DnsZone | None = None
@@ -249,6 +252,13 @@ class EdgeController:
     def set_spared_services(self, services: frozenset[str]) -> None:
         """Let new requests to these services wait for the end of a network pause."""
         if services != self._spared_services:
+            changed = services ^ self._spared_services
+            self._uncounted_ips = {
+                endpoint.ip
+                for cluster in self.list_upstreams()
+                for endpoint in cluster.endpoints
+                if cluster.service in changed or endpoint.ip in self._uncounted_ips
+            }
             self._spared_services = services
             self._exclusions_published.clear()
             self._republish.set()
@@ -621,6 +631,8 @@ class EdgeController:
             ),
         )
         busy = await self._supervisor.endpoint_ips_with_active_requests(draining, clusters)
+        if uncounted := ({ip for ip, _ in draining} & self._uncounted_ips) - busy:
+            busy |= await asyncio.to_thread(_select_connected_ips, self.envoy_pids(), uncounted)
         if self._nat:
             down_ips = {ip for (ip, _), service in draining.items() if service in down}
             busy |= await self._nat.select_busy({ip for ip, _ in draining} - down_ips - busy)
@@ -663,6 +675,17 @@ class EdgeController:
         if error != self._error:
             self._error = error
             self._on_change()
+
+
+def _select_connected_ips(envoy_pids: list[int], ips: set[str]) -> set[str]:
+    """Return the addresses to which Envoy has an HTTP connection. An idle one lasts a second."""
+    connected = set()
+    for pid, ip in product(envoy_pids, ips):
+        with contextlib.suppress(MillError, OSError):  # that Envoy has exited
+            connections = list_tcp_connections(f"/proc/{pid}/ns/net", ip)
+            if any(connection.mark == HTTP_SOCKET_MARK for connection in connections):
+                connected.add(ip)
+    return connected
 
 
 def _list_draining_endpoints(cluster: UpstreamCluster) -> tuple[tuple[tuple[str, int], str], ...]:

@@ -281,6 +281,34 @@ async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode)
     await web.backend.kill_node()
 
 
+@pytest.mark.slow
+async def test_drain_waits_for_a_request_that_has_outlasted_a_network_pause(node: EdgeNode) -> None:
+    backend, state = await start_web_service(next_loopback_address())
+    backend.response_gate = asyncio.Event()
+    node.start(FakeLedger(state))
+    await node.wait_until_confirmed()
+    await node.envoy.wait_until_ready(60)
+    client = node.client()
+    request = asyncio.create_task(client.request("POST"))
+    await wait_until(lambda: backend.request_count)
+    for spared in (frozenset({"web"}), frozenset[str]()):
+        node.edge.set_spared_services(spared)
+        await node.edge.wait_until_exclusions_published()
+
+    idle = next_loopback_address()  # the end of its drain shows that Envoy has been polled
+    for name, address in ((backend.name, backend.address), ("web-bbbbbb", idle)):
+        state = with_alloc(state, name, "web", address, backend.port, "stopping")
+    await node.apply_state(state)
+    await node.wait_until(lambda edge: idle not in edge.draining_ips_with_active_requests)
+    assert node.edge.draining_ips_with_active_requests == {backend.address}
+
+    backend.response_gate.set()
+    assert await request == (200, backend.name)
+    await node.wait_until(lambda edge: not edge.draining_ips_with_active_requests)
+    client.close()
+    await backend.kill_node()
+
+
 async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
     node: EdgeNode,
 ) -> None:
