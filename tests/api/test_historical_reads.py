@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import httpx
+import pytest
 
 from reconciler.fsm.codec import LogEntry, encode_log_entry
 from reconciler.fsm.commands import SetSecret, Trim
@@ -72,6 +73,7 @@ async def test_follower_forwards_historical_read_unless_stale_is_allowed(
     assert (stale["node"], stale["stale"], stale["index"]) == ("node-2", True, index)
 
 
+@pytest.mark.slow
 async def test_events_trimmed_from_the_state_are_read_from_the_log(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:

@@ -42,6 +42,7 @@ async def test_two_callers_with_the_same_key_start_separate_deploys(
     assert (second.status_code, second.json()["id"] == first.json()["id"]) == (202, False)
 
 
+@pytest.mark.slow
 async def test_different_request_with_the_same_key_is_422(
     admission_cluster: AdmissionCluster, subtests: pytest.Subtests
 ) -> None:

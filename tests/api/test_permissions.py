@@ -203,6 +203,7 @@ role.
 """
 
 
+@pytest.mark.slow
 async def test_every_write_or_sensitive_read_is_audited(cluster: ApiTestCluster) -> None:
     client = cluster.client()
     protected = [

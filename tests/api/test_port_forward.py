@@ -76,6 +76,7 @@ async def test_forwarding_needs_the_exec_permission_and_is_recorded() -> None:
         ]
 
 
+@pytest.mark.slow
 async def test_older_node_and_busy_local_port_are_reported_at_the_start() -> None:
     async with running_cluster(2, format=5) as cluster:
         await complete_deploy(cluster, "service web")

@@ -55,6 +55,7 @@ async def test_production_evicts_the_preview_which_returns_under_other_names(
     assert preview.slug.startswith("v2-")
 
 
+@pytest.mark.slow
 async def test_plan_and_refused_deploy_evict_nothing_but_a_manual_deploy_does(shop: Shop) -> None:
     async def post(path: str, text: str) -> tuple[int, str]:
         response = await shop.api.post(path, content=text, headers=TEXT_HEADERS)

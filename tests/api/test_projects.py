@@ -40,6 +40,7 @@ async def deploy_two_projects(cluster: AdmissionCluster) -> None:
         assert response.status_code == 202, response.text
 
 
+@pytest.mark.slow
 async def test_project_token_changes_only_its_project(admission_cluster: AdmissionCluster) -> None:
     await deploy_two_projects(admission_cluster)
     await admission_cluster.set_secret("root")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -21,6 +23,7 @@ task "job" { image = "r.test/a:1"; cpu = 0.05; entrypoint = ["sh", "-c", "job"];
 """
 
 
+@pytest.mark.slow
 async def test_command_reaches_a_program_that_runs_it(admission_cluster: AdmissionCluster) -> None:
     node = admission_cluster.cluster.nodes[0]
     await upgrade_node_format(node.ledger)

@@ -37,6 +37,7 @@ EVENT_LISTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(EVENT_LISTS, st.lists(st.integers(1, 40), max_size=40))
 def test_events_round_trip_for_any_chunking(
     events: list[tuple[str, dict[str, str], int | None]], sizes: list[int]

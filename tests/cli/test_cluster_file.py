@@ -69,6 +69,7 @@ async def test_apply_is_one_entry_in_which_a_new_source_gets_its_gates(connect) 
         assert admin.state.index == before + 1
 
 
+@pytest.mark.slow
 async def test_mirrors_are_the_same_from_the_file_and_the_command(connect) -> None:
     text = (
         'cluster {}\nregistry "docker.io" { mirrors = ["https://a.test/", "https://b.test/hub"] }'
@@ -199,6 +200,7 @@ async def test_one_wrong_setting_changes_nothing(connect, old, new, code, messag
         assert message in result.err
 
 
+@pytest.mark.slow
 async def test_nothing_is_removed_and_no_gate_opens_without_prune(connect) -> None:
     async with connect() as admin:
         await admin.apply(FILE)

@@ -52,6 +52,7 @@ async def assert_refused(mill: CliRunner, shop: Shop, messages: dict[str, str]) 
     assert replace(shop.ledger.state, index=before.index) == before
 
 
+@pytest.mark.slow
 async def test_gate_that_cannot_work_is_not_set(mill: CliRunner, shop: Shop) -> None:
     await add_blog(shop)
     await shop.ledger.propose_command(c.PutSource(Source(name="local", url="dir:///srv/app")))

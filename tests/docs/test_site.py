@@ -18,6 +18,7 @@ from tests.ui.browser import launch_browser
 pytestmark = [
     pytest.mark.timeout(300),
     pytest.mark.skipif(not (ROOT / "build/docs-venv").exists(), reason="run `make docs` once"),
+    pytest.mark.slow,
 ]
 
 _OTHER_HOST = r"""["']?(?:https?:)?//"""
@@ -43,7 +44,6 @@ def site_url(site: Path) -> Iterator[str]:
         server.shutdown()
 
 
-@pytest.mark.slow
 def test_no_file_of_the_site_loads_from_another_host(site: Path) -> None:
     files = [path for path in site.rglob("*") if path.suffix in (".html", ".css", ".svg")]
     assert len(files) > 40

@@ -182,6 +182,7 @@ def make_random_route(rng: random.Random) -> str:
     )
 
 
+@pytest.mark.slow
 async def test_envoy_accepts_every_accepted_route() -> None:
     routes = [
         (host.host, path)
@@ -193,6 +194,7 @@ async def test_envoy_accepts_every_accepted_route() -> None:
     assert [(reason, str(route)[:600]) for route, reason in rejected.items()] == []
 
 
+@pytest.mark.slow
 async def test_envoy_serves_https_for_every_accepted_host(harness: EnvoyHarness) -> None:
     def make_route(rng: random.Random) -> str:
         host = rng.choice(["", "*."]) + random_text(rng, [*"a0_-..", "ü", "xn--"], 80)
@@ -325,6 +327,7 @@ async def test_rejected_route_is_closed_and_reported_while_other_routes_are_serv
     assert await fetch_status(node, "shop4.test", "/") == 200
 
 
+@pytest.mark.slow
 async def test_rejected_certificate_is_reported_and_the_previous_one_stays(
     node: EdgeNode, web: EchoBackend
 ) -> None:

@@ -66,6 +66,7 @@ def test_reused_pid_is_not_mistaken_for_envoy(tmp_path: Path) -> None:
     assert EnvoyProcess(tmp_path).pid is None
 
 
+@pytest.mark.slow
 async def test_envoy_outlives_the_process_that_started_it(
     fresh_harness: EnvoyHarness, tmp_path: Path
 ) -> None:

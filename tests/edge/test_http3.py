@@ -103,6 +103,7 @@ async def test_http3_is_advertised_and_serves_same_certificate(node: EdgeNode) -
         await item.kill_node()
 
 
+@pytest.mark.slow
 async def test_max_body_counts_a_body_without_a_length_over_http2_and_http3(node: EdgeNode) -> None:
     live, _ = await start_service(node)
     async with http3_client(node) as h3_client:

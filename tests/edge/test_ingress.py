@@ -6,6 +6,8 @@ import asyncio
 import socket
 import ssl
 
+import pytest
+
 from reconciler.edge.envoy.upstreams import UPSTREAM_IDLE_TIMEOUT
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
@@ -272,6 +274,7 @@ async def test_envoy_closes_idle_upstream_connection_before_server_does(
     assert await client.request("POST") == (200, "web")
 
 
+@pytest.mark.slow
 async def test_service_that_pauses_reading_receives_complete_upload(harness: EnvoyHarness) -> None:
     """Simulates a garbage collection or checkpoint, through a route and a virtual address."""
     size = 50_000_000  # more than all buffers in between

@@ -207,6 +207,7 @@ def requests_from(machine: Machine, client: str) -> RequestFunction:
     return send
 
 
+@pytest.mark.slow
 async def test_ipv6_port_opens_once_it_is_free_and_survives_envoy_upgrade(
     machine: Machine, node: EdgeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

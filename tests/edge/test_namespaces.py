@@ -398,6 +398,7 @@ async def test_first_connection_of_idle_node_starts_pings_before_the_next_round(
         await asyncio.wait({watching})
 
 
+@pytest.mark.slow
 async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(
     namespaced_envoy: NamespacedEnvoy, net: NamespacePair
 ) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from random import Random
 
 import msgspec
+import pytest
 from msgspec import inspect
 
 from reconciler.fsm import commands as c
@@ -46,6 +47,7 @@ def generate(info: inspect.Type, names: list[str], random: Random) -> object:
     return random.choice(choices[type(info)])
 
 
+@pytest.mark.slow
 def test_command_with_empty_or_mismatched_fields_raises_no_exception() -> None:
     state = msgspec.json.decode(RECORDED_STATE.read_bytes(), type=State)
     tables = (state.nodes, state.services, state.volumes, state.sources, state.secrets)

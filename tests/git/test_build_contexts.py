@@ -247,6 +247,7 @@ async def fetch_build_context(
     return out_dir
 
 
+@pytest.mark.slow
 async def test_submodule_files_are_hashed_and_sent_with_context(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path
 ) -> None:
@@ -281,6 +282,7 @@ async def test_submodule_files_are_hashed_and_sent_with_context(
     assert "app/vendor/lib has the relative URL ../library" in local_result.reason
 
 
+@pytest.mark.slow
 async def test_lfs_file_is_sent_as_content_and_never_as_pointer(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path
 ) -> None:

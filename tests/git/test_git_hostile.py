@@ -125,6 +125,7 @@ async def test_unusual_names_of_other_files_are_ignored(
     assert result.files == {"größe.mill": WEB_MANIFEST}
 
 
+@pytest.mark.slow
 async def test_tree_bomb_is_rejected(
     poller: RepositoryPoller, repository: GitWorkTree, url: str
 ) -> None:

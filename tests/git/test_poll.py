@@ -382,6 +382,7 @@ async def test_cancelled_poll_leaves_no_reader(
     assert reader_pids() == set()
 
 
+@pytest.mark.slow
 async def test_decompression_bomb_is_rejected_by_memory_limit(
     fork_server: GitForkServer, repository: GitWorkTree
 ) -> None:
@@ -461,6 +462,7 @@ async def test_any_branch_and_any_commit_can_be_read(
     )
 
 
+@pytest.mark.slow
 async def test_killed_fork_server_is_replaced(repository: GitWorkTree) -> None:
     sha = repository.commit({"web.mill": WEB_MANIFEST})
     others = child_pids("self")

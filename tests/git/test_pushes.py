@@ -167,6 +167,7 @@ async def test_push_replicates_to_another_node_if_replica_node_died(
     assert cluster.state.repositories["app"].nodes == ("node-1", "node-3")
 
 
+@pytest.mark.slow
 async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserClone) -> None:
     await cluster.add_hosted_source("app")
     await app.commit(web="ok")
@@ -181,6 +182,7 @@ async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserC
     assert "cannot replicate to another node: node-3" in output
 
 
+@pytest.mark.slow
 async def test_force_push_is_deployed_unless_source_forbids_rewrites(
     cluster: PushCluster, app: UserClone
 ) -> None:
@@ -283,6 +285,7 @@ ca = """{cluster.ca.cert_pem.decode()}"""
         assert TOKENS["admin"] not in (app.directory / ".git" / "config").read_text()
 
 
+@pytest.mark.slow
 async def test_oversized_push_is_rejected_with_message(
     cluster: PushCluster, app: UserClone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,6 +306,7 @@ async def test_oversized_push_is_rejected_with_message(
     assert cluster.state.repositories["app"].refs == ()
 
 
+@pytest.mark.slow
 async def test_branches_and_tags_can_be_pushed_and_other_refs_are_rejected(
     cluster: PushCluster, app: UserClone
 ) -> None:
@@ -405,6 +409,7 @@ async def test_invalid_git_http_request_gets_readable_error(cluster: PushCluster
     assert cluster.state.repositories["app"].refs == ()
 
 
+@pytest.mark.slow
 async def test_push_mentions_preview_only_for_matching_branch(
     cluster: PushCluster, app: UserClone
 ) -> None:

@@ -89,6 +89,7 @@ def commit_submodule(repository: GitWorkTree, url: str, commit: str) -> str:
     return repository.commit(BUILT_APP | {".gitmodules": modules})
 
 
+@pytest.mark.slow
 async def test_submodule_needs_a_server_that_has_its_commit(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -128,6 +129,7 @@ async def test_commit_with_an_unusable_file_is_not_read(
         assert reason in (await poll_url(poller, repository.url, path=path)).reason
 
 
+@pytest.mark.slow
 async def test_directory_source_needs_a_regular_dockerfile(
     poller: RepositoryPoller, tmp_path: Path
 ) -> None:

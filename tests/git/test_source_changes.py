@@ -38,6 +38,7 @@ async def test_swapped_services_keep_running_whichever_source_polls_first(
     assert [node.state.services[name].owner for name in ("blog", "wiki")] == ["sites", "shop"]
 
 
+@pytest.mark.slow
 async def test_last_workloads_move_to_a_suspended_source_across_a_leader_change(
     node: AdmittingLeader, repository: GitWorkTree
 ) -> None:

@@ -150,6 +150,7 @@ async def test_unsigned_commit_of_a_tag_is_rejected_if_signatures_are_required(
     assert leader.live_images == {}
 
 
+@pytest.mark.slow
 async def test_highest_of_ten_thousand_tags_is_found_and_read(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -176,6 +177,7 @@ async def test_deployed_tag_is_remembered_after_many_tags_that_were_not_deployed
     assert find_deployed_tag(idle_leader.app_source) == GitTag("v1.0.0", "0")
 
 
+@pytest.mark.slow
 async def test_tag_push_to_hosted_repository_deploys_and_moving_the_tag_is_rejected(
     tmp_path: Path, fork_server: GitForkServer
 ) -> None:

@@ -146,6 +146,7 @@ def test_images_are_reproducible_and_share_base_layer() -> None:
     assert len(first.blobs.keys() & other.blobs.keys()) == 1
 
 
+@pytest.mark.slow
 def test_demo_images_are_published_by_tag(tmp_path: Path) -> None:
     client = httpx.Client(trust_env=False, verify=False)
     with client, local_registry(tmp_path) as url:

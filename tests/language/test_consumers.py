@@ -78,6 +78,7 @@ def find_next_due_by_counting_days(schedule: str) -> int:
     raise AssertionError
 
 
+@pytest.mark.slow
 def test_accepted_schedule_is_due_at_its_times_and_opens_a_window_then() -> None:
     for schedule in generate_schedules(300):
         due_ms = next_due_time_ms(schedule, "UTC", to_ms(START))

@@ -152,6 +152,7 @@ _HOSTS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.sets(_HOSTS, max_size=5))
 def test_different_hosts_stay_different_and_below_environment_host(hosts: set[str]) -> None:

@@ -83,6 +83,7 @@ def test_self_dependency_is_reported_as_cycle():
     assert read_single_problem(service_text("a", 'depends_on = ["a"]')).message.endswith(": a → a")
 
 
+@pytest.mark.slow
 def test_dependency_chain_of_1000_services_is_valid():
     text = "".join(service_text(f"s{n}", f'depends_on = ["s{n + 1}"]') for n in range(999))
     assert read_texts(text + service_text("s999")).problems == ()

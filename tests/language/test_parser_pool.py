@@ -17,6 +17,8 @@ from reconciler.language.source_text_and_errors import MAX_MANIFEST_BYTES
 from tests.language.manifests import SAMPLE_MANIFEST
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 SMALL_MANIFEST = {"app.mill": SAMPLE_MANIFEST.encode()}
 EXPENSIVE_MANIFEST = {
     f"{n}.mill": b'service "s" { a = 1' + b"+1" * 25_000 + b" }" for n in range(6)
@@ -30,7 +32,6 @@ async def reader():
     await pool.close()
 
 
-@pytest.mark.slow
 async def test_child_process_result_equals_in_process_result(reader):
     broken = {"a.mill": b"a =", "b.mill": b'service "x" { prt = 1 }\n'}
     assert await reader.parse_manifest(SMALL_MANIFEST) == read_manifest(SMALL_MANIFEST)
@@ -44,7 +45,6 @@ async def test_child_process_result_equals_in_process_result(reader):
     )
 
 
-@pytest.mark.slow
 async def test_unchanged_files_are_served_from_cache(reader):
     first = await reader.parse_manifest(SMALL_MANIFEST)
     pid = reader.child_pid
@@ -96,7 +96,6 @@ def peak_virtual_memory_bytes(pid: int | None) -> int:
     return int(re.findall(r"VmPeak:\s*(\d+) kB", status)[0]) * 1024
 
 
-@pytest.mark.slow
 async def test_memory_limit_is_reported_as_problem_and_next_read_succeeds(reader):
     await reader.start()
     limited = ParserPool(
@@ -118,7 +117,6 @@ async def test_oversized_file_is_rejected_without_starting_child(reader):
     assert reader.child_pid is None
 
 
-@pytest.mark.slow
 async def test_cancelled_read_does_not_leak_its_result_to_next_read(reader):
     await reader.start()
     pending = asyncio.create_task(reader.parse_manifest(EXPENSIVE_MANIFEST))
@@ -140,7 +138,6 @@ LARGE_MANIFEST = {
 }
 
 
-@pytest.mark.slow
 async def test_small_manifest_is_not_blocked_by_stalled_large_one(reader):
     await reader.start()
     pid = reader.child_pid
@@ -171,7 +168,6 @@ async def test_cancelled_reads_are_dropped_and_busy_child_is_replaced(reader):
     assert reader.child_pid != pid  # the child was killed to abort the read in progress
 
 
-@pytest.mark.slow
 async def test_concurrent_reads_each_get_their_own_result():
     reader = ParserPool()
     try:
@@ -184,7 +180,6 @@ async def test_concurrent_reads_each_get_their_own_result():
         await reader.close()
 
 
-@pytest.mark.slow
 async def test_closed_pool_stops_child_and_rejects_reads():
     reader = ParserPool()
     await reader.start()

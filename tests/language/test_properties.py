@@ -12,6 +12,8 @@ from tests.language.generated_manifests import _STRING_FRAGMENTS, manifest_texts
 from tests.language.manifests import read_texts
 from tests.support.fault_points import TEST_EVERY_POINT
 
+pytestmark = pytest.mark.slow
+
 PROPERTY_SETTINGS = settings(
     max_examples=1_500 if TEST_EVERY_POINT else 75, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -38,7 +40,6 @@ def test_statement_order_does_not_change_hash(body, random):
     assert spec_hash(first) == spec_hash(second)
 
 
-@pytest.mark.slow
 @PROPERTY_SETTINGS
 @given(manifest_texts())
 def test_formatting_is_idempotent_and_preserves_meaning(text):

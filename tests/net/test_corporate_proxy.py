@@ -47,6 +47,7 @@ async def test_registry_and_forge_are_reached_through_proxy(
         forge.close()
 
 
+@pytest.mark.slow
 async def test_untrusted_certificate_error_explains_the_fix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

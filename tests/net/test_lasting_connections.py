@@ -124,6 +124,7 @@ async def test_stopping_program_may_finish_its_calls_but_not_take_new_ones(
     assert_connected(*waiting)
 
 
+@pytest.mark.slow
 async def test_only_connections_with_recent_data_count_as_used(scene: BypassNetwork) -> None:
     controller = scene.start_controller()
     connections = await open_connections(scene, controller)

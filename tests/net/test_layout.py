@@ -11,6 +11,7 @@ TAGS = st.text("0123456789abcdef", min_size=8, max_size=8) | st.just("mill")
 ALLOCS = st.from_regex(r"[a-z]([a-z0-9-]{0,50}[a-z0-9])?-[a-z0-9]{6}", fullmatch=True)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(tag=TAGS, number=st.integers(1, 253), alloc=ALLOCS.filter(lambda name: "--" not in name))
 def test_interface_names_contain_tag_and_fit_length_limit(

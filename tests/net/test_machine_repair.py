@@ -74,6 +74,7 @@ def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
     )
 
 
+@pytest.mark.slow
 def test_second_cluster_on_a_machine_is_rejected_without_disruption(
     lab_network: LabNetwork,
 ) -> None:
@@ -128,6 +129,7 @@ def test_vxlan_id_in_use_is_reported(lab_network: LabNetwork) -> None:
         lab_network.set_up_nodes(1)
 
 
+@pytest.mark.slow
 def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork) -> None:
     lab_network.set_up_nodes(1, 2)
     lab_network.set_peers(1)
@@ -144,6 +146,7 @@ def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork
     )
 
 
+@pytest.mark.slow
 def test_renumbered_node_fails_with_leave_hint_and_starts_after_sweep(
     lab_network: LabNetwork,
 ) -> None:

@@ -22,7 +22,7 @@ from tests.net.lab_network import (
     open_tcp_connection,
 )
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 BODY = os.urandom(1_000_000)
 
@@ -101,7 +101,6 @@ def test_outbound_traffic_is_masqueraded_and_inbound_is_blocked(lab_network: Lab
     assert can_deliver_datagram(hub, web, "10.77.1.10")
 
 
-@pytest.mark.slow
 def test_adding_and_removing_peers_does_not_interrupt_traffic(lab_network: LabNetwork) -> None:
     lab_network.set_up_nodes(1, 2)
     web, api = lab_network.create_container(1), lab_network.create_container(2)

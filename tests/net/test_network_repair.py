@@ -141,6 +141,7 @@ def test_damage_is_repaired_and_an_open_connection_survives(node: RepairedNode) 
             assert observed_source_address(node.web, hub, OUTSIDE_ADDRESS), damage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [

@@ -89,6 +89,7 @@ def test_no_other_module_defines_nftables_objects() -> None:
     assert {p.name for p in paths if definition.search(p.read_text())} == MODULES_WITH_RULES
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 def test_every_name_has_mills_prefix(lab_network: LabNetwork, tmp_path: Path) -> None:
     lab_network.set_up_nodes(1)

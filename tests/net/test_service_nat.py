@@ -104,6 +104,7 @@ def list_rules(layout: NodeNetworkLayout) -> list[str]:
     return sorted(run_nft(layout, f"list table {NAT_TABLE}").replace(",", " ").split())
 
 
+@pytest.mark.slow
 async def test_incremental_update_equals_a_full_load_and_runs_no_program(
     containers: ListeningContainers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

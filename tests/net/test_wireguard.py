@@ -20,7 +20,7 @@ from reconciler.pki.tunnel_keys import TunnelKey, TunnelKeyStore
 from reconciler.util.processes import wait_for_exit
 from tests.net.lab_network import LabNetwork, open_tcp_connection
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 PLAINTEXT_MARKER = b"a text that is looked for on the wire"
 _SO_RCVBUFFORCE = 33
@@ -116,7 +116,6 @@ def wireguard_lab(lab_network: LabNetwork, tmp_path: Path) -> WireGuardLab:
     return WireGuardLab(lab_network, tmp_path)
 
 
-@pytest.mark.slow
 def test_connection_survives_enabling_encryption_and_key_rotation(
     lab_network: LabNetwork, wireguard_lab: WireGuardLab
 ) -> None:

@@ -111,6 +111,7 @@ def test_disabled_ip_forwarding_is_enabled_again(tmp_path: Path) -> None:
     assert not ensure_ip_forwarding(setting)
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 def test_doctor_reports_every_reason_for_which_init_would_fail(tmp_path: Path) -> None:
     """The machine cannot encrypt, and has a network that overlaps the cluster's."""

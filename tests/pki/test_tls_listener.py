@@ -233,6 +233,7 @@ async def test_trickled_bytes_do_not_extend_handshake_timeout(
             assert await closed
 
 
+@pytest.mark.slow
 async def test_full_listener_evicts_unknown_addresses_but_not_nodes(echo: EchoListener) -> None:
     node_client = connect_plain(echo.port, "127.0.0.9")
     await wait_until(lambda: echo.unauthenticated, "the connection to be accepted")

@@ -295,6 +295,7 @@ def test_lost_or_duplicated_write_is_rejected(
     assert not check_linearizable(history, VersionedRegister()).ok
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(seeds, st.integers(1, 6), st.sampled_from((0.0, 0.3)))
 def test_stale_read_is_rejected(seed: int, clients: int, open_share: float) -> None:

@@ -18,6 +18,8 @@ from tests.raft.applied import wait_applied
 from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 VOTERS, LEARNERS = ("node-1", "node-2", "node-3"), ("node-4", "node-5", "node-6")
 SLOW_TIMINGS = RaftTimings(election_min_s=1.2, election_max_s=2.0, heartbeat_s=0.1, step_down_s=5.0)
 """A busy machine must not cause an election, whose messages would be counted."""

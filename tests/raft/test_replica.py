@@ -167,6 +167,7 @@ async def test_state_survives_restart(tmp_path: Path) -> None:
         ]
 
 
+@pytest.mark.slow
 async def test_empty_follower_catches_up_by_snapshot_while_cluster_serves(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3, snapshot_bytes=64 << 10) as cluster:
         leader = await cluster.wait_for_leader()

@@ -15,6 +15,8 @@ from tests.releases.gated_world import assert_refused, push, release, running_ta
 from tests.releases.runtime import OTHER_KEY
 from tests.releases.world import StoryWorld, find_form
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["world"]
 
 
@@ -29,7 +31,6 @@ def change_leader(world: StoryWorld) -> None:
     world.settle()
 
 
-@pytest.mark.slow
 def test_withdrawn_approval_and_that_of_a_revoked_token_deploy_nothing(world: StoryWorld) -> None:
     def assert_waits_in_an_open_window() -> None:
         world.admin.read("mill git gate prod --no-window")
@@ -60,7 +61,6 @@ def test_withdrawn_approval_and_that_of_a_revoked_token_deploy_nothing(world: St
     assert running_tag(world) == "v2"
 
 
-@pytest.mark.slow
 def test_only_approvers_approve_also_under_a_new_leader(world: StoryWorld) -> None:
     world.admin.read("mill git gate prod --window '0 0 29 2 *'")
     push(world, "Change web", web="v2")
@@ -121,7 +121,6 @@ def test_protected_source_changes_only_by_commit_or_admin(world: StoryWorld) -> 
     assert running_tag(world) == "hotfix"
 
 
-@pytest.mark.slow
 def test_others_roll_a_protected_source_back_but_not_forward(world: StoryWorld) -> None:
     write_work_tree(world, web="ungated")
     world.bob.read("mill deploy work")
@@ -159,7 +158,6 @@ def test_manual_deploy_past_gates_and_hold_says_so_and_is_recorded(world: StoryW
     assert "bypass" not in world.bob.read("mill scale worker=2")
 
 
-@pytest.mark.slow
 def test_commit_waits_for_its_own_requests_on_staging(world: StoryWorld) -> None:
     def send_requests(duration_s: float) -> None:
         world.cluster.has_traffic = True
@@ -196,7 +194,6 @@ def test_commit_waits_for_its_own_requests_on_staging(world: StoryWorld) -> None
     assert_refused(world.admin, "mill git gate prod --after-requests 5", "--after staging")
 
 
-@pytest.mark.slow
 def test_approver_is_notified_and_sees_the_whole_release(world: StoryWorld) -> None:
     running = world.forge.head
     commits = [

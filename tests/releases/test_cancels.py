@@ -15,6 +15,8 @@ from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.user import CommandResult, User
 from tests.releases.world import find_commands
 
+pytestmark = pytest.mark.slow
+
 
 def approve_if_gated(stack: Stack) -> None:
     if stack.show().get("gates"):
@@ -32,7 +34,6 @@ def cancel_migration(stack: Stack, *other_parts: str) -> CommandResult:
     return result
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "gates", ["", pytest.param("--after staging --approval", marks=pytest.mark.soak)]
 )
@@ -90,7 +91,6 @@ def test_commit_to_another_cancelled_service_does_not_repeat_the_migration(tmp_p
         assert "cancelled" not in plan
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_fix_queued", [False, True])
 def test_fix_of_the_hanging_service_is_deployed_and_names_the_other_changes(
     tmp_path: Path, is_fix_queued: bool
@@ -150,7 +150,6 @@ def test_cancel_counts_for_a_commit_that_was_live_before_a_rollback(tmp_path: Pa
 NEW_MIGRATION = 'task "seed" { image = "registry.test/seed:%s"; run = "before" }'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("task", ["migrate", "seed"])
 def test_hold_keeps_a_waiting_commit_out_until_a_revert(tmp_path: Path, task: str) -> None:
     with running_stack(tmp_path) as stack:

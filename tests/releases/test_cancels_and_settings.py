@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.releases.ordinary_stack import FILES, Stack, running_stack
+
+pytestmark = pytest.mark.slow
 
 VARIABLE_MIGRATION = {
     "app.mill": 'variables { mode = "a" }\n'

@@ -14,6 +14,8 @@ import pytest
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.world import find_commands, find_form, label_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
@@ -67,7 +69,6 @@ def test_rollback_during_a_deploy_offers_both_meanings_at_once(stack: Stack) -> 
     assert stack.list_serving("db") == {frozenset({"v1"})}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["terminal", "button", "later commit", "earlier hotfix"])
 def test_advised_rollback_follows_only_the_deploy_that_it_announced(
     stack: Stack, case: str
@@ -110,7 +111,6 @@ def test_rollback_of_another_service_ignores_the_deploy(stack: Stack) -> None:
     assert stack.run("mill rollback blog").code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["plain", "older client", "late request"])
 def test_hotfix_that_would_undo_a_newer_release_is_refused(stack: Stack, case: str) -> None:
     start_slow_migration(stack)

@@ -5,7 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.releases.ordinary_stack import FILES, Fault, Stack, running_stack
+
+pytestmark = pytest.mark.slow
 
 PATIENT_FILES = {name: text.replace('"15s"', '"5m"') for name, text in FILES.items()}
 

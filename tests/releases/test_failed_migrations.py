@@ -14,6 +14,8 @@ from tests.releases.cluster import running_cluster
 from tests.releases.forge import WORKER_MANIFEST, Files
 from tests.releases.world import StoryWorld
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[StoryWorld]:

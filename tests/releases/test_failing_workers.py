@@ -11,6 +11,8 @@ import pytest
 from tests.releases.forge import FORGE_URL
 from tests.releases.ordinary_stack import FILES, WATCH_S, Fault, Stack, running_stack
 
+pytestmark = pytest.mark.slow
+
 CRASH_LOOP = Fault("crash", 4)
 MANIFEST = FILES["app.mill"].partition('task "migrate"')[0]
 soak = pytest.mark.soak
@@ -55,7 +57,6 @@ def break_worker_in_every_version(stack: Stack) -> None:
     stack.cluster.wait(4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "was_failing"),
     [
@@ -128,7 +129,6 @@ def test_advice_keeps_the_target_of_a_rollback_that_a_singleton_fails(tmp_path: 
         assert stack.list_serving("web") == stack.list_serving("blog") == {frozenset({"v1"})}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_bad", [True, False])
 def test_restored_release_is_named_as_unproven_until_it_passes_or_goes(
     stack: Stack, is_bad: bool

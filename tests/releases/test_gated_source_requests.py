@@ -12,6 +12,8 @@ from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.small_stack import FORGE, push
 from tests.releases.world import find_form
 
+pytestmark = pytest.mark.slow
+
 
 def test_release_reports_a_refusal_during_its_wait_at_once(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:

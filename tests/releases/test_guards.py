@@ -11,6 +11,8 @@ from reconciler.alarms.flood_guard import BURST_MESSAGES
 from tests.releases.forge import FORGE_URL
 from tests.releases.ordinary_stack import POLL_S, Fault, Stack, running_stack
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
@@ -54,7 +56,6 @@ def test_commit_before_the_resolving_one_does_not_end_the_hotfix(tmp_path: Path)
         assert "blog" in stack.run("mill hotfix list").stdout
 
 
-@pytest.mark.slow
 def test_many_release_messages_do_not_delay_an_alarm(stack: Stack) -> None:
     messages = stack.cluster.forge.notifications
     Path("alarm.mill").write_text('alarm "team" { slack = "chat"; only = ["release", "source"] }')

@@ -14,13 +14,14 @@ from tests.releases.runtime import FIRST_KEY, OTHER_KEY
 from tests.releases.user import User
 from tests.releases.world import StoryWorld, find_form
 
+pytestmark = pytest.mark.slow
+
 SERVICE = """service "%s" {
   image = "registry.test/worker:v1"; bake = "100ms"; %s
   health { command = ["check"]; interval = "1m"; deadline = "2s" }
 }"""
 
 
-@pytest.mark.slow
 def test_on_full_nodes_only_the_hinted_strategy_rolls_back_or_restarts(world: StoryWorld) -> None:
     release(world, worker="v2")
     release(world, worker="v3")

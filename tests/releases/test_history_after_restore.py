@@ -54,6 +54,7 @@ def test_releases_and_failures_are_the_same_after_two_restores(tmp_path: Path) -
         assert not cluster.loop.errors
 
 
+@pytest.mark.slow
 def test_watch_that_a_restore_interrupts_passes_the_gate_only_once_repeated(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         world = StoryWorld(cluster)

@@ -18,6 +18,8 @@ from tests.releases.incident_site import (
 )
 from tests.releases.ordinary_stack import Fault
 
+pytestmark = pytest.mark.slow
+
 NO_STANDBY = "standby = false"
 UNHEALTHY_S = 40
 """Three probes have failed by then."""
@@ -105,7 +107,6 @@ def test_drain_does_not_wait_for_a_replica_that_fails_all_requests(tmp_path: Pat
         assert drained.code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("was_slow", [True, False])
 def test_rolling_deploy_accepts_busy_replicas_only_if_the_old_ones_were_unhealthy(
     tmp_path: Path, was_slow: bool
@@ -174,7 +175,6 @@ def test_missed_deadline_names_the_setting(tmp_path: Path) -> None:
         assert "raise `deadline`" in site.stack.run("mill alarms").text
 
 
-@pytest.mark.slow
 def test_restarted_replica_is_the_last_resort_but_not_healthy(tmp_path: Path) -> None:
     with running_site(tmp_path) as site:
         (alloc,) = site.list_routed()
@@ -189,7 +189,6 @@ def test_restarted_replica_is_the_last_resort_but_not_healthy(tmp_path: Path) ->
         assert site.list_routed() == [alloc]
 
 
-@pytest.mark.slow
 def test_restarted_replica_gets_no_traffic_beside_a_healthy_one(tmp_path: Path) -> None:
     with running_site(tmp_path, "replicas = 2") as site:
         broken, healthy = site.list_routed()
@@ -208,7 +207,6 @@ def test_replica_that_crashed_is_no_last_resort(tmp_path: Path) -> None:
         assert set(site.wait(12)) == {503}
 
 
-@pytest.mark.slow
 def test_replica_that_responds_is_not_restarted_to_wait_for_its_dependency(tmp_path: Path) -> None:
     with running_site(tmp_path, 'depends_on = ["db"]') as site:
         site.behaviours["*"] = HEALTH_PATH_FAILS
@@ -230,7 +228,6 @@ def test_dependency_that_often_restarts_does_not_keep_a_broken_replica(tmp_path:
         assert site.count_starts() == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0, 3])
 def test_outside_fault_during_a_watch_leaves_the_serving_version(tmp_path: Path, rate: int) -> None:
     with running_site(tmp_path, NO_STANDBY) as site:
@@ -261,7 +258,6 @@ def test_old_version_starts_first_if_it_was_too_unhealthy_for_a_standby(tmp_path
         assert set(site.statuses) == {200}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("behaviour", "rate", "starts_first"),
     [(BUSY, 3, True), (FROZEN, 0, True), (FROZEN, 3, False), (ALL_FAILS, 3, False)],
@@ -282,7 +278,6 @@ def test_bad_release_is_reverted_at_once_only_if_it_answers_nothing(
         assert set(site.list_containers().values()) == {"v1"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", ["", NO_STANDBY])
 @pytest.mark.parametrize(("behaviour", "stays"), [(BUSY, True), (FROZEN, False)])
 def test_partial_cure_stays_if_the_old_version_failed_its_probes_too(
@@ -299,7 +294,6 @@ def test_partial_cure_stays_if_the_old_version_failed_its_probes_too(
         assert not stays or get_watch(site)["result"] == "interrupted"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_outage_ended", [True, False])
 def test_release_without_requests_stays_only_if_the_old_version_still_fails_its_probes(
     tmp_path: Path, has_outage_ended: bool
@@ -317,7 +311,6 @@ def test_release_without_requests_stays_only_if_the_old_version_still_fails_its_
         assert site.stack.is_serving("web", "v2") != has_outage_ended
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "behaviour", "is_reverted"),
     [

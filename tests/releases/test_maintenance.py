@@ -24,6 +24,8 @@ from tests.releases.maintenance import drain, leave, list_nodes, reboot
 from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack
 from tests.releases.world import find_commands
 
+pytestmark = pytest.mark.slow
+
 SMALL_SERVICES = f"""\
 service "scaled" {{
   image    = "registry.test/scaled:v1"
@@ -111,7 +113,6 @@ def test_volume_whose_pull_outlasts_a_shutdown_stays(stack: Stack) -> None:
     assert list_nodes(stack, "db") == [node]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("empty", [drain, leave])
 def test_replicas_move_during_a_build_and_its_deploy_succeeds(tmp_path: Path, empty: Any) -> None:
     with running_stack(tmp_path, files={"small.mill": SMALL_SERVICES}) as stack:
@@ -202,7 +203,6 @@ def test_repository_and_external_image_count_until_a_ready_node_has_them(stack: 
     assert old_image in {name.split()[0] for name in replicator.names_to_replicate(state)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("job_s", "verdict"), [(25, "exit"), (600, None)])
 def test_reboot_waits_up_to_a_minute_for_the_verdict_of_a_moved_worker(
     stack: Stack, job_s: int, verdict: str | None

@@ -13,6 +13,8 @@ from reconciler.fsm.state import State
 from tests.releases.ordinary_stack import FILES, Fault, Stack, running_stack
 from tests.releases.user import User
 
+pytestmark = pytest.mark.slow
+
 NOTICE = "web is in maintenance mode, which ada turned on at 20"
 
 

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack
 
+pytestmark = pytest.mark.slow
+
 V1 = frozenset({"v1"})
 SCHEDULER = f'service "beat" {{ build {{ context = "app" }}; singleton = true; {HEALTH} }}\n'
 APP = FILES["app.mill"].replace("port  = 80", "port  = 80; standby = false")
@@ -189,7 +191,6 @@ def test_only_a_service_that_is_up_waits_for_another_old_version(
         assert (stack.list_serving("web") == {V1}) == is_down
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault_s", [5, 65])
 def test_only_a_lasting_fault_of_the_only_node_costs_the_rollback(
     tmp_path: Path, fault_s: int

@@ -13,6 +13,7 @@ from tests.releases.runtime import OTHER_KEY
 from tests.releases.world import StoryWorld
 
 
+@pytest.mark.slow
 def test_rollback_that_keeps_secrets_names_its_commit_and_repeats_nothing(
     world: StoryWorld,  # noqa: F811
 ) -> None:

@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
+
+pytestmark = pytest.mark.slow
 
 RELEASE = "mill git release prod"
 OLD_COMMANDS_RE = r"mill git (?:approve|resume)|--retry|and resume the source"

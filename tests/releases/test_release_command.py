@@ -14,6 +14,8 @@ from tests.releases.ordinary_stack import Fault, Stack, running_stack
 from tests.releases.user import User
 from tests.releases.world import find_commands, find_form
 
+pytestmark = pytest.mark.slow
+
 RELEASE = "mill git release prod"
 
 
@@ -108,7 +110,6 @@ def test_release_changes_nothing_unless_it_may_take_every_step(tmp_path: Path) -
         assert "is protected" in ada.run(RELEASE, yes).stderr  # a retry needs an admin
 
 
-@pytest.mark.slow
 def test_script_approves_behind_a_running_deploy_but_does_not_retry(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
         stack.push("v2", "app")
@@ -148,7 +149,6 @@ def test_older_server_refuses_each_expected_commit(tmp_path: Path) -> None:
         assert_still_held(stack)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_run_on_staging", [True, False])
 def test_tag_that_staging_skipped_says_so_and_how_to_go_on(
     tmp_path: Path, has_run_on_staging: bool
@@ -217,7 +217,6 @@ def test_wait_outlasts_a_node_without_a_leader(tmp_path: Path) -> None:
         assert not list(failures)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("gates", ["--approval", "--no-approval"])
 def test_push_that_overtakes_a_release_is_named_at_once_and_is_not_approved(
     tmp_path: Path, gates: str
@@ -238,7 +237,6 @@ def test_push_that_overtakes_a_release_is_named_at_once_and_is_not_approved(
         assert stack.is_serving("blog", "late") == (gates != "--approval")
 
 
-@pytest.mark.slow
 def test_release_waits_quietly_for_a_slow_fetch(tmp_path: Path) -> None:
     with held_stack(tmp_path, "--no-approval") as stack:
         cluster = stack.cluster

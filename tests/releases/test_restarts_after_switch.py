@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.releases.ordinary_stack import FILES, Fault, running_stack
 
 AFTER_TASK = 'task "warm" {\n  build { context = "app" }\n  run = "after"\n}\n'
 
 
+@pytest.mark.slow
 def test_recreated_container_stays_and_later_leaves_the_route_as_a_standby(tmp_path: Path) -> None:
     with running_stack(tmp_path, files={"warm.mill": AFTER_TASK}) as stack:
 

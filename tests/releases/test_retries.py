@@ -29,6 +29,7 @@ NO_REGISTRY = BuildProgress(error="cannot pull the base image", outside=True)
 soak = pytest.mark.soak
 
 
+@pytest.mark.slow
 def test_failed_build_is_reported_and_then_retried_by_the_next_leader(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -109,6 +110,7 @@ def test_newer_commit_with_the_same_version_replaces_the_retry(world: RetryWorld
     assert world.list_tags() == {"v2"}
 
 
+@pytest.mark.slow
 def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -177,6 +179,7 @@ def test_labeled_builder_is_preferred_while_it_is_healthy(world: RetryWorld) -> 
     assert world.list_builders("v3") == ["node-1"]
 
 
+@pytest.mark.slow
 def test_broken_commit_stays_on_the_labeled_builder(world: RetryWorld) -> None:
     world.user.read("mill label node-3 builder")
     world.fail_builds()

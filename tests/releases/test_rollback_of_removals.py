@@ -1,5 +1,7 @@
 """A rollback brings a removed service back only if its target had it, and its name is free."""
 
+import pytest
+
 from tests.releases.ordinary_stack import running_stack
 
 SERVICE = 'service "cron" { image = "registry.test/cron:v1" }\n'
@@ -12,6 +14,7 @@ def commit_cron(stack, text):
     return commit
 
 
+@pytest.mark.slow
 def test_service_that_the_target_lacked_stays_removed(tmp_path):
     with running_stack(tmp_path, files={"cron.mill": SERVICE}) as stack:
         target = commit_cron(stack, "")

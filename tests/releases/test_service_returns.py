@@ -18,6 +18,8 @@ from tests.releases.forge import FORGE_URL, SOPS_FILES
 from tests.releases.ordinary_stack import FILES, PARTS, Fault, Stack, running_stack
 from tests.releases.runtime import CLUSTER_KEY, FIRST_KEY, OTHER_KEY
 
+pytestmark = pytest.mark.slow
+
 ALARM = 'alarm "chat" { slack = "chat" }\n'
 STACK_FILES = {
     "blog.mill": FILES["blog.mill"].replace("port  = 80", 'port  = 80; depends_on = ["db"]'),
@@ -64,7 +66,6 @@ def subscribe(stack: Stack) -> list[str]:
     return stack.cluster.forge.notifications
 
 
-@pytest.mark.slow
 def test_service_returns_and_a_commit_that_fixes_the_other_one_deploys(stack: Stack) -> None:
     notifications = subscribe(stack)
     commit = push_beside_broken_blog(stack)
@@ -111,7 +112,6 @@ def test_commit_with_the_old_image_is_refused_and_names_the_ways_out(stack: Stac
     assert stack.list_serving("db") == {frozenset({"v2"})}
 
 
-@pytest.mark.slow
 def test_alarm_warns_if_a_revert_was_deployed_before_the_return(stack: Stack) -> None:
     upgrade_database(stack)
     stack.faults["web", "late"] = Fault("crash", after_s=12)
@@ -150,7 +150,6 @@ def test_manual_deploy_waits_for_the_return(stack: Stack) -> None:
     assert stack.list_serving("db") == {frozenset({"v2"})}
 
 
-@pytest.mark.slow
 def test_service_returns_after_another_one_fails_the_watch(stack: Stack) -> None:
     notifications = subscribe(stack)
     upgrade_database(stack)
@@ -167,7 +166,6 @@ def test_service_returns_after_another_one_fails_the_watch(stack: Stack) -> None
     assert stack.run(f"mill git wait prod --commit {stack.push('fixed', 'app')}").code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0, 3, 6, 9])
 def test_new_leader_returns_the_service_once(stack: Stack, delay_s: int) -> None:
     push_beside_broken_blog(stack)
@@ -179,7 +177,6 @@ def test_new_leader_returns_the_service_once(stack: Stack, delay_s: int) -> None
     assert len(list_returns(stack)) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("has_migrated", "tag"), [(True, "v2"), (False, "v1")])
 def test_app_returns_only_if_its_old_image_fails_beside_a_healthy_database(
     tmp_path: Path, has_migrated: bool, tag: str
@@ -227,7 +224,6 @@ def read_key(stack: Stack, service: str) -> str:
     return decrypt_secret_value(CLUSTER_KEY, value.name, value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("culprit", ["blog", "web"])
 def test_service_returns_with_its_new_secret(stack: Stack, culprit: str) -> None:
     def add_key(name: str) -> None:
@@ -256,7 +252,6 @@ def test_service_returns_with_its_new_secret(stack: Stack, culprit: str) -> None
     assert (read_key(stack, "db"), read_key(stack, "blog")) == (OTHER_KEY, OTHER_KEY)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["deploy fails", "watch fails", "cancel"])
 def test_moment_of_health_does_not_count_as_a_start_of_the_old_image(
     stack: Stack, ending: str
@@ -300,7 +295,6 @@ def test_old_image_that_starts_stays(stack: Stack) -> None:
     assert "upgraded" not in read_alarms(stack)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["cancel", "own failure", "failed return"])
 def test_service_that_stays_down_has_an_alarm_with_both_ways_on(stack: Stack, cause: str) -> None:
     if cause == "own failure":
@@ -331,7 +325,6 @@ def test_manual_rollback_onto_migrated_data_names_both_ways_on(stack: Stack) -> 
     assert list_returns(stack) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_started", [True, False])
 def test_replaced_container_of_the_old_image_counts_only_if_it_ran_on_the_new_data(
     stack: Stack, has_started: bool

@@ -11,6 +11,8 @@ from tests.releases.hotfix_commands import run
 from tests.releases.watched_world import WATCH_S, interrupt_watch, stage, world
 from tests.releases.world import StoryWorld, find_commands
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["world"]
 
 
@@ -38,7 +40,6 @@ def read_reason(world: StoryWorld) -> str:
     return world.reader.get_json("/v1/sources/prod")["reason"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("watch", ["later", "repeated", "extended", "running"])
 def test_watch_beside_a_hotfix_opens_no_gate_until_it_is_repeated(
     world: StoryWorld, watch: str
@@ -79,7 +80,6 @@ def test_scaling_during_a_watch_and_a_hotfix_after_it_void_nothing(world: StoryW
     assert approve_head(world) == "v2"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("worker", "promoted"), [("h1", "v2"), ("v3", "v1")])
 def test_next_commit_shares_a_watch_only_if_it_contains_the_hotfix(
     world: StoryWorld, worker: str, promoted: str

@@ -78,11 +78,11 @@ LANES = {
     "simulations": ("executor/leader/test_leader_dies.py", "sim", "growth", "side_effects"),
     "executor": ("executor",),
     DEFAULT_LANE: (),
-    "raft": ("raft", "proof"),
-    "api": ("api", "cli", "ui", "alarms"),
-    "types": ("runner/test_types.py",),
     "containers": ("executor/containerd", "executor/agent/logs", "net"),
     "edge": ("edge", "pki"),
+    "api": ("api", "cli", "ui", "alarms"),
+    "raft": ("raft", "proof"),
+    "types": ("runner/test_types.py",),
 }
 """The directories and files of each lane. Lanes that others wait for come first, then the longest,
 so that all finish together and no core idles.

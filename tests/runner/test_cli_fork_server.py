@@ -26,6 +26,7 @@ def test_forked_command_has_the_output_and_exit_code_of_the_real_program(tmp_pat
     assert (forked.returncode, forked.stdout, forked.stderr) == (2, real.stdout, real.stderr)
 
 
+@pytest.mark.slow
 def test_forked_command_ends_when_its_client_is_killed(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "password")
     command = ["restore", "--from", str(tmp_path), "--password-file", str(tmp_path / "password")]

@@ -77,6 +77,7 @@ def test_skipped_test_is_part_of_the_result(tmp_path):
     assert run_part([[*command[:-1], str(test)]]) == "passed, with 1 of its tests skipped"
 
 
+@pytest.mark.slow
 def test_failed_part_names_its_failed_tests(tmp_path):
     test = tmp_path / "test_two.py"
     test.write_text("def test_good(): pass\ndef test_bad(): assert False\n")
@@ -94,6 +95,7 @@ def test_concurrent_commands_all_run_although_one_fails(tmp_path, capfd):
     assert "42\n" in capfd.readouterr().out
 
 
+@pytest.mark.slow
 def test_sigterm_lets_the_running_part_clean_up_and_skips_the_rest() -> None:
     argv = [sys.executable, "-c", RUNNER_SCRIPT, INTERRUPTING_PART]
     result = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -11,6 +11,8 @@ from tests.releases.user import CommandResult
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import QUICK, REPOSITORY, World
 
+pytestmark = pytest.mark.slow
+
 MANIFEST = """
 service "web" {
   image = "registry.test/web:%s"

@@ -15,6 +15,8 @@ from reconciler.git.local_build_context import LocalBuildContext
 from tests.side_effects.outside import Registry, run_git, running_cluster
 from tests.side_effects.world import REPOSITORY, World
 
+pytestmark = pytest.mark.slow
+
 DOCKERFILE = "FROM registry.test/base:1\nCOPY . /\n"
 FILES = {
     "shop/app.mill": """service "web" { build { context = "web" }; QUICK }
@@ -86,7 +88,6 @@ def test_hotfix_stops_for_missing_files_that_git_does_not_report(shop: World) ->
     assert ONLY_THE_FIX in shop.run("mill deploy"), "the image does not need docs/"
 
 
-@pytest.mark.slow
 def test_hotfix_stops_for_an_empty_submodule_until_it_is_fetched_copied_or_ignored(
     shop: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from tests.releases.runtime import FIRST_KEY, OTHER_KEY
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import REPOSITORY, World
 
+pytestmark = pytest.mark.slow
+
 WATCH_S = 40
 MANIFEST = """
 secret "api.key" { from = "secrets.yaml" }
@@ -92,7 +94,6 @@ def test_rollback_says_that_it_ends_the_watch_of_the_hotfix(world: World) -> Non
     assert f"ends the watch of hotfix {fix['id']}" in shown
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_watch_rolls_back_the_other_services_and_keeps_the_hotfix(
     world: World, changes_leader: bool
@@ -147,7 +148,6 @@ def test_committed_hotfix_survives_the_rollback(world: World) -> None:
     assert list_tags(world) == "v1 h1 v1"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "errors"])
 def test_failing_hotfix_is_rolled_back_alone_and_returns_to_the_watch(
     world: World, fault: str
@@ -183,7 +183,6 @@ def test_watch_beside_a_hotfix_passes_and_leaves_no_old_container(world: World) 
     assert not world.cluster.has_standby
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("committed", "hotfixed", "reason"),
     [

@@ -25,6 +25,8 @@ from tests.releases.forge import FORGE_URL
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import REPOSITORY, World
 
+pytestmark = pytest.mark.slow
+
 MANIFEST = """\
 variables { mode = "a" }
 service "web" {
@@ -129,7 +131,6 @@ class Terminal(io.TextIOWrapper):
         return True
 
 
-@pytest.mark.slow
 def test_author_and_colleagues_see_what_a_hotfix_changes(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,7 +189,6 @@ def run_on_terminal(shop: Shop, command: str) -> list[str]:
     return [line for line in lines if line.strip() and "━" not in line]
 
 
-@pytest.mark.slow
 def test_hotfix_and_rollback_say_each_thing_once_on_a_terminal(shop: Shop) -> None:
     shop.write({"shop/cart.py": "fixed cart"})
     hotfix = run_on_terminal(shop, "mill plan") + run_on_terminal(shop, "mill deploy")
@@ -206,7 +206,6 @@ def test_hotfix_and_rollback_say_each_thing_once_on_a_terminal(shop: Shop) -> No
         assert sum(bool(re.search(r"(?<!rolled) back to ", line)) for line in lines) == 1
 
 
-@pytest.mark.slow
 def test_older_commit_is_held_until_git_has_the_fix(shop: Shop) -> None:
     older = shop.commit(tax="second")
     held = shop.commit(tax="third")  # no poll has seen either
@@ -266,7 +265,6 @@ def test_newer_commit_replaces_a_hotfix_and_that_is_announced(shop: Shop) -> Non
     assert max(min_data_format_version_for(command).format for command in commands) <= 12
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "options"),
     [("", ""), ('project = "shop"\n', "--environment staging --environment-host s.example.com")],
@@ -355,7 +353,6 @@ def test_removal_is_held_but_a_scaling_holds_nothing(shop: Shop) -> None:
     assert "cache would be removed" in shop.assert_held()
 
 
-@pytest.mark.slow
 def test_each_of_two_hotfixes_holds_and_is_discarded_by_itself(shop: Shop) -> None:
     shop.hotfix("--hold")
     shop.hotfix(tax="also fixed")  # this one keeps the hold
@@ -385,7 +382,6 @@ def test_hold_can_be_added_to_a_running_hotfix(shop: Shop) -> None:
     shop.assert_held()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rollback", ["mill git rollback prod", "mill rollback web --hold"])
 def test_rollback_to_a_hotfix_restores_its_record(shop: Shop, rollback: str) -> None:
     shop.hotfix("--hold")
@@ -408,7 +404,6 @@ def test_commit_is_released_once_its_hotfix_is_rolled_back(shop: Shop) -> None:
     shop.assert_synced()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["down", "silent"])
 def test_hotfix_needs_no_forge_and_then_only_its_version_ends_it(shop: Shop, fault: str) -> None:
     shop.cluster.forge.fault = fault
@@ -536,7 +531,6 @@ def decline(shop: Shop, command: str) -> str:
     return output
 
 
-@pytest.mark.slow
 def test_resolved_hotfix_runs_until_its_commit_has_passed_the_gates(shop: Shop) -> None:
     shop.run("mill git gate prod --approval --protected")
     shop.hotfix(tax="fixed")
@@ -599,7 +593,6 @@ def test_fix_in_another_service_ends_a_resolved_hotfix(shop: Shop, is_live: bool
     assert "safe" in str(shop.observe()["web:container.env"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["same", "resolved", "unknown"])
 def test_reverted_fix_does_not_end_a_hold(shop: Shop, kind: str) -> None:
     shop.cluster.forge.fault = "down" if kind == "unknown" else ""
@@ -616,7 +609,6 @@ def test_reverted_fix_does_not_end_a_hold(shop: Shop, kind: str) -> None:
     shop.assert_synced()
 
 
-@pytest.mark.slow
 def test_new_image_from_the_same_files_holds_only_an_older_commit(shop: Shop) -> None:
     shop.commit(tax="second")
     shop.git("checkout", "-q", shop.live)
@@ -630,7 +622,6 @@ def test_new_image_from_the_same_files_holds_only_an_older_commit(shop: Shop) ->
     assert not shop.list_announcements()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_tag_moved_again", [False, True])
 def test_moved_tag_is_a_change_that_an_older_commit_has_only_with_its_digest(
     shop: Shop, is_tag_moved_again: bool
@@ -696,7 +687,6 @@ def test_discard_fails_with_its_deploy(shop: Shop, option: str) -> None:
     assert not shop.list_hotfixed()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

@@ -67,6 +67,7 @@ def test_membership_changes_lose_no_acknowledged_write(seed: int) -> None:
     assert report.acked > 0, f"seed {seed} proved nothing"
 
 
+@pytest.mark.slow
 def test_membership_seeds_really_change_membership() -> None:
     assert sum(run_cached(seed, membership=True).changes for seed in range(0, 10, 2)) > 10
 
@@ -78,6 +79,7 @@ def test_targeted_scenarios_violate_no_invariant(kind: str, seed: int) -> None:
     assert run.run(seed, **{kind: True}).acked > 0
 
 
+@pytest.mark.slow
 def test_seed_replays_same_messages_in_another_process() -> None:
     digest = run.run(7).digest
     for hash_seed in ("1", "2"):

@@ -255,6 +255,7 @@ async def test_only_an_admin_lists_and_revokes_tokens(sample: SampleCluster) -> 
     assert token["id"] not in sample.ledger.state.tokens
 
 
+@pytest.mark.slow
 async def test_notifications_page_lists_receivers_and_silences_by_role(
     sample: SampleCluster,
 ) -> None:
@@ -287,6 +288,7 @@ async def test_unknown_names_are_not_found_and_pages_need_a_session(sample: Samp
         ] == "/login"
 
 
+@pytest.mark.slow
 async def test_pages_show_the_last_known_state_without_a_quorum(
     sample: SampleCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

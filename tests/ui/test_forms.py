@@ -198,6 +198,7 @@ async def test_second_tab_scales_to_its_own_number_and_double_click_acts_once(
     assert "Scaled web to 3\u00a0replicas" in (await client.get("/deploys")).text
 
 
+@pytest.mark.slow
 @MODULE_EVENT_LOOP
 async def test_volume_is_marked_as_lost_only_on_the_node_that_the_page_showed(
     admission_cluster: AdmissionCluster,  # noqa: F811

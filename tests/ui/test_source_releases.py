@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -14,6 +16,7 @@ from tests.ui.gated_source import sign_in_as
 from tests.ui.sample_cluster import SampleCluster
 
 
+@pytest.mark.slow
 @MODULE_EVENT_LOOP
 async def test_page_lists_releases_and_offers_rollback_to_those_who_may_deploy(
     admission_cluster: AdmissionCluster,  # noqa: F811

@@ -17,6 +17,7 @@ UI_DIR = Path(pages.__file__).parent
 SHARED_VARIABLES = (ClusterSnapshot, rendering.Layout)
 
 
+@pytest.mark.slow
 def test_templates_use_only_variables_and_fields_that_exist() -> None:
     checker, checked = TemplateChecker(rendering.templates), set()
     for page in (*Page.__subclasses__(), *rendering.PublicPage.__subclasses__()):

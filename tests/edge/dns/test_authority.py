@@ -194,6 +194,7 @@ def assert_cache_matches_uncached(*parts: Iterable[Any]) -> None:
         assert len(cached) <= 512
 
 
+@pytest.mark.slow
 def test_cached_response_equals_uncached_response() -> None:
     names = [
         "mill",

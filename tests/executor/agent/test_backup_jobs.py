@@ -259,6 +259,7 @@ async def test_keep_neither_counts_nor_removes_the_backups_of_upgrades(
     assert [item.id for item in last.snapshots] == [first, third, last.snapshot]
 
 
+@pytest.mark.slow
 async def test_unmounted_store_is_reported_and_not_written_to(empty_node: BackupTestNode) -> None:
     node = empty_node
     node.init_repositories("volumes/db")
@@ -301,6 +302,7 @@ def leave_stale_lock(node: BackupTestNode, name: str = "volumes/db", host: str =
         process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 async def test_stale_lock_of_dead_node_does_not_block_restore(node: BackupTestNode) -> None:
     populate_volume(node.volumes / "db.1")
@@ -376,6 +378,7 @@ async def test_fetch_returns_the_chosen_backup_even_if_restic_takes_another_for_
     assert b"".join([report.data async for report in reports]).startswith(b"all of the cluster")
 
 
+@pytest.mark.slow
 async def test_fetch_from_shared_store_requires_cluster_name(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
     await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))
@@ -411,6 +414,7 @@ async def test_fetch_from_shared_store_requires_cluster_name(node: BackupTestNod
     assert wrong.startswith("no backup of cluster mill-dd found in the store; choose one of: mill-")
 
 
+@pytest.mark.slow
 async def test_restore_prefers_own_lineage_over_other_cluster(node: BackupTestNode) -> None:
     populate_volume(node.volumes / "db.1")
     for line in ("mill-aa-1", "mill-aa-2", "mill-bb-1"):
@@ -497,6 +501,7 @@ exit 11
     )
 
 
+@pytest.mark.slow
 async def test_file_that_the_first_pass_cannot_read_is_never_stored_as_a_hole(
     node: BackupTestNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -108,6 +108,7 @@ def s3_server() -> Iterator[ThreadingHTTPServer]:
         server.server_close()
 
 
+@pytest.mark.slow
 @pytest.mark.programs("restic")
 async def test_missing_bucket_is_created_in_configured_region(
     s3_server: ThreadingHTTPServer, tmp_path: Path

@@ -34,6 +34,7 @@ def mount_disk(path: Path, options: str) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 async def test_of_two_restores_only_the_one_that_cannot_fit_is_refused_with_both_sizes(
     node: BackupTestNode,
@@ -156,6 +157,7 @@ async def test_pause_that_reaches_its_limit_names_its_cause(
     assert "pause = false" in error
 
 
+@pytest.mark.slow
 async def test_backup_without_pause_succeeds_while_files_come_and_go(
     node: BackupTestNode, volume: Path
 ) -> None:

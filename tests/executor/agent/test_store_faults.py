@@ -32,6 +32,7 @@ def s3(node: BackupTestNode) -> Iterator[FaultyS3]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.containers
 async def test_backup_holds_the_files_as_they_were_during_the_pause(
@@ -93,6 +94,7 @@ async def test_silent_store_fails_the_backup_but_prolongs_no_pause(
     assert f"backup store {s3.location}/volumes/db did not respond" in (await backup).error
 
 
+@pytest.mark.slow
 async def test_full_bucket_is_named_and_still_restored_from(
     node: BackupTestNode, s3: FaultyS3, volume: Path
 ) -> None:

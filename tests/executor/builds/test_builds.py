@@ -240,6 +240,7 @@ def strict_umask() -> Iterator[None]:
     os.umask(old_umask)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("strict_umask")
 @module_event_loop
 async def test_image_is_built_on_base_image_stored_in_cluster(
@@ -269,6 +270,7 @@ async def test_image_is_built_on_base_image_stored_in_cluster(
     assert record.names[0].repository == "mill.built"
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_inline_context_is_built_and_image_is_unpacked(
     builder: ImageBuilder, tmp_path: Path
@@ -347,6 +349,7 @@ HEALTHCHECK --start-interval=1s CMD true
         assert f"\n{line}\n" in f"{output}\n"
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_from_supports_variables_and_targetarch_stages(
     builder: ImageBuilder, tmp_path: Path
@@ -508,6 +511,7 @@ async def test_build_that_fills_disk_fails_and_next_build_succeeds(
     assert step.digest, output
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_corrupt_build_disk_is_recreated(fresh_builder: ImageBuilder, tmp_path: Path) -> None:
     fresh_builder.directory.mkdir()
@@ -548,6 +552,7 @@ async def test_hanging_build_times_out(
     await wait_until_steps_exit(builder)
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_hanging_build_does_not_block_build_of_another_deploy(
     builder: ImageBuilder, tmp_path: Path
@@ -594,6 +599,7 @@ async def test_abandoned_build_is_cancelled_and_cleaned_up(
     )
 
 
+@pytest.mark.slow
 async def test_sandbox_exits_when_parent_process_is_killed(tmp_path: Path, tag: str) -> None:
     """The parent is killed without any cleanup, like a node in a power cut."""
     child = await asyncio.create_subprocess_exec(
@@ -832,6 +838,7 @@ async def test_space_that_an_older_version_freed_returns_to_the_host(fresh_build
         await wait_until(lambda: os.fstat(same_disk.fileno()).st_blocks * 512 < 30_000_000)
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_base_images_come_from_a_mirror_or_else_from_the_registry(
     builder: ImageBuilder, tmp_path: Path
@@ -944,6 +951,7 @@ async def test_dockerfile_outside_the_context_is_built_and_not_copied(
     assert "has only" in [line for step in steps for line in step.lines], steps
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_no_cache_repeats_steps_and_inputs_are_reported(
     builder: ImageBuilder, tmp_path: Path
@@ -968,6 +976,7 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
     )
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_unused_files_take_no_build_disk_and_steps_stay_cached(
     builder: ImageBuilder, tmp_path: Path
@@ -1189,6 +1198,7 @@ async def test_files_are_sent_again_if_the_build_disk_is_corrupt_or_deleted(
     assert not list(fresh_builder.directory.glob("listings/*"))
 
 
+@pytest.mark.slow
 @module_event_loop
 async def test_overlapping_and_cancelled_builds_share_no_files(
     builder: ImageBuilder, tmp_path: Path

@@ -18,7 +18,7 @@ from tests.executor.containerd.conftest import (
     is_process_alive,
 )
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 async def test_changed_config_or_binary_restarts_the_daemon_but_not_its_containers(

@@ -70,6 +70,7 @@ async def test_frozen_cgroup_writes_nothing_until_thawed(writer: WriterProcess) 
     writer.wait_for_next_write()
 
 
+@pytest.mark.slow
 def test_cgroup_is_thawed_when_the_agent_is_killed(writer: WriterProcess) -> None:
     script = (
         "import asyncio\\nfrom reconciler.executor.containerd.cgroups import freeze_cgroups\\n"

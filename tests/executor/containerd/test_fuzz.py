@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import json
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,8 @@ from reconciler.oci.image import (
 )
 from reconciler.oci.registry_session import MAX_CHALLENGES, parse_auth_challenges
 from tests.support.fuzz import fuzz_settings, mutated
+
+pytestmark = pytest.mark.slow
 
 DIGEST = "sha256:" + "a" * 64
 VALID_RESPONSES = [

@@ -150,6 +150,7 @@ def test_every_message_field_matches_upstream(
     assert mismatches == {}
 
 
+@pytest.mark.slow
 def test_every_enum_matches_upstream(upstream_descriptors: list[FileDescriptorProto]) -> None:
     upstream = describe_enums(upstream_descriptors)
     assert {

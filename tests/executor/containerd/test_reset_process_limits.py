@@ -75,6 +75,7 @@ async def private_client(daemon_dir: Path) -> AsyncIterator[ContainerdClient]:
         yield client
 
 
+@pytest.mark.slow
 async def test_container_gets_default_process_attributes_instead_of_the_agents(
     private_client: ContainerdClient, daemon_dir: Path, registry: str, tmp_path: Path
 ) -> None:

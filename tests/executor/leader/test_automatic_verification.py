@@ -33,6 +33,8 @@ from tests.plan.volume_restores import database, running
 from tests.support.fake_replica import memory_ledger
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["backup_harness"]
 GB = 10**9
 
@@ -150,7 +152,6 @@ async def test_test_that_cannot_run_is_shown_without_an_alarm(site: Site) -> Non
     assert find_verification_problem(site.harness.cluster.ledger.state, "db") == ("", "")
 
 
-@pytest.mark.slow
 async def test_cancelled_test_stops_and_waits_for_the_next_backup(site: Site) -> None:
     site.runtime.start_s = 10 * TIMEOUT_S
     await site.back_up()

@@ -48,6 +48,7 @@ from tests.support.wait import wait_until
 __all__ = ["backup_harness"]
 
 
+@pytest.mark.slow
 async def test_scheduled_backup_runs_once_across_leader_change(
     backup_harness: BackupHarness,
 ) -> None:
@@ -130,6 +131,7 @@ async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: Back
     assert "mill volume forget --lost db --restore" in caught.value.hint
 
 
+@pytest.mark.slow
 async def test_restore_can_be_undone(backup_harness: BackupHarness) -> None:
     backup_harness.start_leader()
     ledger = backup_harness.cluster.ledger
@@ -167,6 +169,7 @@ async def test_restore_records_its_author_in_changes_and_receipts(
     assert [(act.what, act.by) for act in acts] == [("restore of volume db", "dan")]
 
 
+@pytest.mark.slow
 async def test_volume_seeded_from_another_volume_keeps_its_own_lineage(
     backup_harness: BackupHarness,
 ) -> None:
@@ -193,6 +196,7 @@ async def collect_steps(steps: AsyncIterator[BackupJobProgress]) -> list[BackupJ
         return [step async for step in steps]
 
 
+@pytest.mark.slow
 async def test_lost_volume_stays_held_while_the_store_fails_and_then_gets_its_data(
     backup_harness: BackupHarness,
 ) -> None:
@@ -280,6 +284,7 @@ async def test_volume_that_is_newer_than_the_cluster_backup_gets_its_data_when_i
     assert not read_rows().startswith("rows"), "a deleted volume does not come back"
 
 
+@pytest.mark.slow
 async def test_deploy_restores_a_held_volume_with_its_own_version(
     backup_harness: BackupHarness,
 ) -> None:
@@ -459,6 +464,7 @@ async def test_leader_learns_which_containers_are_paused(backup_harness: BackupH
     await wait_until(lambda: not agent.heartbeat.paused, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.slow
 async def test_restore_of_all_volumes_gives_each_volume_of_a_node_its_own_data(
     backup_harness: BackupHarness,
 ) -> None:
@@ -500,6 +506,7 @@ async def test_store_that_cannot_be_opened_does_not_replace_the_current_one(
         assert ledger.state.store == before
 
 
+@pytest.mark.slow
 async def test_restore_of_all_volumes_does_not_use_another_clusters_backup(
     backup_harness: BackupHarness,
 ) -> None:

@@ -42,6 +42,8 @@ from tests.support.fake_replica import memory_ledger
 from tests.support.pebble import Pebble
 from tests.support.ports import free_base_port
 
+pytestmark = pytest.mark.slow
+
 KEY = b"k" * 32
 HOST = "app.example.com"
 BALANCER = "127.0.0.9"
@@ -201,7 +203,6 @@ def _fail_if_called(*_: object) -> object:
     raise AssertionError("the task is there, with its image")
 
 
-@pytest.mark.slow
 async def test_certificate_survives_week_long_acme_outage(cert_harness: CertificateHarness) -> None:
     await cert_harness.register_account()
     first = await cert_harness.until(lambda record: record.pair)
@@ -298,7 +299,6 @@ async def test_order_is_retried_if_acme_server_is_briefly_busy(
     assert cert_harness.front.busy_responses == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", [CHALLENGE_PATH, FINALIZE_PATH])
 async def test_order_succeeds_if_acme_server_already_completed_a_step(
     cert_harness: CertificateHarness, step: str
@@ -321,7 +321,6 @@ async def test_already_replaced_certificate_is_renewed_with_plain_order(
     assert cert_harness.problem_text() == ""
 
 
-@pytest.mark.slow
 async def test_acme_error_for_one_host_does_not_block_others(
     cert_harness: CertificateHarness,
 ) -> None:
@@ -347,7 +346,6 @@ async def test_acme_error_for_one_host_does_not_block_others(
     assert cert_harness.problem_text().startswith("a.example.com has no certificate yet")
 
 
-@pytest.mark.slow
 async def test_account_url_survives_contact_change_and_lost_account_is_recreated(
     cert_harness: CertificateHarness, pebble: Pebble
 ) -> None:
@@ -417,7 +415,6 @@ async def test_terms_of_service_require_explicit_agreement(
     assert cert_harness.create_cluster.ledger.state.acme is None
 
 
-@pytest.mark.slow
 async def test_wildcard_certificate_is_issued_through_dns_task(
     cert_harness: CertificateHarness, pebble: Pebble
 ) -> None:

@@ -225,6 +225,7 @@ async def test_git_rollback_restores_the_value_of_its_commit(
     assert [v.version for v in harness.cluster.state.secrets["api.key"].versions] == [3, 2, 1, 4]
 
 
+@pytest.mark.slow
 async def test_route_password_changes_and_rolls_back_without_a_restart(
     harness: AdmissionHarness, shop: SourceUnderTest
 ):

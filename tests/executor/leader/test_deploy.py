@@ -215,6 +215,7 @@ async def test_stopped_database_does_not_wait_its_whole_timeout_for_connection_p
         assert bool(await w.ledger.wait_until_or_timeout(6, has_stopped)) == stops_soon
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("connect_delay_s", "is_kept"), [(5.0, True), (3_600.0, False)])
 async def test_new_leader_waits_briefly_for_all_edges_before_it_stops_a_replaced_allocation(
     tmp_path: Path, connect_delay_s: float, is_kept: bool
@@ -234,6 +235,7 @@ async def test_new_leader_waits_briefly_for_all_edges_before_it_stops_a_replaced
         assert has_stopped != is_kept
 
 
+@pytest.mark.slow
 async def test_replaced_allocation_outlasts_the_restart_of_an_agent_that_sends_it_requests(
     tmp_path: Path,
 ) -> None:
@@ -255,6 +257,7 @@ async def test_replaced_allocation_outlasts_the_restart_of_an_agent_that_sends_i
         assert await w.ledger.wait_until_or_timeout(3, has_stopped)
 
 
+@pytest.mark.slow
 async def test_removed_allocation_without_deploy_stops_after_in_flight_requests(
     tmp_path: Path,
 ) -> None:

@@ -246,6 +246,7 @@ async def test_waiting_for_detached_build_names_the_command_that_stops_it(
         assert await hotfix.deploy == deploys.ledger.state.active_deploy
 
 
+@pytest.mark.slow
 async def test_concurrent_duplicate_requests_create_one_deploy(reader: ParserPool) -> None:
     gates = asyncio.Event(), asyncio.Event()
     closed, lookups = iter(gates), asyncio.Semaphore(0)

@@ -23,6 +23,7 @@ from tests.executor.world import virtual_time_world
 from tests.support.fault_points import sample_points
 
 
+@pytest.mark.slow
 async def test_drain_completes_if_leader_dies_after_any_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

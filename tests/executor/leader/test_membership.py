@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.fsm import commands as c
 from reconciler.node.membership_tracking import wait_until_removed_from_state
@@ -15,6 +17,7 @@ from tests.executor.raft_cluster import TIMEOUT_S, RaftTestCluster, raft_cluster
 NAMES = [f"node-{n}" for n in range(1, 7)]
 
 
+@pytest.mark.slow
 async def test_cluster_grows_to_five_voters_and_sixth_node_is_learner(tmp_path: Path) -> None:
     async with raft_cluster(tmp_path, 6) as w:
         for number in (2, 3, 4, 5, 6):
@@ -31,6 +34,7 @@ async def test_cluster_grows_to_five_voters_and_sixth_node_is_learner(tmp_path: 
         assert not w.nodes["node-6"].replica.membership.is_voter("node-6")
 
 
+@pytest.mark.slow
 async def test_membership_changes_continue_across_leader_failures(tmp_path: Path) -> None:
     async with raft_cluster(tmp_path, 5, founders=3) as w:
         for number in (4, 5):

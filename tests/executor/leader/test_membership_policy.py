@@ -303,6 +303,7 @@ def _set_status(c: MembershipModel, name: str, status: str) -> None:
             set_node(c, name, status="ready", draining=False)
 
 
+@pytest.mark.slow
 @given(clusters())
 def test_any_cluster_settles_and_every_step_keeps_quorum(c: MembershipModel) -> None:
     c.settle()  # `apply_step` checks each step
@@ -310,6 +311,7 @@ def test_any_cluster_settles_and_every_step_keeps_quorum(c: MembershipModel) -> 
     assert not set(c.learners) - c.nodes.keys()
 
 
+@pytest.mark.slow
 @given(clusters())
 def test_membership_converges_once_all_nodes_are_healthy(c: MembershipModel) -> None:
     c.settle()
@@ -321,6 +323,7 @@ def test_membership_converges_once_all_nodes_are_healthy(c: MembershipModel) -> 
     assert {*c.voters, *c.learners} == set(c.nodes)
 
 
+@pytest.mark.slow
 @given(clusters(), st.data())
 def test_healthy_voter_is_demoted_only_if_surplus(c: MembershipModel, data: st.DataObject) -> None:
     while (step := c.next_step()) is not None:
@@ -333,6 +336,7 @@ def test_healthy_voter_is_demoted_only_if_surplus(c: MembershipModel, data: st.D
         c.apply_step(step)
 
 
+@pytest.mark.slow
 @given(
     clusters(),
     st.lists(st.tuples(st.integers(1, 8), st.sampled_from(["dead", "behind", "down"])), max_size=6),
@@ -357,6 +361,7 @@ def test_outages_shorter_than_a_minute_change_no_voter(
     assert c.voters == voters
 
 
+@pytest.mark.slow
 @given(clusters(), st.data())
 def test_membership_converges_despite_leader_changes(
     c: MembershipModel, data: st.DataObject

@@ -80,6 +80,7 @@ async def test_wait_does_not_run_down_the_leaders_timer(backup_harness: BackupHa
     assert (await backup_harness.cluster.has_ended(deploy)).outcome == "deployed"
 
 
+@pytest.mark.slow
 async def test_scheduled_dump_gives_way_once_and_is_repeated_after_the_migration(
     backup_harness: BackupHarness,
 ) -> None:

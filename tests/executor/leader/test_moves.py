@@ -225,6 +225,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(EVENTS)
 def test_moves_keep_healthy_slots_and_end_with_one_allocation_per_slot(

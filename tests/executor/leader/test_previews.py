@@ -130,6 +130,7 @@ async def ledger_with_backup() -> Ledger:
     return ledger
 
 
+@pytest.mark.slow
 async def test_no_volume_is_restored_for_a_commit_that_is_refused(reader: ParserPool) -> None:
     ledger = await ledger_with_backup()
     admission = DeployAdmission(

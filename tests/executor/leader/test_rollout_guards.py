@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from reconciler.fsm import commands as c
 from tests.executor.world import service, slow_start_service, virtual_time_world
 
@@ -47,6 +49,7 @@ async def test_recreate_does_not_begin_while_the_old_replica_cannot_stop(tmp_pat
         assert w.containers() == before
 
 
+@pytest.mark.slow
 async def test_container_whose_start_hangs_fails_the_deploy(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         for node in w.nodes.values():

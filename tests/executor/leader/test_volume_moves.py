@@ -247,6 +247,7 @@ async def test_drain_warns_about_service_that_is_unhealthy_after_its_volume_move
         assert volume_record(w).node != source
 
 
+@pytest.mark.slow
 async def test_drain_retries_move_soon_after_node_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -168,6 +168,7 @@ async def test_watch_is_interrupted_if_the_old_version_is_unhealthy_too(tmp_path
         assert record.watch_interruption == "the old version fails its health check too"
 
 
+@pytest.mark.slow
 async def test_revert_completes_if_leader_dies(tmp_path: Path) -> None:
     async def check_crash_point(after: int) -> None:
         directory = tmp_path / str(after)

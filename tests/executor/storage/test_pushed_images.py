@@ -92,6 +92,7 @@ def small_image(text: str, arch: str = HOST_ARCH) -> BuiltTestImage:
     return build_image([build_layer([LayerFile("text", text.encode())])], {"Cmd": ["/x"]}, arch)
 
 
+@pytest.mark.slow
 async def test_docker_push_is_complete_when_acknowledged_and_replicated_afterwards(
     cluster: ImageCluster,
 ) -> None:
@@ -675,6 +676,7 @@ async def test_digest_is_accessible_only_through_repositories_that_contain_it(
     ).raise_for_status()  # uploading the content is allowed
 
 
+@pytest.mark.slow
 async def test_mill_push_sends_only_missing_layers_and_keeps_the_digest(
     cluster: ImageCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

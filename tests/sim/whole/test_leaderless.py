@@ -93,6 +93,7 @@ def play(story: Callable[[DeployedService], None], spec: ServiceSpec = WEB) -> N
     stories.run_story(run)
 
 
+@pytest.mark.slow
 def test_crashes_back_off_and_are_recorded_when_the_leader_returns() -> None:
     def story(scene: DeployedService) -> None:
         scene.lose_quorum()
@@ -280,6 +281,7 @@ def test_restarts_are_not_recorded_while_a_node_cannot_read_the_entry(
     play(story)
 
 
+@pytest.mark.slow
 def test_invariants_hold_in_a_random_outage() -> None:
     """Not every outage needs a restart, and any change of timing changes which ones do."""
     assert any(leaderless.run_seed(seed, rounds=1) for seed in range(3, 9))

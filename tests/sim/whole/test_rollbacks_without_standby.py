@@ -12,6 +12,8 @@ from tests.sim.whole.sicknesses import SICKNESSES, Sickness
 from tests.sim.whole.traffic import FAILING_USER
 from tests.sim.whole.users import service
 
+pytestmark = pytest.mark.slow
+
 WATCHED = {"watch_ms": 30_000, "watch_errors": 5, "standby": False}
 
 
@@ -106,7 +108,6 @@ def test_crash_during_the_start_of_the_old_version_does_not_repeat_that_start() 
     run_sick_story(tell)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(True, False), (False, True)])
 def test_manual_rollback_keeps_no_standby_if_either_version_says_so(
     first: bool, second: bool

@@ -263,6 +263,7 @@ def test_suspect_node(tell: Story) -> None:
     run_sick_story(tell)
 
 
+@pytest.mark.slow
 def test_singleton_is_not_replaced_while_its_slow_stop_lasts() -> None:
     def tell(story: SickStory) -> None:
         story.deploy(web("v1", singleton=True))

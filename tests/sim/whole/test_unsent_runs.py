@@ -16,6 +16,8 @@ from tests.sim.whole import stories
 from tests.sim.whole.users import task
 from tests.sim.whole.world import SimClusterNode
 
+pytestmark = pytest.mark.slow
+
 EVERY_MINUTE = "* * * * *"
 
 
@@ -103,7 +105,6 @@ def run_on_demand(story: RunStory, fault: str) -> None:
         assert response.result().node != story.victim.name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("start_run", [run_on_schedule, run_in_deploy, run_on_demand])
 def test_run_leaves_a_node_that_does_not_answer(

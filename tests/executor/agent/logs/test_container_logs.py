@@ -17,7 +17,7 @@ from tests.executor.agent.logs.writers import ALLOC, TIMEOUT_S, read_texts, wait
 from tests.images.busybox import find_busybox
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 CONTAINERD_CONFIG = """
 version = 2

@@ -28,6 +28,8 @@ from tests.executor.agent.logs.writers import (
 from tests.support.wait import wait_until
 from tests.upgrade.versions import create_next_version, extract_first_release
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def logs_dir(tmp_path: Path) -> Path:
@@ -49,7 +51,6 @@ async def attach_with_version(tree: Path, directory: Path) -> str:
     return (await read_first_line_and_kill(AGENT_SCRIPT, directory, ALLOC, tree=tree)).split()[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "lines"), [(extract_first_release, "whole"), (create_next_version, "torn")]
 )
