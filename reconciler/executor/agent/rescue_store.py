@@ -47,6 +47,7 @@ class RescueStore:
         self._on_change = on_change
         self._rescues: dict[str, Rescue] = {}
         self._unmeasured: set[str] = set()
+        self._inodes: dict[Rescue, int] = {}
         self._readers: list[str] = []
         self._is_loaded = False
         self._lock = asyncio.Lock()
@@ -81,6 +82,7 @@ class RescueStore:
                     size = await self._measure(self.directory / rescue.id / DATA_DIR)
                     self._rescues[rescue.id] = replace(rescue, bytes=max(size, 0))
             freed_bytes = await self._free_space(missing_bytes)
+            freed_bytes += await self._free_inodes()
             self._publish()
             return freed_bytes
 
@@ -103,6 +105,36 @@ class RescueStore:
                 freed_bytes += rescue.bytes
         if freed_bytes:  # so that the space counts before anything else is deleted
             await asyncio.to_thread(measure_free_bytes, self.directory)
+        return freed_bytes
+
+    async def _free_inodes(self) -> int:
+        """Apply the limits for bytes to inodes, and return the bytes that this frees.
+
+        Small files in a quarter of a default ext4 disk use all of its inodes. The rescues with the
+        most files are deleted first, because deleting the others would free few inodes.
+        """
+        disk = await asyncio.to_thread(os.statvfs, self.directory.parent)
+        free_inodes = disk.f_favail
+        if disk.f_files - free_inodes <= get_rescue_limit_bytes(disk.f_files, free_inodes):
+            return 0  # all files together are within the limit, or the disk has no inode limit
+        counts: dict[Rescue, int] = {}
+        for rescue in list(self._rescues.values()):
+            if rescue in self._inodes:
+                counts[rescue] = self._inodes[rescue]
+            elif not rescue.failure:
+                counts[rescue] = await asyncio.to_thread(_count_inodes, self.directory / rescue.id)
+        self._inodes = counts
+        freed_bytes = 0
+        for rescue in sorted(counts, key=lambda item: (-counts[item], item.since_ms)):
+            if sum(counts.values()) <= get_rescue_limit_bytes(disk.f_files, free_inodes):
+                break
+            free_inodes += counts.pop(rescue)  # a rescue that is being read is deleted later
+            if rescue.id not in self._readers:
+                await self._remove(rescue.id)
+                self._rescues[rescue.id] = record_failure(
+                    self.directory, rescue, SHORT_DISK_FAILURE
+                )
+                freed_bytes += rescue.bytes
         return freed_bytes
 
     def _load(self) -> list[Rescue]:
@@ -188,6 +220,13 @@ def _delete_except(path: Path, spared: Collection[Path], parents: Collection[Pat
             _delete_except(entry, spared, parents)
     else:
         shutil.rmtree(path)
+
+
+def _count_inodes(path: Path) -> int:
+    """Return the number of inodes in a tree of any depth, or 0 on failure. Blocks."""
+    argv = ["du", "--summarize", "--inodes", "--one-file-system", "--", str(path)]
+    number = subprocess.run(argv, check=False, capture_output=True).stdout.partition(b"\t")[0]
+    return int(number) if number.isdigit() else 0
 
 
 def remove_tree(path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts, m
 from reconciler.executor.containerd import written_files
 from reconciler.executor.containerd.rescue_record import RESCUE_RETENTION_MS
 from tests.executor.rescues import read_files, rescue_files, write_files
+from tests.support.requirements import require_privileges
 from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.stored_data
@@ -164,3 +166,27 @@ async def test_short_disk_deletes_a_rescue_instead_of_older_volume_data(
         await wait_until(lambda: node.orphans.reports)
         loop.cancel()
     assert "short of space" in node.rescues.reports[0].failure
+
+
+@pytest.mark.parametrize(
+    ("sessions", "other_files", "are_kept"), [(300, 500, True), (600, 0, False), (300, 1400, False)]
+)
+async def test_many_small_files_leave_inodes_free_and_spare_an_older_upload(
+    tmp_path: Path, sessions: int, other_files: int, are_kept: bool
+) -> None:
+    require_privileges()
+    options = "size=1g,nr_inodes=2000"
+    mount = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(tmp_path)]
+    await asyncio.to_thread(subprocess.run, mount, check=True)
+    try:
+        store = RescueStore(tmp_path / "rescues", measure_disk_usage, lambda: None)
+        (upload,) = rescue_files(tmp_path, store.directory, make_files("app/uploads/a"))
+        files = {f"app/sessions/{number}": "1" for number in range(sessions)}
+        (large,) = rescue_files(tmp_path, store.directory, files)
+        write_files(tmp_path / "volume", {str(number): "" for number in range(other_files)})
+        await store.prune()
+        assert (store.directory / large.id / "data").exists() == are_kept
+        assert any(item.failure for item in store.reports) != are_kept
+        assert read_files(store.directory / upload.id / "data") == {"a": "written"}
+    finally:
+        await asyncio.to_thread(subprocess.run, ["umount", "--lazy", str(tmp_path)], check=True)
