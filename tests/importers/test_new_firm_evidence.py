@@ -54,7 +54,7 @@ def with_compose(files: Files, settings: str = "", *services: str) -> Files:
 CASES = [
     (
         "only on localhost",
-        NEXT | {"a.go": 'http.ListenAndServe("localhost:80", nil)'},
+        NEXT | {"a.go": 'import _ "net/http/pprof"\nhttp.ListenAndServe("localhost:80", nil)'},
         NEXT | {"a.go": 'import _ "net/http/pprof"\nhttp.ListenAndServe("localhost:6060", nil)'},
     ),
     ("config/deploy.yml", flask() | {"config/deploy.yml": ""}, flask()),

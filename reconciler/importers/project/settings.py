@@ -51,6 +51,7 @@ _FIXED_PORT_RE = re.compile(
 )
 _LOOPBACK_RE = re.compile(
     r"""(?:\bListenAndServe\(|\.Run\(|\.listen\([\w.]+,\s*)["'](?:localhost|127\.0\.0\.1)\b"""
+    r"(?!:6060\b)"  # the usual port of Go's profiler, which must stay private
 )
 
 
@@ -110,8 +111,7 @@ def find_fixed_port(sources: Mapping[str, str]) -> int:
 def find_loopback_listener(sources: Mapping[str, str]) -> str:
     """Return the file that listens only on localhost, which a route cannot reach, or ""."""
     for path, code in sources.items():
-        # Go's profiler has a listener of its own, which must stay private.
-        if _LOOPBACK_RE.search(code) and '"net/http/pprof"' not in code:
+        if _LOOPBACK_RE.search(code):
             return path
     return ""
 
