@@ -257,3 +257,12 @@ def test_preview_gets_productions_images_and_base_images_that_need_no_login(worl
     (request,) = requests
     assert {base.digest, make_digest("base", "v2")} <= set(request.own_digests)
     assert make_digest("shop") not in request.own_digests
+
+
+def test_base_image_of_another_stacks_build_stays_forbidden(world: World) -> None:
+    base = BaseImage("images.mill/unused:v1", make_digest("unused"))
+    world.registry.build_inputs = BuildInputs(bases=(base,))
+    world.write({"others/Dockerfile": f"FROM {base.image}\n"})
+    world.run("mill deploy ../others")
+    world.registry.build_inputs = None
+    assert not is_deployed(world, f'image = "{base.image}"', "prod")

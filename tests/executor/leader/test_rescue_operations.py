@@ -205,3 +205,31 @@ async def test_advice_for_staging_names_a_volume_that_fits_the_manifest(tmp_path
             list_rescues(agents), spec, site.cluster.ledger.state, agents
         )
         assert 'volume "web-uploads" {' in text
+
+
+async def test_links_are_compared_without_following_them(tmp_path: Path) -> None:
+    async with run_site(tmp_path, "/up") as site:
+        write_files(site.directory, {"same": Path("missing"), "other": Path("a")})
+        await site.leave({"up/a": "1", "up/same": Path("missing"), "up/other": Path("./b")})
+        assert (await site.keep("web")).conflicts == ["/up/other"]
+        assert (site.directory / "other").readlink() == Path("a")
+
+
+@pytest.mark.parametrize(
+    ("rescued", "expected"),
+    [("in/new top", {"top"}), ("in/new", set()), ("in/taken top", set())],
+)
+async def test_outer_volume_gets_no_file_of_an_inner_volume(
+    tmp_path: Path, rescued: str, expected: set[str]
+) -> None:
+    async with run_site(tmp_path, "/up/in") as site:
+        paths = {"data": "/up/in", "outer": "/up"}
+        volumes = (Volume(name=name, path=path, size_bytes=1 << 20) for name, path in paths.items())
+        await site.deploy(volumes=tuple(volumes), strategy="recreate")
+        write_files(site.directory, {"taken": "live"})
+        await site.leave({f"up/{name}": "rescued" for name in rescued.split()})
+        outcome = await site.keep("web")
+        outer = site.directory.with_name(site.cluster.ledger.state.volumes["outer"].folder)
+        assert set(read_files(outer)) - {"rows"} == expected
+        assert bool(outcome.conflicts) == bool(site.warnings) == ("taken" in rescued)
+        assert outcome.conflicts or all(": added 1 file " in note for note in outcome.notes)
