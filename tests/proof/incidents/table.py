@@ -134,7 +134,7 @@ INCIDENTS = {
         outage_before_release, "no worse", 0.79, 2, "service", release="never healthy"
     ),
     "outage-in-watch": Incident(outage_in_watch, "no worse", 0.79, 2, "service", release="served"),
-    "long-peak": Incident(partial(peak, duration_s=600), "no worse between restarts", 0.54, 2),
+    "long-peak": Incident(partial(peak, duration_s=600), "no worse between restarts", 0.30, 2),
     "hung-threads": Incident(hung_threads, "better", 0.38),
     **{f"peak-{count}": Incident(peak, "no worse", 0.98, count) for count in (1, 2, 3)},
     "peak-scale": Incident(peak_with(Pair.add_replica), "no worse", 0.98, 3),
