@@ -678,7 +678,10 @@ class EdgeController:
 
 
 def _select_connected_ips(envoy_pids: list[int], ips: set[str]) -> set[str]:
-    """Return the addresses to which Envoy has an HTTP connection. An idle one lasts a second."""
+    """Return the addresses to which Envoy has an HTTP connection.
+
+    Envoy closes idle connections after a second, so an open one indicates a recent request.
+    """
     connected = set()
     for pid, ip in product(envoy_pids, ips):
         with contextlib.suppress(MillError, OSError):  # that Envoy has exited
