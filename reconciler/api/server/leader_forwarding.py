@@ -266,7 +266,10 @@ def _request_target(request: Request) -> bytes:
 
 def _unknown_outcome_error(endpoint: Endpoint) -> NoLeaderError:
     if endpoint.method == "GET":
-        return NoLeaderError("the leader stopped responding", hint="try again in a moment")
+        return NoLeaderError(
+            "the leader stopped responding",
+            hint="it is down, or busy with too many reads; try again in a moment",
+        )
     return NoLeaderError(
         "the leader stopped responding; the request may or may not have taken effect",
         hint="check whether it took effect before you retry, or retry with the same "

@@ -2,7 +2,8 @@
 
 The event loop runs everything that is ready before it polls again. With hundreds of reads in
 progress, each step of a probe, a deploy or a heartbeat would wait for all of them. So reads take
-turns. None is refused, and each sees the state as of its turn.
+turns, and each sees the state as of its turn. None is refused here, but a follower responds with
+503 if a read that it forwarded waits too long.
 """
 
 from __future__ import annotations
