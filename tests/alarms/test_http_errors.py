@@ -56,6 +56,7 @@ async def test_alarm_outlasts_silence_leader_change_and_node_restart() -> None:
     assert site.writes == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("requests", "error_rate"), [(0.2, 0.33), (0.1, 1.0), (20, 0.08)])
 async def test_steady_fault_raises_one_alarm_that_stays(requests: float, error_rate: float) -> None:
     site, rng = Site(), random.Random(1)
@@ -84,6 +85,7 @@ async def test_nothing_is_recorded_while_a_node_runs_an_older_format() -> None:
     assert site.writes == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_hangs_on_a_quick_path_raise_an_alarm_until_it_responds(is_replaced: bool) -> None:
     site = Site()

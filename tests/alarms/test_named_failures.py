@@ -14,6 +14,7 @@ from tests.alarms.faults import DNS, break_machine, crash, lose
 from tests.alarms.world import Fault, Workload, World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_lost_node_with_ten_services_their_dependents_and_tasks_is_one_message(
     changes_leader: bool,

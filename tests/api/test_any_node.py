@@ -129,6 +129,7 @@ async def test_every_endpoint_responds_the_same_on_a_follower(two_nodes: ApiTest
             )
 
 
+@pytest.mark.slow
 async def test_every_cluster_read_has_the_same_body_on_a_follower(
     two_nodes: ApiTestCluster,
 ) -> None:
@@ -179,6 +180,7 @@ async def test_every_web_page_responds_the_same_on_a_follower(two_nodes: ApiTest
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("token", ["wrong", "two\nlines", "ä€"])
 async def test_login_with_a_wrong_token_is_401_on_every_node(
     two_nodes: ApiTestCluster, token: str
@@ -275,6 +277,7 @@ async def test_web_shell_rejects_the_handshake_of_another_site(
     assert rejected.value.response.status_code == 401
 
 
+@pytest.mark.slow
 async def test_permission_error_names_the_action(two_nodes: ApiTestCluster) -> None:
     reader = two_nodes.client(1, "read")
     details = {}

@@ -118,6 +118,7 @@ async def test_running_build_is_listed_with_its_author_and_can_be_cancelled(
     assert (await build.follower.post(f"/v1/deploys/{build.id}/cancel")).status_code == 409
 
 
+@pytest.mark.slow
 async def test_token_for_other_service_cannot_cancel_build(build: RunningBuild) -> None:
     other = await AdmissionCluster(build.cluster).client_with_token(role="deploy", services=["web"])
     assert (await other.post(f"/v1/deploys/{build.id}/cancel")).status_code == 403

@@ -44,12 +44,14 @@ def list_server_imports() -> dict[str, set[str]]:
     return imports
 
 
+@pytest.mark.slow
 def test_server_has_no_import_cycle():
     imports = list_server_imports()
     assert "bind" in imports["handlers.sources.gates"]
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the cycle
 
 
+@pytest.mark.slow
 def test_handlers_are_imported_only_by_their_own_resource_and_the_app():
     assert [
         (module, imported)

@@ -17,6 +17,7 @@ PROTECTED_ENDPOINTS = sorted(
 )
 
 
+@pytest.mark.slow
 async def test_every_protected_endpoint_requires_a_token(cluster: ApiTestCluster) -> None:
     client = cluster.client(token=None)
     for endpoint in PROTECTED_ENDPOINTS:

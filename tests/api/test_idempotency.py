@@ -15,7 +15,7 @@ from tests.api.admission_cluster import (
 from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
-pytestmark = MODULE_EVENT_LOOP
+pytestmark = [MODULE_EVENT_LOOP, pytest.mark.slow]
 
 WEB, API = (f'service "{name}" {{ image = "x.test/{name}:1" }}' for name in ("web", "api"))
 IDEMPOTENCY_HEADERS = {"idempotency-key": "run-42"}
@@ -27,7 +27,6 @@ async def deploy_with_key(api: httpx.AsyncClient, text: str, query: str = "") ->
     )
 
 
-@pytest.mark.slow
 async def test_two_callers_with_the_same_key_start_separate_deploys(
     admission_cluster: AdmissionCluster,
 ) -> None:
@@ -42,7 +41,6 @@ async def test_two_callers_with_the_same_key_start_separate_deploys(
     assert (second.status_code, second.json()["id"] == first.json()["id"]) == (202, False)
 
 
-@pytest.mark.slow
 async def test_different_request_with_the_same_key_is_422(
     admission_cluster: AdmissionCluster, subtests: pytest.Subtests
 ) -> None:

@@ -275,6 +275,7 @@ async def test_follower_enforces_token_roles(two_nodes: ApiTestCluster) -> None:
     assert response.status_code == 403
 
 
+@pytest.mark.slow
 async def test_concurrent_forwarded_reads_may_exceed_the_idle_connection_limit(
     two_nodes: ApiTestCluster,
 ) -> None:

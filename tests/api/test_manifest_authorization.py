@@ -82,6 +82,7 @@ async def deploy_both_services(admits: AdmissionCluster) -> httpx.AsyncClient:
     return await admits.client_with_token(role="deploy", services=["mine"])
 
 
+@pytest.mark.slow
 async def test_plan_with_read_token_sends_no_secret_to_a_registry(
     admission_cluster: AdmissionCluster,
 ) -> None:
@@ -127,6 +128,7 @@ FORBIDDEN_REFERENCES = [
 ]
 
 
+@pytest.mark.slow
 async def test_scoped_token_can_only_reference_resources_of_its_service(
     admission_cluster: AdmissionCluster, subtests: pytest.Subtests
 ) -> None:

@@ -341,6 +341,7 @@ async def test_limit_on_wrong_join_tokens_outlasts_the_leader(two_nodes: ApiTest
     assert (await anonymous.post("/v1/join", json=body)).status_code == 429
 
 
+@pytest.mark.slow
 async def test_repeated_wrong_join_tokens_are_429(two_nodes: ApiTestCluster) -> None:
     token = await create_join_token(two_nodes)
     _, csr = create_key_and_csr("m-1")

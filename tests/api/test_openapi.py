@@ -6,11 +6,13 @@ import json
 import re
 
 import httpx
+import pytest
 
 from reconciler.api.server.app import CALLS
 from tests.api.cluster import ApiTestCluster
 
 
+@pytest.mark.slow
 async def test_every_route_is_described_and_every_description_is_routed(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:

@@ -71,6 +71,7 @@ async def test_plan_and_refused_deploy_evict_nothing_but_a_manual_deploy_does(sh
     assert not shop.ledger.state.preview_sources
 
 
+@pytest.mark.slow
 async def test_preview_takes_no_name_that_is_in_use_or_only_declared(shop: Shop) -> None:
     idle = f'task "idle" {{ {IMAGE}; volume "data-a" {{ path = "/d"; size = "1G" }} }}'
     manual = f'service "web-b" {{ {IMAGE} }}\n{idle}'

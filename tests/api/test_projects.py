@@ -16,7 +16,7 @@ from tests.api.admission_cluster import (
 from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
-pytestmark = MODULE_EVENT_LOOP
+pytestmark = [MODULE_EVENT_LOOP, pytest.mark.slow]
 
 
 def make_manifest(project: str, extra: str = "", name: str = "web") -> str:
@@ -40,7 +40,6 @@ async def deploy_two_projects(cluster: AdmissionCluster) -> None:
         assert response.status_code == 202, response.text
 
 
-@pytest.mark.slow
 async def test_project_token_changes_only_its_project(admission_cluster: AdmissionCluster) -> None:
     await deploy_two_projects(admission_cluster)
     await admission_cluster.set_secret("root")

@@ -43,6 +43,7 @@ async def test_command_reaches_a_program_that_runs_it(admission_cluster: Admissi
         assert (spec.entrypoint, spec.command) == expected, body
 
 
+@pytest.mark.slow
 async def test_user_applies_only_to_its_run(admission_cluster: AdmissionCluster) -> None:
     node = admission_cluster.cluster.nodes[0]
     await upgrade_node_format(node.ledger)

@@ -124,6 +124,7 @@ async def test_merged_stream_continues_when_the_side_stream_ends() -> None:
     assert [item async for item in interleave_streams(main(), side())] == [b"m1", b"m2"]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 30 * 86_400_000))
 def test_formatted_durations_round_trip(ms: int) -> None:
     assert parse_bounded_duration_ms(format_duration(ms)) == ms

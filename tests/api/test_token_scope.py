@@ -72,6 +72,7 @@ async def test_service_token_deploys_only_its_services_but_plans_all(shop: Shop)
     assert state.tokens[state.deploys[accepted.json()["id"]].origin.token].services
 
 
+@pytest.mark.slow
 async def test_limited_token_removes_no_alarm(shop: Shop) -> None:
     await shop.cluster.set_secret("hook-photos", "https://chat.test/hook")
     stack = PHOTOS + service("app")

@@ -59,6 +59,7 @@ async def test_open_stream_and_active_connections_outlast_the_idle_timeout(
                 break
 
 
+@pytest.mark.slow
 async def test_many_idle_connections_do_not_block_other_clients(
     cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

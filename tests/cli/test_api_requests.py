@@ -12,11 +12,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import httpx
+import pytest
 
 import reconciler.cli
 from reconciler.api.client import Client
 from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
+
+pytestmark = pytest.mark.slow
 
 SOURCES = sorted(Path(reconciler.cli.__file__).parent.rglob("*.py"))
 UNTYPED_CODE_RE = re.compile(

@@ -210,6 +210,7 @@ def test_connection_error_lists_every_address_tried(offline: CliRunner) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_lost_quorum_lists_unresponsive_nodes_and_shows_stale_state(
     offline: CliRunner, three_node_cluster: ApiTestCluster
 ) -> None:
@@ -306,6 +307,7 @@ def pty_pair() -> Iterator[tuple[int, int]]:
     os.close(master_fd)
 
 
+@pytest.mark.slow
 async def test_slow_request_on_a_terminal_prints_what_it_is_waiting_for(
     offline: CliRunner, hung_leader_cluster: ApiTestCluster, pty_pair: tuple[int, int]
 ) -> None:

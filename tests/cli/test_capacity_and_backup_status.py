@@ -26,6 +26,7 @@ async def sample(offline: CliRunner) -> AsyncIterator[SampleCluster]:
         yield sample_cluster
 
 
+@pytest.mark.slow
 async def test_volume_without_backup_is_named_but_raises_no_alarm(
     offline: CliRunner, sample: SampleCluster
 ) -> None:

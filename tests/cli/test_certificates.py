@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import socket
 
+import pytest
+
 from reconciler.fsm import commands as c
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.fsm.state_records import (
@@ -101,6 +103,7 @@ async def test_certificates_can_be_renewed_and_disabled(
     assert [row.get("ends", "") for row in document["hosts"]] == ["2024-02-12T22:13:20.000Z", ""]
 
 
+@pytest.mark.slow
 async def test_certificates_set_rejects_invalid_settings_and_stores_nothing(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:

@@ -225,6 +225,7 @@ async def test_nothing_is_removed_and_no_gate_opens_without_prune(connect) -> No
         assert await admin.export() == "cluster {}\n"
 
 
+@pytest.mark.slow
 async def test_manual_change_warns_raises_an_alarm_and_is_not_undone_unasked(connect) -> None:
     async with connect() as admin:
         assert (await admin.check("label", "node-2", "ssd")).err == ""
@@ -281,6 +282,7 @@ async def test_all_missing_secrets_are_reported_at_once(connect) -> None:
         assert "secrets git, forge, wild, users not found" in result.err
 
 
+@pytest.mark.slow
 async def test_apply_says_that_a_different_file_was_applied_since(connect) -> None:
     newer = FILE.replace('"ada", "ben"', '"ada"')
     async with connect() as admin:

@@ -72,6 +72,7 @@ async def test_gate_that_cannot_work_is_not_set(mill: CliRunner, shop: Shop) -> 
     await assert_refused(mill, shop, messages)
 
 
+@pytest.mark.slow
 async def test_invalid_setting_is_not_stored(mill: CliRunner, shop: Shop) -> None:
     await add_blog(shop)
     await shop.cluster.set_secret("git.shop.webhook")

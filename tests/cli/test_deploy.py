@@ -245,6 +245,7 @@ async def test_non_utf8_manifest_is_rejected_before_it_is_sent(
     assert not cluster.nodes[0].deploys.requests
 
 
+@pytest.mark.slow
 async def test_interrupted_deploy_continues_and_prints_how_to_follow_it(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
@@ -266,6 +267,7 @@ async def test_interrupted_deploy_continues_and_prints_how_to_follow_it(
     assert cluster.nodes[0].state.deploys[deploy_id].outcome == "running"
 
 
+@pytest.mark.slow
 async def test_rollback_on_a_terminal_shows_old_and_new_versions(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
@@ -275,6 +277,7 @@ async def test_rollback_on_a_terminal_shows_old_and_new_versions(
     assert lines == ["  web: v2 → v1 (revision 2 → 1)", "  no changes"]
 
 
+@pytest.mark.slow
 async def test_live_view_leaves_the_transcript_and_route_addresses_on_screen(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
@@ -305,6 +308,7 @@ async def test_delete_reports_services_as_removed(mill: CliRunner, cluster: ApiT
     assert (await mill.run_async("delete", "nosuch")).code == 5
 
 
+@pytest.mark.slow
 async def test_prune_of_most_services_asks_for_confirmation_only_on_a_terminal(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
@@ -328,6 +332,7 @@ async def test_manifests_can_be_given_as_positional_arguments(
     assert "  a: create (surge: it fits)" in (await mill.run_async("plan", "a.mill")).lines
 
 
+@pytest.mark.slow
 async def test_cancel_rolls_back_a_running_deploy_and_rejects_a_finished_one(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from reconciler.fsm.state_records import DeployTrigger
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
@@ -41,6 +43,7 @@ async def test_why_shows_author_location_and_previous_value_of_each_change(
     }
 
 
+@pytest.mark.slow
 async def test_why_accepts_an_allocation_a_host_or_a_volume(
     mill: CliRunner, cluster_with_history: ApiTestCluster
 ) -> None:

@@ -220,6 +220,7 @@ def test_unknown_deploy_phase_prints_nothing() -> None:
     assert render_transcript(build_event(phase="baking", service="web")) == []
 
 
+@pytest.mark.slow
 @given(st.text(), st.sampled_from(["scheduled", "healthy", "stopped", "warning"]))
 def test_no_control_character_reaches_a_line(text: str, phase: str) -> None:
     lines = render_transcript(

@@ -44,6 +44,7 @@ def test_example_manifest_is_valid_and_keeps_edits_except_legacy_image_addresses
     assert "to use the images stored in the cluster" in messages[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 def test_example_image_serves_its_page_using_only_its_own_files(tmp_path: Path) -> None:
     images = build_example_images()

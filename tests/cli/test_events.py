@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
+import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.server.audit_log import AuditLog
@@ -33,6 +34,7 @@ async def test_audit_shows_caller_action_and_reason(
     assert (await mill.run_async("audit", "--by", "bob")).out == ""
 
 
+@pytest.mark.slow
 async def test_events_are_listed_in_order_and_can_be_followed(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import aclosing
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.api.client import Client
@@ -63,6 +64,7 @@ async def test_since_includes_ended_containers_and_names_are_merged_once(
     assert (await mill.run_async("logs", "web", "nosuch")).code == 5
 
 
+@pytest.mark.slow
 async def test_leader_filters_for_an_older_node(mill: CliRunner, cluster: ApiTestCluster) -> None:
     running = await write_history(cluster)
     node = cluster.nodes[0]
@@ -185,6 +187,7 @@ async def test_logs_previous_shows_the_crashed_run(
     assert (await mill.run_async("logs", "web")).lines == ["it broke", "again"]
 
 
+@pytest.mark.slow
 async def test_logs_follow_streams_new_lines(mill: CliRunner, cluster: ApiTestCluster) -> None:
     (alloc,) = await write_logs(cluster, "web")
     async with (

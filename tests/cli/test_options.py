@@ -64,6 +64,7 @@ def test_every_command_takes_the_global_options() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_two_values_of_any_option_are_both_kept_or_rejected() -> None:
     for path, command, option in iter_value_options():
         if option.name == "token":

@@ -44,6 +44,7 @@ def test_cores_are_formatted_as_in_manifests(count: float, text: str) -> None:
     assert format_cores(count) == text
 
 
+@pytest.mark.slow
 @given(st.text())
 @example("\x7f\x1b\x9b\u202e")
 def test_json_output_is_printable_ascii_and_round_trips(text: str) -> None:

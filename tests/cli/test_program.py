@@ -38,6 +38,7 @@ def test_help_imports_no_slow_library_and_no_command_module() -> None:
     }
 
 
+@pytest.mark.slow
 async def test_read_only_commands_import_no_slow_libraries(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
@@ -79,6 +80,7 @@ async def test_read_only_commands_import_no_slow_libraries(
         assert len(loaded) < MAX_LOADED_MODULES, command
 
 
+@pytest.mark.slow
 def test_importing_the_api_client_does_not_import_rich() -> None:
     code = (
         "import sys, reconciler.api.client\n"

@@ -107,6 +107,7 @@ async def test_names_that_the_forge_reports_are_listed(
     assert cluster.nodes[0].state.sources["app"].gates == ReleaseGates(checks=("test: [a, b]",))
 
 
+@pytest.mark.slow
 async def test_invalid_gate_is_rejected_and_changes_nothing(
     cluster: ApiTestCluster, offline: CliRunner
 ) -> None:

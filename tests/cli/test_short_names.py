@@ -80,6 +80,7 @@ async def test_commands_in_the_directory_take_short_names(
     assert "using" not in (await mill.run_async("spawn", "--image", "r.test/a:1", "web")).err
 
 
+@pytest.mark.slow
 async def test_exact_name_wins(mill: CliRunner, admission_cluster: AdmissionCluster) -> None:
     await deploy(admission_cluster, 'service "web" { image = "r.test/other:1"; cpu = 0.1 }')
     assert (await mill.run_async("logs", "web")).lines == ["web"]
@@ -100,6 +101,7 @@ async def test_short_name_needs_exactly_one_project_that_has_it(
     assert (await mill.run_async("logs", "web", "--project", "blog")).lines == ["web-blog"]
 
 
+@pytest.mark.slow
 async def test_destructive_commands_and_other_directories_only_suggest_the_name(
     mill: CliRunner, admission_cluster: AdmissionCluster
 ) -> None:

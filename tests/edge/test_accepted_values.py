@@ -48,6 +48,8 @@ from tests.language.manifests import read_texts
 from tests.support.accepted_values import PRINTABLE, generate_accepted_services, quote, random_text
 from tests.support.fuzz import EXAMPLE_MULTIPLIER
 
+pytestmark = pytest.mark.slow
+
 LONGEST_HOST = ".".join(["k" * 63] * 3 + ["k" * 61])
 LONGEST_PATH = "/" + "k" * 1023  # `k` has the most case variants in a regular expression
 LONGEST_NAME = "n" * 40
@@ -105,7 +107,6 @@ def build_state(*specs: ServiceSpec) -> State:
     return state
 
 
-@pytest.mark.slow
 async def test_envoy_serves_the_largest_value_of_every_route_attribute(
     harness: EnvoyHarness,
 ) -> None:
@@ -182,7 +183,6 @@ def make_random_route(rng: random.Random) -> str:
     )
 
 
-@pytest.mark.slow
 async def test_envoy_accepts_every_accepted_route() -> None:
     routes = [
         (host.host, path)
@@ -194,7 +194,6 @@ async def test_envoy_accepts_every_accepted_route() -> None:
     assert [(reason, str(route)[:600]) for route, reason in rejected.items()] == []
 
 
-@pytest.mark.slow
 async def test_envoy_serves_https_for_every_accepted_host(harness: EnvoyHarness) -> None:
     def make_route(rng: random.Random) -> str:
         host = rng.choice(["", "*."]) + random_text(rng, [*"a0_-..", "ü", "xn--"], 80)
@@ -297,7 +296,6 @@ async def fetch_status(node: EdgeNode, host: str, path: str) -> int:
         return (await client.get(url, headers={"host": host})).status_code
 
 
-@pytest.mark.slow
 async def test_rejected_route_is_closed_and_reported_while_other_routes_are_served(
     node: EdgeNode, web: EchoBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -327,7 +325,6 @@ async def test_rejected_route_is_closed_and_reported_while_other_routes_are_serv
     assert await fetch_status(node, "shop4.test", "/") == 200
 
 
-@pytest.mark.slow
 async def test_rejected_certificate_is_reported_and_the_previous_one_stays(
     node: EdgeNode, web: EchoBackend
 ) -> None:

@@ -48,6 +48,7 @@ async def web(harness: EnvoyHarness) -> AsyncIterator[EchoBackend]:
     await backend.kill_node()
 
 
+@pytest.mark.slow
 async def test_each_request_is_logged_once_with_client_input_escaped(
     harness: EnvoyHarness, web: EchoBackend, logs: LogStore
 ) -> None:
@@ -91,6 +92,7 @@ async def test_port_counts_as_served_for_a_day_after_a_visitor_of_a_route(
     assert node.collector.list_served_ports() == []
 
 
+@pytest.mark.slow
 async def test_stalled_log_writer_does_not_block_requests(
     harness: EnvoyHarness, web: EchoBackend, logs: LogStore, tmp_path: Path
 ) -> None:

@@ -22,6 +22,7 @@ async def set_admins(node: EdgeNode, value: str) -> State:
     return await node.apply_state(with_secret(node.log.state, "admins", value))
 
 
+@pytest.mark.slow
 async def test_updated_auth_secret_takes_effect_without_deploy(node: EdgeNode) -> None:
     web = await EchoBackend("web").start()
     routes = Route(host=HOST), Route(host=HOST, path="/admin", auth="admins")

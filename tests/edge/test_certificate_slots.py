@@ -81,6 +81,7 @@ def https_requests(node: EdgeNode, host: str) -> RequestFunction:
     return send
 
 
+@pytest.mark.slow
 async def test_new_certificate_is_served_immediately_and_throughout_promotion(
     node: EdgeNode, web: EchoBackend
 ) -> None:
@@ -98,6 +99,7 @@ async def test_new_certificate_is_served_immediately_and_throughout_promotion(
     assert set(await load.stop()) == {(200, serial_number(new))}
 
 
+@pytest.mark.slow
 async def test_agent_restart_keeps_serving_certificates_in_slots(
     node: EdgeNode, web: EchoBackend
 ) -> None:
@@ -114,6 +116,7 @@ async def test_agent_restart_keeps_serving_certificates_in_slots(
     assert set(await load.stop()) == {(200, serial_number(new))}
 
 
+@pytest.mark.slow
 async def test_more_new_certificates_than_slots_are_all_served(
     node: EdgeNode, web: EchoBackend
 ) -> None:

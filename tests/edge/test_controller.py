@@ -309,6 +309,7 @@ async def test_drain_waits_for_a_request_that_has_outlasted_a_network_pause(node
     await backend.kill_node()
 
 
+@pytest.mark.slow
 async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
     node: EdgeNode,
 ) -> None:

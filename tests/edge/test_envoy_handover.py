@@ -15,6 +15,8 @@ from tests.edge.nodes import EdgeNode, LoadGenerator, RequestFunction, start_web
 from tests.edge.states import FakeLedger, with_alloc
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def ingress() -> IngressConfig:
@@ -43,7 +45,6 @@ def requests_from(client: KeepAliveClient, *, keep_alive: bool) -> RequestFuncti
     return send
 
 
-@pytest.mark.slow
 async def test_envoy_upgrade_with_route_changes_fails_no_request(
     node: EdgeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

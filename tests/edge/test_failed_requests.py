@@ -33,6 +33,8 @@ from tests.edge.backends import free_port, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["harness", "logs"]
 
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"

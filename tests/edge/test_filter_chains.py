@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reconciler.edge.certificate_filter_chains import (
     MAX_DEDICATED_CHAINS,
     assign_certificates_to_filter_chains,
@@ -59,6 +61,7 @@ def test_certificate_for_catch_all_host_is_the_default() -> None:
     )
 
 
+@pytest.mark.slow
 def test_listener_and_routes_stay_small_with_1000_hosts() -> None:
     """Envoy reprocesses the whole listener and all routes on each change;
     see docs/internals/benchmarks.md.

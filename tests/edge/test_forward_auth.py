@@ -86,6 +86,7 @@ async def sso() -> AsyncIterator[AuthBackend]:
     await backend.kill_node()
 
 
+@pytest.mark.slow
 async def test_denial_reaches_client_unchanged_and_request_never_reaches_service(
     harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
 ) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import httpx
+import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.routing_table import (
@@ -90,6 +91,7 @@ async def test_held_request_returns_503_after_retries_run_out(harness: EnvoyHarn
     assert time.monotonic() - started_at > 3
 
 
+@pytest.mark.slow
 async def test_requests_wait_for_standby_when_serving_replica_crashes(
     harness: EnvoyHarness,
 ) -> None:

@@ -49,6 +49,7 @@ async def _state_with_certificates(
     return with_secret(state, "other", other.key + other.chain)
 
 
+@pytest.mark.slow
 async def test_each_host_serves_its_certificate_and_picks_up_renewals(
     node: EdgeNode, tmp_path: Path
 ) -> None:

@@ -24,6 +24,8 @@ from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 PORT = 18081
 MAX_BODY_BYTES = 1_100_000
 
@@ -103,7 +105,6 @@ async def test_http3_is_advertised_and_serves_same_certificate(node: EdgeNode) -
         await item.kill_node()
 
 
-@pytest.mark.slow
 async def test_max_body_counts_a_body_without_a_length_over_http2_and_http3(node: EdgeNode) -> None:
     live, _ = await start_service(node)
     async with http3_client(node) as h3_client:
@@ -226,7 +227,6 @@ def websocket_requests(node: EdgeNode) -> RequestFunction:
     return send
 
 
-@pytest.mark.slow
 async def test_replica_swap_under_load_fails_no_request_of_any_protocol(node: EdgeNode) -> None:
     live, numbers = await start_service(node)
     async with http3_client(node) as h3_client:

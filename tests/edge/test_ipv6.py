@@ -132,6 +132,7 @@ def ingress(machine: Machine) -> IngressConfig:
     )
 
 
+@pytest.mark.slow
 async def test_routes_rules_and_raw_ports_see_ipv6_clients(
     machine: Machine, node: EdgeNode, web: EchoBackend, tmp_path: Path
 ) -> None:

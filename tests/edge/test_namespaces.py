@@ -41,7 +41,7 @@ from tests.edge.backends import KeepAliveClient, free_port, next_loopback_addres
 from tests.edge.raw import read_response
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 VIP = VirtualAddress("10.97.0.1", 80, "web")
 TABLE = EdgeRoutingTable(
@@ -398,7 +398,6 @@ async def test_first_connection_of_idle_node_starts_pings_before_the_next_round(
         await asyncio.wait({watching})
 
 
-@pytest.mark.slow
 async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(
     namespaced_envoy: NamespacedEnvoy, net: NamespacePair
 ) -> None:
@@ -556,7 +555,6 @@ async def test_connections_to_a_peer_that_has_recovered_stay_open(
             await asyncio.wait({watching})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_marked_down", [False, True])
 async def test_only_replica_keeps_its_connection_longer_than_its_neighbour(
     net: NamespacePair, monkeypatch: pytest.MonkeyPatch, is_marked_down: bool
@@ -609,7 +607,6 @@ async def test_only_replica_keeps_its_connection_longer_than_its_neighbour(
             await asyncio.wait({watching})
 
 
-@pytest.mark.slow
 async def test_new_requests_to_a_spared_service_outlast_the_connect_timeout(
     namespaced_envoy: NamespacedEnvoy, net: NamespacePair
 ) -> None:

@@ -162,6 +162,7 @@ async def test_health_checks_and_acme_work_with_and_without_a_header(get: Get) -
             assert (await get(sender, path, preamble=preamble)).body == body
 
 
+@pytest.mark.slow
 async def test_running_envoy_takes_the_setting_and_logs_the_client_with_its_own_port(
     harness: EnvoyHarness, web: EchoBackend, logs: LogStore
 ) -> None:

@@ -147,6 +147,7 @@ async def test_move_fails_no_request_between_any_two_updates(
         await publish_in_steps(harness, table, check, monkeypatch)
 
 
+@pytest.mark.slow
 async def test_switches_and_rollbacks_under_load_fail_no_request(
     harness: EnvoyHarness, backends: dict[str, EchoBackend]
 ) -> None:

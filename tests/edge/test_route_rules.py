@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import httpx
+import pytest
 
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
@@ -271,6 +272,7 @@ async def test_unresponsive_service_times_out_with_504(harness: EnvoyHarness) ->
         await silent.kill_node()
 
 
+@pytest.mark.slow
 async def test_traffic_split_sends_stable_share_of_clients_to_other_service(
     tmp_path: Path, web: EchoBackend
 ) -> None:
@@ -341,6 +343,7 @@ async def test_sticky_session_keeps_container_until_it_is_removed(harness: Envoy
             await item.kill_node()
 
 
+@pytest.mark.slow
 async def test_allow_rule_uses_forwarded_address_only_from_trusted_proxy(
     tmp_path: Path, web: EchoBackend
 ) -> None:

@@ -7,6 +7,8 @@ import socket
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,
@@ -17,6 +19,8 @@ from reconciler.edge.routing_table import (
 from tests.edge.backends import EchoBackend, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
 from tests.support.fault_points import TEST_EVERY_POINT
+
+pytestmark = pytest.mark.slow
 
 CONNECTION_COUNT = 200
 UNREAD_RESPONSE_COUNT = CONNECTION_COUNT if TEST_EVERY_POINT else 60

@@ -42,6 +42,7 @@ async def cluster(harness: EnvoyHarness, tmp_path: Path) -> AsyncIterator[ApiTes
         yield test_cluster
 
 
+@pytest.mark.slow
 async def test_web_ui_host_serves_pages_streams_and_shells_but_no_api(
     harness: EnvoyHarness, cluster: ApiTestCluster
 ) -> None:

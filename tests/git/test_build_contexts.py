@@ -22,6 +22,8 @@ from reconciler.oci.build_context import LfsPointer
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url
 from tests.oci.unpack_context import unpack_context
 
+pytestmark = pytest.mark.slow
+
 WEB_MANIFEST = 'service "web" { build { context = "app" } }\n'
 FILES = {
     "web.mill": WEB_MANIFEST,
@@ -33,7 +35,6 @@ FILES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["local", "remote", "folder", "sha256"])
 async def test_context_has_same_hash_on_disk_and_in_commit_and_streams_completely(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path, kind: str
@@ -247,7 +248,6 @@ async def fetch_build_context(
     return out_dir
 
 
-@pytest.mark.slow
 async def test_submodule_files_are_hashed_and_sent_with_context(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path
 ) -> None:
@@ -282,7 +282,6 @@ async def test_submodule_files_are_hashed_and_sent_with_context(
     assert "app/vendor/lib has the relative URL ../library" in local_result.reason
 
 
-@pytest.mark.slow
 async def test_lfs_file_is_sent_as_content_and_never_as_pointer(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path
 ) -> None:

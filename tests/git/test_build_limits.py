@@ -14,10 +14,11 @@ from reconciler.oci.build_context import MAX_CONTEXT_BYTES, LfsPointer
 from reconciler.oci.dockerignore import DockerignoreMatcher
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
+pytestmark = pytest.mark.slow
+
 MANIFEST = b'service "web" { build { } }\n'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rules", [b"*\n!web\n", b"**/*.png\n", b""])
 async def test_only_included_files_count(
     poller: RepositoryPoller, repository: GitWorkTree, rules: bytes

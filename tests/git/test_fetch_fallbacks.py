@@ -25,6 +25,8 @@ from tests.git.leader_harness import SECRETS, LeaderHarness
 from tests.git.ssh_server import SshServer, run_sshd
 from tests.support.fake_forge import FakeForge
 
+pytestmark = pytest.mark.slow
+
 BUILT_APP = {"web.mill": 'service "web" { build { } }', "Dockerfile": ""}
 
 
@@ -49,7 +51,6 @@ def add_submodule(repository: GitWorkTree, url: str, commit: str) -> None:
     repository.commit(BUILT_APP | {".gitmodules": f'[submodule "lib"]\npath = lib\nurl = {url}\n'})
 
 
-@pytest.mark.slow
 @pytest.mark.containers
 @pytest.mark.parametrize("allows_filter", ["false", pytest.param("true", marks=pytest.mark.soak)])
 async def test_default_sshd_serves_earlier_commits_and_their_history(
@@ -98,7 +99,6 @@ async def test_default_sshd_serves_a_submodule_that_is_pinned_below_any_branch(
     assert "cannot fetch submodule lib" in result.reason
 
 
-@pytest.mark.slow
 @pytest.mark.containers
 async def test_gate_deploys_an_earlier_commit_from_a_default_sshd(
     leader: LeaderHarness,
@@ -124,7 +124,6 @@ async def test_gate_deploys_an_earlier_commit_from_a_default_sshd(
     await leader.wait_until(lambda _: leader.app_source.applied == passed)
 
 
-@pytest.mark.slow
 async def test_submodule_with_the_forges_ssh_address_is_read_with_the_sources_token(
     poller: RepositoryPoller, private_server: GitServer, repository: GitWorkTree, tmp_path: Path
 ) -> None:

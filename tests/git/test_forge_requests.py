@@ -23,6 +23,8 @@ from tests.git.git_fixtures import (
 )
 from tests.git.leader_harness import LeaderHarness
 
+pytestmark = pytest.mark.slow
+
 TOKEN = GitCredentials("ada", "s3cret")
 
 

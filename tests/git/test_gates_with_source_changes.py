@@ -45,6 +45,7 @@ async def test_source_added_suspended_deploys_nothing_before_its_gates_open(
     assert not node.state.deploys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"variables": {"mode": "2"}}, {"branch": "HEAD"}])
 async def test_changed_settings_withdraw_approvals_and_the_bypass(
     node: AdmittingLeader, repository: GitWorkTree, change: dict[str, object]
@@ -114,6 +115,7 @@ async def test_gated_source_names_the_setting_that_its_running_commit_rejects(
         assert "web.mill:" in (await node.wait_for_status("shop", "gated")).reason
 
 
+@pytest.mark.slow
 async def test_unapproved_commit_does_not_remove_a_service_that_moves_to_a_gated_source(
     node: AdmittingLeader, repository: GitWorkTree
 ) -> None:

@@ -367,6 +367,7 @@ SYNC_RESULTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(POLL_RESULTS, SYNC_RESULTS, st.booleans()), max_size=12))
 def test_repeated_poll_result_writes_once_and_only_deploy_changes_applied(
     steps: list[tuple[PollResult, list[Obstacle], bool]],

@@ -147,6 +147,7 @@ async def test_deeply_nested_manifest_is_read(
     assert (await poll_for_commit(poller, repository.url)).files == files
 
 
+@pytest.mark.slow
 async def test_too_many_manifests_are_rejected(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:
@@ -159,6 +160,7 @@ async def test_too_many_manifests_are_rejected(
     assert len(result.files) == 1000
 
 
+@pytest.mark.slow
 async def test_manifest_over_256_kib_is_rejected(
     poller: RepositoryPoller, repository: GitWorkTree, url: str
 ) -> None:
@@ -170,6 +172,7 @@ async def test_manifest_over_256_kib_is_rejected(
     assert result.files == {"web.mill": exact}
 
 
+@pytest.mark.slow
 async def test_manifests_over_2_mib_in_total_are_rejected(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:
@@ -234,6 +237,7 @@ def test_tree_entry_with_wrong_object_type_is_rejected() -> None:
         read_raw_manifests(commit, objects)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -56,6 +56,7 @@ async def test_new_leader_waits_for_running_deploy(
     assert new_leader.executor.requested_commits == [sha]
 
 
+@pytest.mark.slow
 async def test_new_leader_writes_nothing_if_sources_are_unchanged(
     idle_leader: LeaderHarness, repository: GitWorkTree, poller: RepositoryPoller, tmp_path: Path
 ) -> None:

@@ -279,6 +279,7 @@ def test_unsafe_manifest_path_is_rejected(path: str) -> None:
         split_manifest_path(path)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_arbitrary_manifest_path_never_escapes_repository(path: str) -> None:
     with contextlib.suppress(Unprocessable):

@@ -135,6 +135,7 @@ def test_redirect_of_a_post_is_not_followed(ref_poller, repository, server, faul
     assert not server.requests
 
 
+@pytest.mark.slow
 def test_endless_list_of_refs_ends_at_the_limit(ref_poller, faulty_server):
     query = GitTarget(location=parse_location(faulty_server.url), branch="main")
     with pytest.raises(RefListTooLargeError) as raised:

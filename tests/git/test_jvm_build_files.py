@@ -50,6 +50,7 @@ def test_manifest_with_a_syntax_error_is_not_skipped(text: str) -> None:
     assert not is_jvm_build_file("build.mill", text.encode())
 
 
+@pytest.mark.slow
 async def test_git_source_and_cli_read_the_same_manifests_and_builds_get_the_rest(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:

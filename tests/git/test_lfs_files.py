@@ -14,6 +14,8 @@ from reconciler.git.repository_url import parse_location
 from reconciler.oci.build_context import LfsPointer
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
+pytestmark = pytest.mark.slow
+
 MANIFEST = b'service "web" {\n  image = "web"\n  env_file = "web.env"\n}\n'
 
 
@@ -28,7 +30,6 @@ def count_lfs_requests(server: GitServer) -> int:
     return sum("/info/lfs/" in request for request in server.requests)
 
 
-@pytest.mark.slow
 async def test_manifest_and_env_file_in_lfs_are_read_and_kept_while_a_commit_has_them(
     poller: RepositoryPoller, server: GitServer, repository: GitWorkTree
 ) -> None:

@@ -24,6 +24,8 @@ from tests.git.leader_harness import SECRETS, LeaderHarness, create_leader, runn
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor, create_single_node_ledger
 from tests.support.fake_forge import FakeForge
 
+pytestmark = pytest.mark.slow
+
 CHECKS = ReleaseGates(checks=("test",))
 
 

@@ -82,6 +82,7 @@ def url(request: pytest.FixtureRequest, repository: GitWorkTree) -> str:
     return server.url(repository)
 
 
+@pytest.mark.slow
 async def test_new_head_returns_all_manifests_with_author_and_subject(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer, tmp_path: Path
 ) -> None:
@@ -106,6 +107,7 @@ async def test_unchanged_head_is_not_read_again(
     assert await poll_url(poller, url, sha) == BranchUnchanged(sha)
 
 
+@pytest.mark.slow
 async def test_rewritten_branch_is_read_and_reports_previous_head(
     poller: RepositoryPoller, repository: GitWorkTree, url: str
 ) -> None:
@@ -238,6 +240,7 @@ async def test_each_repository_gets_its_own_reader(
     assert len(reader_pids()) == 3
 
 
+@pytest.mark.slow
 async def test_large_unrelated_blobs_are_not_fetched(
     fork_server: GitForkServer, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -249,6 +252,7 @@ async def test_large_unrelated_blobs_are_not_fetched(
     assert result.files == {"web.mill": WEB_MANIFEST.encode()}
 
 
+@pytest.mark.slow
 async def test_fetch_over_size_limit_is_rejected(
     fork_server: GitForkServer, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -262,6 +266,7 @@ async def test_fetch_over_size_limit_is_rejected(
         )
 
 
+@pytest.mark.slow
 async def test_server_without_filter_support_is_read(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -271,6 +276,7 @@ async def test_server_without_filter_support_is_read(
     assert result.files == {"web.mill": WEB_MANIFEST.encode()}
 
 
+@pytest.mark.slow
 async def test_private_repository_requires_valid_credentials(
     poller: RepositoryPoller, repository: GitWorkTree, private_server: GitServer
 ) -> None:
@@ -370,6 +376,7 @@ async def test_killed_reader_is_replaced(poller: RepositoryPoller, repository: G
         assert await poll_url(poller, repository.url, sha) == BranchUnchanged(sha)
 
 
+@pytest.mark.slow
 async def test_cancelled_poll_leaves_no_reader(
     repository: GitWorkTree, dripping_server: DrippingServer
 ) -> None:

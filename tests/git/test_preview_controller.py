@@ -144,6 +144,7 @@ async def test_running_preview_is_deployed_again_for_a_new_host(
     await leader.wait_until(lambda s: count_deploys(s) > before)
 
 
+@pytest.mark.slow
 async def test_branch_gets_no_preview_until_its_age_is_known(
     idle_leader: LeaderHarness,
     controller: PreviewController,

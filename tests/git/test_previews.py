@@ -186,6 +186,7 @@ def test_branch_outside_patterns_gets_preview_if_approved() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_refs_and_commit_times_are_read_locally_and_over_http(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:

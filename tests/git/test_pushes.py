@@ -32,6 +32,8 @@ from tests.git.git_fixtures import GitWorkTree
 from tests.git.push_cluster import PushCluster, UserClone, init_clone
 from tests.git.small_cluster import live_service_images
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, fork_server: GitForkServer) -> AsyncIterator[PushCluster]:
@@ -133,7 +135,6 @@ async def test_interrupted_or_nowait_push_is_still_deployed(
     assert live_service_images(cluster.state) == {"api": "ok", "web": "slow"}
 
 
-@pytest.mark.slow
 async def test_only_one_of_ten_concurrent_pushes_succeeds(
     cluster: PushCluster, app: UserClone, tmp_path: Path
 ) -> None:
@@ -167,7 +168,6 @@ async def test_push_replicates_to_another_node_if_replica_node_died(
     assert cluster.state.repositories["app"].nodes == ("node-1", "node-3")
 
 
-@pytest.mark.slow
 async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserClone) -> None:
     await cluster.add_hosted_source("app")
     await app.commit(web="ok")
@@ -182,7 +182,6 @@ async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserC
     assert "cannot replicate to another node: node-3" in output
 
 
-@pytest.mark.slow
 async def test_force_push_is_deployed_unless_source_forbids_rewrites(
     cluster: PushCluster, app: UserClone
 ) -> None:
@@ -226,7 +225,6 @@ async def test_read_token_can_clone_but_not_push(cluster: PushCluster, app: User
     assert cluster.state.repositories["app"].refs == ()
 
 
-@pytest.mark.slow
 async def test_repositories_are_restored_from_backup_into_new_cluster(
     cluster: PushCluster, app: UserClone, tmp_path: Path
 ) -> None:
@@ -253,7 +251,6 @@ async def test_repositories_are_restored_from_backup_into_new_cluster(
         assert "app is suspended: nothing is deployed until mill git resume app" in output
 
 
-@pytest.mark.slow
 async def test_mill_git_remote_configures_git_for_pushing(
     app: UserClone, tmp_path: Path, fork_server: GitForkServer
 ) -> None:
@@ -285,7 +282,6 @@ ca = """{cluster.ca.cert_pem.decode()}"""
         assert TOKENS["admin"] not in (app.directory / ".git" / "config").read_text()
 
 
-@pytest.mark.slow
 async def test_oversized_push_is_rejected_with_message(
     cluster: PushCluster, app: UserClone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,7 +302,6 @@ async def test_oversized_push_is_rejected_with_message(
     assert cluster.state.repositories["app"].refs == ()
 
 
-@pytest.mark.slow
 async def test_branches_and_tags_can_be_pushed_and_other_refs_are_rejected(
     cluster: PushCluster, app: UserClone
 ) -> None:
@@ -409,7 +404,6 @@ async def test_invalid_git_http_request_gets_readable_error(cluster: PushCluster
     assert cluster.state.repositories["app"].refs == ()
 
 
-@pytest.mark.slow
 async def test_push_mentions_preview_only_for_matching_branch(
     cluster: PushCluster, app: UserClone
 ) -> None:

@@ -10,6 +10,8 @@ from reconciler.git.reader.reader_messages import CommitManifests, CommitRejecte
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
+pytestmark = pytest.mark.slow
+
 WEB_MANIFEST = """service "web" {
   image    = "a"
   env_file = "${var.env}.env"

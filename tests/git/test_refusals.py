@@ -113,6 +113,7 @@ def test_nesting_of_submodules_is_limited(tmp_path: Path) -> None:
         checkout.fetch_submodule("lib", b"1" * 40)
 
 
+@pytest.mark.slow
 async def test_commit_with_an_unusable_file_is_not_read(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:
@@ -146,6 +147,7 @@ async def test_directory_source_needs_a_regular_dockerfile(
     )
 
 
+@pytest.mark.slow
 async def test_search_for_files_is_limited(
     fork_server: GitForkServer, repository: GitWorkTree
 ) -> None:
@@ -158,6 +160,7 @@ async def test_search_for_files_is_limited(
         )
 
 
+@pytest.mark.slow
 async def test_skipped_jvm_build_files_are_limited(
     poller: RepositoryPoller, repository: GitWorkTree
 ) -> None:

@@ -236,6 +236,7 @@ async def pipeline(leader: LeaderHarness, repository: GitWorkTree) -> LeaderHarn
     return leader
 
 
+@pytest.mark.slow
 async def test_after_promotes_the_newest_good_commit_instead_of_the_head(
     pipeline: LeaderHarness, repository: GitWorkTree
 ) -> None:
@@ -252,6 +253,7 @@ async def test_after_promotes_the_newest_good_commit_instead_of_the_head(
     await wait_until_gated(pipeline, bad, "source staging no longer exists")
 
 
+@pytest.mark.slow
 async def test_after_never_deploys_an_older_or_unmerged_commit(
     pipeline: LeaderHarness, repository: GitWorkTree
 ) -> None:
@@ -274,6 +276,7 @@ async def test_after_never_deploys_an_older_or_unmerged_commit(
     assert pipeline.live_images["web"] == "v3"
 
 
+@pytest.mark.slow
 async def test_ancestry_is_checked_over_http(
     poller: RepositoryPoller, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -297,6 +300,7 @@ async def test_previews_do_not_inherit_gates(idle_leader: LeaderHarness) -> None
     assert [preview.gates for preview, _ in changes.to_create] == [None]
 
 
+@pytest.mark.slow
 async def test_push_succeeds_and_names_the_closed_gate(
     tmp_path: Path, fork_server: GitForkServer
 ) -> None:
@@ -329,6 +333,7 @@ async def test_push_succeeds_and_names_the_watch_that_finishes_first(
         assert cluster.executor.requested_commits == commits[:5]
 
 
+@pytest.mark.slow
 async def test_push_ends_while_an_earlier_commit_waits_at_the_gates(
     tmp_path: Path, fork_server: GitForkServer
 ) -> None:

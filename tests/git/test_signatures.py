@@ -21,6 +21,8 @@ from tests.git.git_fixtures import (
     poll_url,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def generate_ssh_key(directory: Path, name: str) -> str:
     subprocess.run(

@@ -18,11 +18,10 @@ from tests.git.two_sources import BLOG, add_shop_and_sites, move_blog, node
 
 __all__ = ["node"]
 
-pytestmark = MODULE_EVENT_LOOP
+pytestmark = [MODULE_EVENT_LOOP, pytest.mark.slow]
 REPORT = 'task "report" {\n  image = "app:1"\n  schedule = "0 3 * * *"\n}\n'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", ["shop", "sites"])
 async def test_swapped_services_keep_running_whichever_source_polls_first(
     node: AdmittingLeader, repository: GitWorkTree, first: str
@@ -38,7 +37,6 @@ async def test_swapped_services_keep_running_whichever_source_polls_first(
     assert [node.state.services[name].owner for name in ("blog", "wiki")] == ["sites", "shop"]
 
 
-@pytest.mark.slow
 async def test_last_workloads_move_to_a_suspended_source_across_a_leader_change(
     node: AdmittingLeader, repository: GitWorkTree
 ) -> None:

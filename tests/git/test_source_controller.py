@@ -262,6 +262,7 @@ async def test_malicious_commit_fails_and_services_keep_running(
     assert leader.live_images == {"web": "ok"}
 
 
+@pytest.mark.slow
 async def test_force_push_over_http_is_deployed_and_recorded(
     leader: LeaderHarness, repository: GitWorkTree, server: GitServer
 ) -> None:
@@ -282,6 +283,7 @@ async def test_force_push_over_http_is_deployed_and_recorded(
     assert messages == [f"main does not come from {old_head[:7]} any more"]
 
 
+@pytest.mark.slow
 async def test_credentials_come_from_a_secret_and_stay_out_of_the_log(
     leader: LeaderHarness, repository: GitWorkTree, private_server: GitServer
 ) -> None:
@@ -296,6 +298,7 @@ async def test_credentials_come_from_a_secret_and_stay_out_of_the_log(
     assert b"s3cret" not in leader.replica.machine.serialize_snapshot()
 
 
+@pytest.mark.slow
 async def test_corrected_secret_triggers_immediate_poll(
     leader: LeaderHarness,
     repository: GitWorkTree,

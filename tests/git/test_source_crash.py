@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.source_controller import SourceController
 from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.git.leader_harness import LeaderHarness, running_controller
 
 
+@pytest.mark.slow
 async def test_unexpected_error_is_recorded_until_a_poll_succeeds(
     idle_leader: LeaderHarness,
     poller: RepositoryPoller,

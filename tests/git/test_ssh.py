@@ -53,7 +53,6 @@ def sshd(tmp_path: Path) -> Iterator[SshServer]:
         yield server
 
 
-@pytest.mark.slow
 async def test_ssh_source_requires_known_host_and_authorized_deploy_key(
     sshd: SshServer, repository: GitWorkTree, poller: RepositoryPoller, tmp_path: Path
 ) -> None:
@@ -98,7 +97,6 @@ async def test_ssh_source_requires_known_host_and_authorized_deploy_key(
     assert "does not match the known key" in result.reason
 
 
-@pytest.mark.slow
 async def test_submodules_and_lfs_files_use_same_ssh_key(
     sshd: SshServer,
     repository: GitWorkTree,
@@ -154,7 +152,6 @@ async def test_submodules_and_lfs_files_use_same_ssh_key(
     assert (tmp_path / "out/lib/lib.c").read_text() == "1"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server_error", "expected_reason"),
     [
@@ -270,7 +267,7 @@ def test_unusable_private_key_is_rejected_with_hint(tmp_path: Path) -> None:
         assert hint in str(raised.value.hint)
 
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
@@ -286,7 +283,6 @@ def test_generated_key_has_a_type_that_the_forge_accepts(url: str, key_type: str
     )
 
 
-@pytest.mark.slow
 async def test_filter_and_stored_commits_are_sent_over_ssh_with_protocol_v0(
     poller: RepositoryPoller, sshd: SshServer, repository: GitWorkTree
 ) -> None:
@@ -317,7 +313,6 @@ async def test_filter_and_stored_commits_are_sent_over_ssh_with_protocol_v0(
         assert (result.sha, result.files) == (head, {"web.mill": text})
 
 
-@pytest.mark.slow
 async def test_sources_with_one_key_share_a_cache_that_goes_with_the_last_of_them(
     sshd: SshServer, repository: GitWorkTree, poller: RepositoryPoller, idle_leader: LeaderHarness
 ) -> None:

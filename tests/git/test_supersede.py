@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.cancel_outdated_builds import IMMEDIATE_REPLACEMENTS
 from tests.git.git_fixtures import GitWorkTree
@@ -54,6 +56,7 @@ async def test_next_leader_replaces_inherited_hanging_build(
     assert new_leader.live_images == {"web": "ok"}
 
 
+@pytest.mark.slow
 async def test_busy_branch_gets_time_to_finish_a_build(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:

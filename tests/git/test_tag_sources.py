@@ -34,6 +34,7 @@ def release(repository: GitWorkTree, tag: str, text: str, *, annotated: bool = F
     return sha
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["file", "http", "http-v0"])
 async def test_highest_matching_tag_is_deployed_and_branch_is_ignored(
     leader: LeaderHarness, repository: GitWorkTree, server: GitServer, transport: str
@@ -227,6 +228,7 @@ def test_invalid_tag_pattern_is_rejected(pattern: str) -> None:
         validate_tag_pattern(pattern)
 
 
+@pytest.mark.slow
 async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
     idle_leader: LeaderHarness, repository: GitWorkTree, poller: RepositoryPoller, server: GitServer
 ) -> None:

@@ -106,6 +106,7 @@ def _random_value(rng: random.Random, depth: int = 0) -> object:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_compose_values_give_valid_manifest_or_clean_error(seed: int) -> None:
     rng = random.Random(seed)

@@ -65,6 +65,7 @@ def test_invalid_yaml_is_reported_with_location_and_hint(
     assert (caught.value.at, hint in caught.value.hint) == (location, True), caught.value.hint
 
 
+@pytest.mark.slow
 def test_alias_bomb_and_deep_nesting_are_rejected_quickly() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 12)]

@@ -122,6 +122,7 @@ def test_accepted_health_path_is_sent_unchanged() -> None:
         assert request.startswith(f"GET {spec.health.path} HTTP/1.1\r\n".encode())
 
 
+@pytest.mark.slow
 def test_accepted_service_name_resolves_in_dns() -> None:
     rng, state, names = random.Random(63), State(), []
     while len(names) < 40:
@@ -136,6 +137,7 @@ def test_accepted_service_name_resolves_in_dns() -> None:
         assert dns.message.from_wire(reply).answer[0][0].to_text() == f"10.0.0.{number}"
 
 
+@pytest.mark.slow
 def test_accepted_log_export_url_is_a_valid_request() -> None:
     rng, accepted = random.Random(63), 0
     for _ in range(400 * EXAMPLE_MULTIPLIER):
@@ -217,6 +219,7 @@ class RefusingStore(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.slow
 def test_accepted_backup_location_is_parsed_by_restic(tmp_path: Path) -> None:
     rng, checked = random.Random(63), 0
     with ThreadingHTTPServer(("127.0.0.1", 0), RefusingStore) as store:

@@ -115,6 +115,7 @@ def test_corrupted_manifest_gives_problems_without_raising(data: bytes) -> None:
     assert reformatted.manifest == result.manifest
 
 
+@pytest.mark.slow
 @fuzz_settings(200)
 @given(
     st.binary(max_size=200)

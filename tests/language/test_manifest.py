@@ -338,6 +338,7 @@ def test_argument_order_changes_hash():
     assert not can_update_without_replacing_containers(first, second)
 
 
+@pytest.mark.slow
 def test_more_than_1000_services_are_rejected():
     result = read_texts("".join(service_text(f"s{n}") for n in range(1001)))
     assert [problem.message for problem in result.problems] == [

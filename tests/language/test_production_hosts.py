@@ -222,6 +222,7 @@ _ENCODINGS: tuple[Callable[[str], str], ...] = (
 )
 
 
+@pytest.mark.slow
 def test_generated_spelling_becomes_that_of_the_new_host_or_is_reported(
     replacer: HostReplacer,
 ) -> None:

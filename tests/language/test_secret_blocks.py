@@ -188,6 +188,7 @@ def test_wrong_key_or_tampered_file_is_not_decrypted(data: bytes, message: str) 
         decrypt(data)
 
 
+@pytest.mark.slow
 def test_damaged_file_gives_the_right_value_or_an_error() -> None:
     rng, errors = random.Random(0), 0
     for _ in range(500):

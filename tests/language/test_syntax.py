@@ -244,6 +244,7 @@ def test_file_count_and_total_size_limits_are_enforced():
     assert "exceeds the limit of 2 MiB" in too_large.problems[0].message
 
 
+@pytest.mark.slow
 def test_total_token_limit_is_enforced_across_files():
     result = read_manifest({f"{n}.mill": b";" * 59_000 for n in range(6)})
     assert [(problem.file, problem.message) for problem in result.problems] == [
@@ -287,6 +288,7 @@ def test_omitted_problems_are_counted_in_output():
     assert format_problems([problem, problem], 3, {"a": "x = 1"}).endswith("\n\nand 3 more")
 
 
+@pytest.mark.slow
 def test_importing_language_does_not_import_hcl_parser():
     code = (
         "import sys, reconciler.language.read, reconciler.language.formatter\n"
@@ -295,6 +297,7 @@ def test_importing_language_does_not_import_hcl_parser():
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_warm_writes_grammar_cache():
     code = "from reconciler.language.read import warm_parser_cache; warm_parser_cache()"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

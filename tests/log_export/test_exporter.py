@@ -326,6 +326,7 @@ async def test_receiver_that_accepts_only_json_gets_json_until_it_is_replaced(
     assert node.receiver.list_lines("web") == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_body_bytes", [1 << 20, 30_000])
 async def test_long_lines_are_joined_or_marked(node: Node, max_body_bytes: int) -> None:
     node.receiver.max_body_bytes = max_body_bytes

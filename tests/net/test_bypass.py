@@ -51,7 +51,7 @@ from tests.support.wait import wait_until
 __all__ = ["containers", "scene"]
 
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 def state_with_replica(status: AllocStatus) -> State:

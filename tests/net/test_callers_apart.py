@@ -27,7 +27,7 @@ from tests.net.tcp_counters import count_repeated_syns
 
 __all__ = ["containers"]
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 TIMESTAMPS = "net/ipv4/tcp_timestamps"
 
@@ -41,7 +41,6 @@ async def find_probe_source(layout: NodeNetworkLayout, server: socket.socket) ->
         return address
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "callers", [(BACKEND, DEFAULT_ON_NODE_2), (SHOP_ON_NODE_1, DEFAULT_ON_NODE_1)]
 )

@@ -32,6 +32,7 @@ pytestmark = [
     pytest.mark.skipif(
         bool(missing_slirp_packages()), reason=f"needs {', '.join(missing_slirp_packages())}"
     ),
+    pytest.mark.slow,
 ]
 
 

@@ -171,6 +171,7 @@ def sysctl_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "sysctl.conf"
 
 
+@pytest.mark.slow
 def test_machine_routes_between_its_networks_only_if_it_was_meant_to(
     router: Router, sysctl_file: Path
 ) -> None:
@@ -276,6 +277,7 @@ def plan_ports(router: Router, *, is_encrypted: bool = True) -> PortPlan:
     return router.call(lambda: plan_opening_node_ports(LAYOUT, is_encrypted))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "firewall",
     [

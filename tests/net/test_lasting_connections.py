@@ -24,7 +24,7 @@ from tests.support.wait import wait_until
 
 __all__ = ["containers", "scene"]
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 OTHER_PORT = 9002
 Connection = tuple[socket.socket, socket.socket]
@@ -124,7 +124,6 @@ async def test_stopping_program_may_finish_its_calls_but_not_take_new_ones(
     assert_connected(*waiting)
 
 
-@pytest.mark.slow
 async def test_only_connections_with_recent_data_count_as_used(scene: BypassNetwork) -> None:
     controller = scene.start_controller()
     connections = await open_connections(scene, controller)

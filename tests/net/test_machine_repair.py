@@ -28,7 +28,7 @@ from tests.net.lab_network import (
     open_tcp_connection,
 )
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 BODY = os.urandom(1_000_000)
 
@@ -45,7 +45,6 @@ def dump_host_network(network: LabNetwork, number: int) -> str:
     return "\n".join(network.lab.run(number, argv).stdout for argv in commands)
 
 
-@pytest.mark.slow
 def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
     before = dump_host_network(lab_network, 1)
     tag = lab_network.nodes[1].tag
@@ -74,7 +73,6 @@ def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
     )
 
 
-@pytest.mark.slow
 def test_second_cluster_on_a_machine_is_rejected_without_disruption(
     lab_network: LabNetwork,
 ) -> None:
@@ -129,7 +127,6 @@ def test_vxlan_id_in_use_is_reported(lab_network: LabNetwork) -> None:
         lab_network.set_up_nodes(1)
 
 
-@pytest.mark.slow
 def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork) -> None:
     lab_network.set_up_nodes(1, 2)
     lab_network.set_peers(1)
@@ -146,7 +143,6 @@ def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork
     )
 
 
-@pytest.mark.slow
 def test_renumbered_node_fails_with_leave_hint_and_starts_after_sweep(
     lab_network: LabNetwork,
 ) -> None:

@@ -14,7 +14,7 @@ from reconciler.net import netns as network_command
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, create_socket_in_namespace
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 TIMEOUT_S = 20.0
 

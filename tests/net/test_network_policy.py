@@ -30,7 +30,7 @@ from tests.net.listening_containers import (
 
 __all__ = ["containers"]
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 EARLIER_NETWORKS = {"lab": (SHOP_ON_NODE_2,), "shop": (SHOP_ON_NODE_1, DEFAULT_ON_NODE_1)}
 

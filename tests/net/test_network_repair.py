@@ -161,6 +161,7 @@ def test_agent_starts_from_a_damaged_network(node: RepairedNode, damage: str) ->
     assert observed_source_address(node.web, node.api, "10.77.2.10") == WEB.address
 
 
+@pytest.mark.slow
 def test_deploy_is_no_damage(node: RepairedNode) -> None:
     layout, network = node.layout, node.network
     rules = node.run("nft --handle list ruleset")

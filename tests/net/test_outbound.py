@@ -151,6 +151,7 @@ def test_new_root_certificate_is_trusted_immediately(
     assert len(system_ssl_context().get_ca_certs()) == 2
 
 
+@pytest.mark.slow
 @given(st.sampled_from([413, 429, 503]), st.text(max_size=40), st.text(max_size=40))
 def test_retry_after_is_bounded_for_any_header(status: int, retry_after: str, date: str) -> None:
     assert 0 <= parse_retry_after_s(status, {"Retry-After": retry_after, "Date": date}) <= 86_400

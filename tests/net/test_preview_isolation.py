@@ -25,7 +25,7 @@ from tests.net.listening_containers import (
 from tests.net.stand_in import STAND_IN, listen_at_stand_in
 
 __all__ = ["containers"]
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 async def test_only_the_preview_loses_link_local_addresses_beyond_its_node(

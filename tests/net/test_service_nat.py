@@ -34,7 +34,7 @@ from tests.net.nat_helpers import (
 
 __all__ = ["containers"]
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 async def test_undeclared_port_is_reachable_only_within_its_network(
@@ -104,7 +104,6 @@ def list_rules(layout: NodeNetworkLayout) -> list[str]:
     return sorted(run_nft(layout, f"list table {NAT_TABLE}").replace(",", " ").split())
 
 
-@pytest.mark.slow
 async def test_incremental_update_equals_a_full_load_and_runs_no_program(
     containers: ListeningContainers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

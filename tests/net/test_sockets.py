@@ -6,6 +6,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 from reconciler.net.socket_handover import duplicate_bound_sockets
 
 SOCKET_CHURN_SCRIPT = """
@@ -20,6 +22,7 @@ while True:
 """Opens and closes sockets constantly, like a DNS server that forwards queries."""
 
 
+@pytest.mark.slow
 def test_socket_closed_during_takeover_does_not_affect_the_others() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", SOCKET_CHURN_SCRIPT], stdout=subprocess.PIPE

@@ -195,6 +195,7 @@ async def test_removed_image_is_deleted_unless_it_was_pushed_again(
     assert node.containerd.deleted == {"removed"}
 
 
+@pytest.mark.slow
 async def test_full_disk_loses_only_the_oldest_logs_of_ended_containers(
     node: DiskCleanupHarness, tmp_path: Path
 ) -> None:

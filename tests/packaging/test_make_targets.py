@@ -15,7 +15,7 @@ import pytest
 
 from tests.runner.parallel import ROOT
 
-pytestmark = pytest.mark.programs("apt-get", "make")
+pytestmark = [pytest.mark.programs("apt-get", "make"), pytest.mark.slow]
 
 DOCKER = (
     "containerd.io\nProvides: containerd, runc (= 1)\nConflicts: containerd, runc",

@@ -83,6 +83,7 @@ def test_apt_downloads_the_package_of_its_distribution_and_architecture(
     assert [path.name for path in apt.root.glob("*.deb")] == [expected]
 
 
+@pytest.mark.slow
 def test_apt_refuses_repository_signed_with_another_key(site: Path, url: str) -> None:
     with create_trial_key() as other:
         code, output = create_apt(site, url, key=other.export_public_key()).run("update")

@@ -14,6 +14,7 @@ TEXT = format_join_token(TOKEN)
 short_texts = st.text(min_size=1, max_size=40)
 
 
+@pytest.mark.slow
 @given(short_texts, st.binary(min_size=32, max_size=32), short_texts, short_texts)
 def test_join_token_round_trips(address: str, digest: bytes, token_id: str, secret: str) -> None:
     token = JoinToken(address, digest.hex(), token_id, secret)

@@ -203,6 +203,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_kill_during_renewal_leaves_matching_certificate_and_key(tmp_path: Path) -> None:
     """SIGSTOP leaves the same files as a kill would, and lets one process be tested at
     many points.

@@ -98,6 +98,7 @@ def connect_plain(port: int, source: str = "127.0.0.2") -> socket.socket:
     return socket.create_connection((HOST, port), 10, (source, 0))
 
 
+@pytest.mark.slow
 async def test_data_is_relayed_in_order_to_slow_reader(echo: EchoListener) -> None:
     reader, writer = await echo.dial()
     sent = os.urandom(1 << 20) * 24

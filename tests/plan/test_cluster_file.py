@@ -58,6 +58,7 @@ def test_reference_lists_every_attribute() -> None:
 TEXT = st.text(st.sampled_from('$%{}"\\ \n\ta#é\u202e\U0001f600\x7f'), max_size=8)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["a", "long_name", "a.b", "for"]), TEXT), st.lists(TEXT))
 @settings(max_examples=60)
 def test_any_text_survives_an_export_which_is_formatted(variables, approvers) -> None:

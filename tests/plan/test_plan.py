@@ -311,6 +311,7 @@ def assert_no_node_is_overcommitted(cluster):
         assert sum(a.memory_bytes for a in allocs) <= node.memory_bytes
 
 
+@pytest.mark.slow
 @given(manifests, manifests, st.randoms())
 @settings(max_examples=60, deadline=None)
 def test_plan_is_independent_of_manifest_and_state_order(first, second, rng):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def test_critical_path_is_longest_chain_not_total():
     assert longest_dependency_chain_duration_ms(graph, weight.__getitem__) == 510
 
 
+@pytest.mark.slow
 @given(graphs)
 def test_levels_contain_every_service_unless_there_is_a_cycle(graph):
     placed = [name for level in group_by_dependency_level(graph) for name in level]
@@ -63,6 +65,7 @@ def test_levels_contain_every_service_unless_there_is_a_cycle(graph):
         assert all(after in graph[before] for before, after in pairwise(found_cycle))
 
 
+@pytest.mark.slow
 @given(graphs)
 def test_no_service_starts_before_its_dependencies(graph):
     level_of = {

@@ -273,6 +273,7 @@ class RegisterSimulator:
 seeds = st.integers(0, 2**32)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(seeds, st.integers(1, 6), st.sampled_from((0.0, 0.1, 0.4)), st.integers(0, 200))
 def test_history_of_single_register_is_accepted(
@@ -283,6 +284,7 @@ def test_history_of_single_register_is_accepted(
     assert check_linearizable(history, Register()).ok
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(seeds, st.integers(1, 6), st.sampled_from(("lost", "twice")), st.integers(1, 8))
 def test_lost_or_duplicated_write_is_rejected(

@@ -18,6 +18,8 @@ from reconciler.versioned_structs import FORMAT
 from tests.releases.ordinary_stack import Stack, running_stack
 from tests.releases.small_stack import FORGE, SMALL_STACK, push
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:

@@ -18,6 +18,8 @@ from tests.releases.retry_world import RetryWorld
 from tests.releases.retry_world import world as world  # noqa: PLC0414
 from tests.releases.runtime import resolve_image_digest
 
+pytestmark = pytest.mark.slow
+
 soak = pytest.mark.soak
 
 
@@ -53,7 +55,6 @@ def test_leader_without_outside_hands_over_to_the_voter_that_has_it(world: Retry
     assert world.list_tags() == {"v2"}
 
 
-@pytest.mark.slow
 def test_leader_without_the_receiver_hands_over_and_the_message_arrives(world: RetryWorld) -> None:
     block(world, lambda *request: request == ("node-1", "chat"))
     world.push(web="v2-sick")
@@ -78,7 +79,6 @@ def test_deploy_needs_no_handover_if_the_leader_cannot_look_up_a_tag(world: Retr
     assert world.list_tags("blog") == {"v1"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "outage", ["split", *(pytest.param(name, marks=soak) for name in ("git", "all", "flapping"))]
 )

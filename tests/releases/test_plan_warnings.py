@@ -12,8 +12,9 @@ from tests.releases.gated_world import release, world  # noqa: F401
 from tests.releases.runtime import OTHER_KEY
 from tests.releases.world import StoryWorld
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_rollback_that_keeps_secrets_names_its_commit_and_repeats_nothing(
     world: StoryWorld,  # noqa: F811
 ) -> None:

@@ -17,6 +17,8 @@ from reconciler.git.reader.reader_messages import ListBuildContext, RepositoryUn
 from tests.releases.ordinary_stack import PARTS, Fault, Stack, running_stack
 from tests.side_effects import outside
 
+pytestmark = pytest.mark.slow
+
 INVALID_MANIFESTS = {
     "no-context.mill": 'service "new" { build { context = "web" } }',
     "no-dockerfile.mill": 'service "new" { build { context = "." } }',
@@ -88,7 +90,6 @@ def test_invalid_requests_change_nothing(stack: Stack) -> None:
             assert_refused(stack, request, reason)
 
 
-@pytest.mark.slow
 def test_hotfix_ends_only_if_it_and_the_commit_are_the_reviewed_ones(stack: Stack) -> None:
     deploy_hotfix_of_blog(stack)
     assert stack.run("mill scale worker=2").code == 0
@@ -122,7 +123,6 @@ def test_discard_does_not_retry_a_head_whose_pull_failed(
     assert plan.json()["commit"] == stack.git("rev-parse", "HEAD~")
 
 
-@pytest.mark.slow
 def test_discard_after_a_resume_does_not_choose_the_head_that_was_rolled_back(stack: Stack) -> None:
     head = stack.push("bug", "db")
     stack.settle()
@@ -135,7 +135,6 @@ def test_discard_after_a_resume_does_not_choose_the_head_that_was_rolled_back(st
     assert plan.json()["commit"] == stack.git("rev-parse", "HEAD~")
 
 
-@pytest.mark.slow
 def test_commit_waits_until_its_files_can_be_compared_with_a_hotfix(stack: Stack) -> None:
     run_query = outside.run_query
 
@@ -156,7 +155,6 @@ def test_commit_waits_until_its_files_can_be_compared_with_a_hotfix(stack: Stack
     stack.wait_until(lambda: stack.is_serving("web", "v2"), "the commit is deployed")
 
 
-@pytest.mark.slow
 def test_discard_does_not_deploy_a_head_that_would_undo_another_hotfix(stack: Stack) -> None:
     deploy_hotfix_of_blog(stack)
     stack.edit("urgent", "app")
@@ -186,7 +184,6 @@ def test_used_approval_is_not_withdrawn_and_a_failed_commit_does_not_skip_the_ga
         assert_refused(stack, "mill git sync prod --now", "now: it was rolled back before")
 
 
-@pytest.mark.slow
 def test_discard_is_refused_if_another_hotfix_is_deployed_while_it_plans(stack: Stack) -> None:
     deploy_hotfix_of_blog(stack)
     stack.push("v2", "blog")

@@ -13,6 +13,8 @@ from reconciler.fsm.commands import RecordSourcePoll
 from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.small_stack import SMALL_STACK, commit_all, deploy_hotfix
 
+pytestmark = pytest.mark.slow
+
 RELEASE = "mill git release prod"
 
 
@@ -49,7 +51,6 @@ def test_approval_needs_the_right_commit_and_a_confirmation(stack):
     assert stack.is_serving("blog", "v2")
 
 
-@pytest.mark.slow
 def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     user = stack.reader
     stack.faults["blog", "bug"] = Fault("crash")
@@ -87,7 +88,6 @@ def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     assert "its deploy ends the hold" in read_warnings(stack)
 
 
-@pytest.mark.slow
 def test_plan_names_each_manual_change_that_holds_a_commit(stack):
     user = stack.reader
     deploy_hotfix(stack)
@@ -171,7 +171,6 @@ def test_hold_of_a_cancel_keeps_a_suspension_from_an_older_version(stack):
     assert [item["kind"] for item in stack.show()["obstacles"]] == ["suspended", "hold"]
 
 
-@pytest.mark.slow
 def test_page_does_not_attribute_a_cancel_to_the_hotfix_of_an_earlier_rollback(stack):
     user = stack.reader
     stack.edit("fix", "blog")

@@ -24,12 +24,13 @@ from tests.upgrade.versions import (
     extract_release,
 )
 
+pytestmark = pytest.mark.slow
+
 NOTICE = "will retry this commit once"
 NO_REGISTRY = BuildProgress(error="cannot pull the base image", outside=True)
 soak = pytest.mark.soak
 
 
-@pytest.mark.slow
 def test_failed_build_is_reported_and_then_retried_by_the_next_leader(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -48,7 +49,6 @@ def test_failed_build_is_reported_and_then_retried_by_the_next_leader(world: Ret
     assert max(command.needs for command in commands) <= WAY_BACK_FORMAT
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "failing", ["worker", pytest.param("build", marks=soak), pytest.param("migrate", marks=soak)]
 )
@@ -67,7 +67,6 @@ def test_lasting_failure_is_retried_once_with_one_message(world: RetryWorld, fai
     assert NOTICE in message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", ["v2", "v2-sick"])
 def test_build_over_a_limit_or_failed_start_is_not_retried(world: RetryWorld, version: str) -> None:
     if version == "v2":
@@ -79,7 +78,6 @@ def test_build_over_a_limit_or_failed_start_is_not_retried(world: RetryWorld, ve
     assert world.describe_source() == status
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["mill git rollback prod", "mill deploy worker.mill"])
 def test_retry_is_dropped_after_a_users_deploy(world: RetryWorld, command: str) -> None:
     world.push(web="v2")
@@ -92,7 +90,6 @@ def test_retry_is_dropped_after_a_users_deploy(world: RetryWorld, command: str) 
     assert NOTICE not in world.describe_source()
 
 
-@pytest.mark.slow
 def test_retry_is_dropped_for_a_newer_commit_that_waits_at_a_gate(world: RetryWorld) -> None:
     world.user.read("mill git gate prod --checks test")
     world.fail_builds()
@@ -110,7 +107,6 @@ def test_newer_commit_with_the_same_version_replaces_the_retry(world: RetryWorld
     assert world.list_tags() == {"v2"}
 
 
-@pytest.mark.slow
 def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -123,7 +119,6 @@ def test_retry_waits_at_a_gate_that_has_closed(world: RetryWorld) -> None:
     assert world.list_tags() == {"v2"}
 
 
-@pytest.mark.slow
 def test_retry_that_meets_an_outage_waits_for_its_end(world: RetryWorld) -> None:
     world.fail_builds()
     world.push(web="v2")
@@ -179,7 +174,6 @@ def test_labeled_builder_is_preferred_while_it_is_healthy(world: RetryWorld) -> 
     assert world.list_builders("v3") == ["node-1"]
 
 
-@pytest.mark.slow
 def test_broken_commit_stays_on_the_labeled_builder(world: RetryWorld) -> None:
     world.user.read("mill label node-3 builder")
     world.fail_builds()
@@ -196,7 +190,6 @@ def test_used_up_quota_moves_a_build_only_at_its_next_attempt(world: RetryWorld)
     assert world.list_tags() == {"v2"}
 
 
-@pytest.mark.slow
 @soak
 def test_release_0_14_computes_the_same_state_after_retries(
     world: RetryWorld, tmp_path: Path

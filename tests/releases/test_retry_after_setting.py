@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.releases.ordinary_stack import FILES, running_stack
 
 MANIFEST = 'variables { mode = "a" }\n' + FILES["app.mill"].replace(
@@ -9,6 +11,7 @@ MANIFEST = 'variables { mode = "a" }\n' + FILES["app.mill"].replace(
 )
 
 
+@pytest.mark.slow
 def test_retry_deploys_a_commit_that_repeats_cancelled_changes(tmp_path):
     with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
         stack.push("v2", "app")

@@ -27,6 +27,7 @@ def test_service_that_the_target_lacked_stays_removed(tmp_path):
         assert not stack.has_container("cron", "v1")
 
 
+@pytest.mark.slow
 def test_service_that_was_deployed_under_the_freed_name_is_not_replaced(tmp_path):
     with running_stack(tmp_path, files={"cron.mill": SERVICE}) as stack:
         stack.edit("v2", "blog")

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.releases.forge import FORGE_URL
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
+
+pytestmark = pytest.mark.slow
 
 
 def subscribe(stack: Stack, kind: str) -> list[str]:

@@ -104,12 +104,14 @@ def test_sigterm_lets_the_running_part_clean_up_and_skips_the_rest() -> None:
     assert result.stdout.endswith('not run\nFAILED; rerun with: make soak PARTS="a b"\n')
 
 
+@pytest.mark.slow
 def test_unknown_part_is_rejected_with_the_valid_names(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["disks"])
     assert "unknown part: disks. The parts are: seeds, " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_size_changes_only_its_own_part_and_is_stated():
     full = build_parts()
     smaller = build_parts(dict.fromkeys(FULL_SIZES, 1))
@@ -118,6 +120,7 @@ def test_size_changes_only_its_own_part_and_is_stated():
     assert describe_size("seeds", {}) == "10,000 seeds"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argument", ["vm=2", "seeds=0", "seeds=many"])
 def test_invalid_size_is_rejected(argument, capsys):
     with pytest.raises(SystemExit, match="2"):

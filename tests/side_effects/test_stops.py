@@ -17,6 +17,8 @@ from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import World
 from tests.upgrade.versions import WAY_BACK_FORMAT
 
+pytestmark = pytest.mark.slow
+
 JOB_S = 20
 
 
@@ -45,7 +47,6 @@ def deploy(world: World, tag: int, timeout: str, more: str = "replicas = 2") -> 
     return world.run("mill deploy")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("5s", "30s"), ("30s", "5s")])
 def test_stop_uses_the_longer_of_the_containers_and_the_live_timeout(
     world: World, first: str, second: str

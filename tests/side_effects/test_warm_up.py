@@ -1,5 +1,7 @@
 """A new commit starts BuildKit only if its own source builds."""
 
+import pytest
+
 from reconciler.executor.leader.deploy_warm_up import START_BUILDKIT_RPC
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import REPOSITORY, World
@@ -11,6 +13,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow
 def test_source_that_builds_nothing_starts_no_buildkit(tmp_path):
     requests = []
 

@@ -157,6 +157,7 @@ def test_follower_partitioned_from_leader_does_not_depose_it(seed: int) -> None:
     assert {node.term for node in cluster.live} == {term}
 
 
+@pytest.mark.slow
 def test_followers_learn_of_single_commit_before_next_heartbeat() -> None:
     waits = []
     for seed in range(20):

@@ -52,6 +52,7 @@ def test_temporary_disk_failures_lose_no_acknowledged_write(seed: int) -> None:
     assert report.reopened > 0, f"seed {seed} proved nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample_points(range(10), 2))
 def test_losing_one_disk_at_a_time_loses_no_acknowledged_write(seed: int) -> None:
     report = run.run(seed, lost_disks=True)

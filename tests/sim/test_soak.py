@@ -57,6 +57,7 @@ def test_seeds_of_other_code_are_not_repeated_and_do_not_count(tmp_path: Path) -
     assert [first for number, first, _ in batches if number == 0] == [500, 510, 520]
 
 
+@pytest.mark.slow
 def test_failing_seed_prints_replay_command_and_exits_with_1(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -74,6 +75,7 @@ def test_failing_seed_prints_replay_command_and_exits_with_1(
     assert "4 seeds, 4 of them with the current code" in output
 
 
+@pytest.mark.slow
 def test_code_hash_covers_both_simulations() -> None:
     assert len(SIMULATIONS) == 10
     assert code_hash(ROOT) == code_hash(ROOT)

@@ -98,6 +98,7 @@ async def add_receiver(sample: SampleCluster) -> None:
         await sample.ledger.propose_command(step(f"d-{index}"))
 
 
+@pytest.mark.slow
 async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> None:
     # With format 5 the API filters the lines itself; the fake agents cannot.
     async with running_cluster(2, format=5) as cluster:
@@ -136,6 +137,7 @@ async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> Non
         assert "No lines match." in await read_main(client, "/logs", grep="absent")
 
 
+@pytest.mark.slow
 async def test_log_page_explains_bad_input_and_keeps_it(sample: SampleCluster) -> None:
     client = await sign_in(sample.cluster)
     for field, value in (
@@ -207,6 +209,7 @@ async def test_node_page_lists_only_its_own_containers(sample: SampleCluster) ->
     assert "node-3 is down." in await read_main(client, "/nodes/node-3")
 
 
+@pytest.mark.slow
 async def test_task_page_links_to_runs_with_their_logs(sample: SampleCluster) -> None:
     await sample.run_task("stock", 1)
     passed, failed = (run for run in sample.ledger.state.runs.values() if run.name == "stock")
@@ -223,6 +226,7 @@ async def test_task_page_links_to_runs_with_their_logs(sample: SampleCluster) ->
     assert "warehouse: 503" in page
 
 
+@pytest.mark.slow
 async def test_secrets_page_shows_names_but_no_values_even_to_an_admin(
     sample: SampleCluster,
 ) -> None:
@@ -234,6 +238,7 @@ async def test_secrets_page_shows_names_but_no_values_even_to_an_admin(
         assert ("mill secret set" in page) == (not token)
 
 
+@pytest.mark.slow
 async def test_only_an_admin_lists_and_revokes_tokens(sample: SampleCluster) -> None:
     cluster = sample.cluster
     token = (
@@ -278,6 +283,7 @@ async def test_notifications_page_lists_receivers_and_silences_by_role(
     assert "Silenced" not in await read_main(deployer, path)
 
 
+@pytest.mark.slow
 async def test_unknown_names_are_not_found_and_pages_need_a_session(sample: SampleCluster) -> None:
     client = await sign_in(sample.cluster)
     for path in ("/services/nope/manifest", "/nodes/nope", "/tasks/nope", "/settings/nope"):

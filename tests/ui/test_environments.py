@@ -26,6 +26,8 @@ from tests.api.cluster import running_cluster
 from tests.ui.conftest import sign_in
 from tests.ui.sample_cluster import SampleCluster
 
+pytestmark = pytest.mark.slow
+
 REASON = "web-staging failed 12 of 35 requests (34.3%) with HTTP 5xx; most frequent paths: /"
 
 

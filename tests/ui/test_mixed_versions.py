@@ -48,6 +48,7 @@ def rewrite_json_responses(app: ASGIApp, rewrite: Callable[[dict[str, Any]], obj
     return serve
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rewrite", "source_status"),
     [(respond_as_newer_release, "Status: future."), (respond_as_older_release, "Sync failed.")],

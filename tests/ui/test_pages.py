@@ -45,6 +45,7 @@ PAGE_PATHS = (
 NO_QUORUM_TEXT = "cannot reach a quorum"
 
 
+@pytest.mark.slow
 async def test_every_page_renders_and_escapes_user_input(
     cluster: ApiTestCluster, tmp_path: Path
 ) -> None:
@@ -101,6 +102,7 @@ async def test_every_page_renders_and_escapes_user_input(
     assert (await client.get("/services/nope")).status_code == 404
 
 
+@pytest.mark.slow
 async def test_pages_render_deploys_and_volumes_that_have_no_service(
     cluster: ApiTestCluster,
 ) -> None:
@@ -144,6 +146,7 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
         assert (await client.get(path)).status_code == 200, path
 
 
+@pytest.mark.slow
 async def test_overview_shows_the_most_severe_of_many_alarms(cluster: ApiTestCluster) -> None:
     propose = cluster.nodes[0].ledger.propose_command
     for number in range(500):
@@ -303,6 +306,7 @@ async def test_service_action_can_be_rehearsed_without_deploying(cluster: ApiTes
     assert "Action failed: only service actions can be rehearsed" in rejected.text
 
 
+@pytest.mark.slow
 async def test_read_only_user_sees_no_action_buttons(cluster: ApiTestCluster) -> None:
     cluster.add_token("read")
     reader, admin = await sign_in(cluster, "read"), await sign_in(cluster)

@@ -434,6 +434,7 @@ async def test_removing_the_provider_ends_its_sessions_but_changing_roles_does_n
     assert await signed_in_after(None) == []
 
 
+@pytest.mark.slow
 async def test_provider_response_decides_the_result_and_the_advice(
     cluster: ApiTestCluster, oidc: FakeOidcProvider
 ) -> None:

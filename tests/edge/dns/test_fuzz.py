@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import dns.message
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,8 @@ from reconciler.edge.dns.forwarder import DnsForwarder
 from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver, servfail_response
 from tests.edge.dns.sample_zone import ZONE, resolve_uncached
 from tests.support.fuzz import fuzz_settings, mutated
+
+pytestmark = pytest.mark.slow
 
 QUERY = dns.message.make_query("example.com", "A", id=7).to_wire()
 

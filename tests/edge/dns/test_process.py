@@ -43,6 +43,8 @@ from tests.edge.dns.process_fixtures import (
 from tests.support.ports import free_port
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["dns_dir", "upstream"]
 
 TIMEOUT_S = 30.0
@@ -80,7 +82,6 @@ async def dns_harness(shared_dns_config: tuple[Path, int, int]) -> AsyncIterator
         await process.close()
 
 
-@pytest.mark.slow
 async def test_all_record_types_resolve_over_udp_and_tcp(dns_harness: DnsHarness) -> None:
     process, port = dns_harness.process, dns_harness.port
     await process.publish(7, web_zone("10.97.0.1"))
@@ -161,7 +162,6 @@ async def test_refused_upstream_connection_fails_over_to_next_server(
         await process.stop()
 
 
-@pytest.mark.slow
 async def test_dns_process_survives_agent_exit_and_is_adopted_by_next_agent(
     dns_dir: Path, upstream: tuple[str, FakeUpstreamDns]
 ) -> None:
@@ -209,7 +209,6 @@ async def test_unacknowledged_zone_times_out_and_is_delivered_later(dns_dir: Pat
         await process.stop()
 
 
-@pytest.mark.slow
 async def test_changed_listeners_replace_the_process(dns_dir: Path) -> None:
     first, second = free_port(), free_port()
     before = DnsProcess(dns_dir, (DnsListenAddress(HOST, first),), (f"{HOST}:1",))
@@ -227,7 +226,6 @@ async def test_changed_listeners_replace_the_process(dns_dir: Path) -> None:
         await after.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 async def test_address_in_use_raises_bind_error(dns_dir: Path, kind: int) -> None:
     port = free_port()
@@ -303,7 +301,6 @@ async def test_one_process_serves_namespace_and_host(
         await process.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.containers
 async def test_recreated_namespace_is_served_again(dns_dir: Path, netns: str) -> None:
     listener = DnsListenAddress("10.77.1.1", 53, f"/run/netns/{netns}")

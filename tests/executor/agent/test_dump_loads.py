@@ -15,6 +15,8 @@ from reconciler.executor.rpc.messages import BackupJobReport
 from tests.executor.agent.backup_node import BackupTestNode, FakeVolumeContainers
 from tests.executor.agent.helpers import INSTANCE
 
+pytestmark = pytest.mark.slow
+
 DUMP = os.urandom(100_000)
 
 

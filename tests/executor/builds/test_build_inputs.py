@@ -60,6 +60,7 @@ async def test_moved_base_image_is_reported_with_the_command_that_rebuilds(
     )
 
 
+@pytest.mark.slow
 async def test_changed_secret_is_reported_and_invalidates_the_cache(
     harness: AdmissionHarness,
 ) -> None:

@@ -71,7 +71,7 @@ from tests.images.registry import PASSWORD, USER, local_registry
 from tests.support.ports import free_base_port
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 module_event_loop = pytest.mark.asyncio(loop_scope="module")
 KEY = bytes(32)
 ROOT = Path(__file__).parents[3]
@@ -240,7 +240,6 @@ def strict_umask() -> Iterator[None]:
     os.umask(old_umask)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("strict_umask")
 @module_event_loop
 async def test_image_is_built_on_base_image_stored_in_cluster(
@@ -270,7 +269,6 @@ async def test_image_is_built_on_base_image_stored_in_cluster(
     assert record.names[0].repository == "mill.built"
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_inline_context_is_built_and_image_is_unpacked(
     builder: ImageBuilder, tmp_path: Path
@@ -300,7 +298,6 @@ async def test_inline_context_is_built_and_image_is_unpacked(
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_modern_dockerfile_features_are_supported(
     builder: ImageBuilder, tmp_path: Path
@@ -349,7 +346,6 @@ HEALTHCHECK --start-interval=1s CMD true
         assert f"\n{line}\n" in f"{output}\n"
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_from_supports_variables_and_targetarch_stages(
     builder: ImageBuilder, tmp_path: Path
@@ -378,7 +374,6 @@ RUN cat robots && \
     assert "b.md" not in output
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_idle_sandbox_stops_and_next_build_uses_its_cache(
     fresh_builder: ImageBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -453,7 +448,6 @@ async def test_unavailable_base_image_is_reported_with_reason(
     assert step.outside == outside
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_private_base_image_is_pulled_with_service_registry_auth(
     builder: ImageBuilder, tmp_path: Path
@@ -497,7 +491,6 @@ async def test_private_base_image_is_pulled_with_service_registry_auth(
     assert output[-2:] == [f"for {HOST_ARCH}", f"for {other}"]
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_build_that_fills_disk_fails_and_next_build_succeeds(
     fresh_builder: ImageBuilder, tmp_path: Path
@@ -511,7 +504,6 @@ async def test_build_that_fills_disk_fails_and_next_build_succeeds(
     assert step.digest, output
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_corrupt_build_disk_is_recreated(fresh_builder: ImageBuilder, tmp_path: Path) -> None:
     fresh_builder.directory.mkdir()
@@ -552,7 +544,6 @@ async def test_hanging_build_times_out(
     await wait_until_steps_exit(builder)
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_hanging_build_does_not_block_build_of_another_deploy(
     builder: ImageBuilder, tmp_path: Path
@@ -599,7 +590,6 @@ async def test_abandoned_build_is_cancelled_and_cleaned_up(
     )
 
 
-@pytest.mark.slow
 async def test_sandbox_exits_when_parent_process_is_killed(tmp_path: Path, tag: str) -> None:
     """The parent is killed without any cleanup, like a node in a power cut."""
     child = await asyncio.create_subprocess_exec(
@@ -760,7 +750,6 @@ async def test_base_image_pinned_by_digest_is_built(builder: ImageBuilder, tmp_p
     assert step.digest, f"{step.error}\n{output}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limited_path", "headers"),
     [("/manifests/", {}), ("/manifests/", {"Retry-After": "60"}), ("/blobs/", {})],
@@ -838,7 +827,6 @@ async def test_space_that_an_older_version_freed_returns_to_the_host(fresh_build
         await wait_until(lambda: os.fstat(same_disk.fileno()).st_blocks * 512 < 30_000_000)
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_base_images_come_from_a_mirror_or_else_from_the_registry(
     builder: ImageBuilder, tmp_path: Path
@@ -951,7 +939,6 @@ async def test_dockerfile_outside_the_context_is_built_and_not_copied(
     assert "has only" in [line for step in steps for line in step.lines], steps
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_no_cache_repeats_steps_and_inputs_are_reported(
     builder: ImageBuilder, tmp_path: Path
@@ -976,7 +963,6 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
     )
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_unused_files_take_no_build_disk_and_steps_stay_cached(
     builder: ImageBuilder, tmp_path: Path
@@ -999,7 +985,6 @@ async def test_unused_files_take_no_build_disk_and_steps_stay_cached(
         assert measure_used_bytes() < limit
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ["ä ö+/a", "*/a", "ä ö+/[a]", "link/a", "/other/../link"])
 @module_event_loop
 async def test_copy_of_some_paths_finds_them_through_wildcards_and_links(
@@ -1030,7 +1015,6 @@ async def test_secret_with_a_nul_is_readable_as_a_file_and_in_no_error(
     assert "nobody" not in failed.error + output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trigger", "step", "sources"),
     [
@@ -1164,7 +1148,6 @@ async def build_other_commit(stack: Stack) -> None:
     stack.write(same=stack.marker)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "disturb", [damage_listings, edit_kept_file, remove_kept_files, build_other_commit]
 )
@@ -1198,7 +1181,6 @@ async def test_files_are_sent_again_if_the_build_disk_is_corrupt_or_deleted(
     assert not list(fresh_builder.directory.glob("listings/*"))
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_overlapping_and_cancelled_builds_share_no_files(
     builder: ImageBuilder, tmp_path: Path
@@ -1235,7 +1217,6 @@ async def test_kept_files_serve_no_other_stack_and_no_upload(
     assert await stack.build(request) == "changed"
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_files_are_sent_again_without_the_cache_but_not_after_another_stacks_cache_mount(
     builder: ImageBuilder, tmp_path: Path
@@ -1318,7 +1299,6 @@ def project(builder: ImageBuilder, make_image: None, tmp_path: Path) -> MakeProj
     return MakeProject(builder, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -1346,7 +1326,6 @@ async def test_production_gets_its_own_code_during_and_after_other_builds(
         await asyncio.wait({preview})
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_production_compiles_a_change_that_staging_copied_earlier_and_its_revert(
     project: MakeProject,
@@ -1358,7 +1337,6 @@ async def test_production_compiles_a_change_that_staging_copied_earlier_and_its_
     assert await project.build("prod", "a3") == "a3"
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_upload_gets_no_code_of_a_discarded_upload_or_of_another_service(
     project: MakeProject,
@@ -1373,7 +1351,6 @@ async def test_upload_gets_no_code_of_a_discarded_upload_or_of_another_service(
     assert "cat core > out/core.o" not in project.lines
 
 
-@pytest.mark.slow
 @module_event_loop
 async def test_namespace_argument_divides_a_stacks_mounts_and_selects_no_others(
     project: MakeProject,

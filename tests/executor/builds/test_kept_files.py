@@ -22,6 +22,7 @@ from reconciler.oci.build_context import (
 from reconciler.oci.build_context_archive import compute_fingerprint, pack_build_context
 
 
+@pytest.mark.slow
 def test_oldest_listing_is_deleted_beyond_the_limit(tmp_path):
     listings = KeptFileListings(tmp_path)
     large = KeptFile(bytes(MAX_LISTINGS_BYTES // 2), 0o644, "", 0, 0)

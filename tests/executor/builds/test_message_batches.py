@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def add_prefix(message: bytes) -> bytes:
     return b"\0" + len(message).to_bytes(4) + message
 
 
+@pytest.mark.slow
 @given(batches, batches, st.integers(1, 40), st.integers(1, 40))
 def test_client_gets_each_message_and_counts_the_same_bytes(
     first: list[list[bytes]], second: list[list[bytes]], frame_bytes: int, read_bytes: int

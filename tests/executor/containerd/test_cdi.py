@@ -68,6 +68,7 @@ def test_invalid_files_and_unsupported_edits_are_named(cdi_dir: Path) -> None:
         cdi_devices.add_devices_to_oci_spec(oci, ["example.com/gpu=rdt"])
 
 
+@pytest.mark.slow
 @pytest.mark.containers
 async def test_container_gets_all_edits_and_a_restart_gets_the_updated_driver(
     client: ContainerdClient, pulled_shell_image: PulledImage, tmp_path: Path, cdi_dir: Path

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.containers
 TIMEOUT_S = 60.0
 
 
+@pytest.mark.slow
 async def test_container_starts_writes_stdout_and_stderr_and_stops(
     client: ContainerdClient, specs: ContainerSpecFactory
 ) -> None:

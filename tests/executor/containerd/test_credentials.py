@@ -54,6 +54,7 @@ def test_all_challenges_in_all_headers_are_parsed(
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(st.sampled_from('Basic Bearer realm="x\\",= '), max_size=60), max_size=4))
 def test_challenge_parser_accepts_arbitrary_text(lines: list[str]) -> None:
     parse_auth_challenges(lines)

@@ -16,7 +16,7 @@ from reconciler.executor.containerd import daemon
 from reconciler.executor.containerd.daemon import ContainerdSupervisor
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 async def test_killed_daemon_is_reported_down_and_restarted(tmp_path: Path) -> None:

@@ -87,6 +87,7 @@ async def wait_until_running(command: str) -> None:
     await wait_until(lambda: is_command_running(command), f"{command} runs")
 
 
+@pytest.mark.slow
 async def test_exec_relays_stdout_stderr_and_exit_code(exec_sessions: ExecSessionManager) -> None:
     session = FakeExecClient(
         exec_sessions, shell_request("read x; echo $x $HOME $A; echo e >&2; exit 7", env=("A=1",))
@@ -207,6 +208,7 @@ async def test_command_that_cannot_start_reports_reason_and_shell_exit_code(
         assert (result.code, result.reason[: len(reason)]) == (code, reason)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_hangup_grace")
 async def test_disconnect_kills_a_command_that_ignores_sighup(
     exec_sessions: ExecSessionManager,
@@ -321,6 +323,7 @@ async def test_restarted_agent_kills_commands_of_the_previous_agent(
     await wait_until(lambda: not is_command_running("sleep 4715"), "it ends")
 
 
+@pytest.mark.slow
 async def test_copy_does_not_follow_container_symlinks_to_host_files(
     exec_sessions: ExecSessionManager, tmp_path: Path
 ) -> None:

@@ -259,6 +259,7 @@ async def test_image_with_sha512_digests_is_pulled_and_runs(
     assert (await wait_for_container(client, "one")).code == 7
 
 
+@pytest.mark.slow
 async def test_image_volume_is_seeded_and_writable_under_a_read_only_root(
     client: ContainerdClient, tmp_path: Path, busybox: BuiltTestImage
 ) -> None:

@@ -123,6 +123,7 @@ def test_image_accepted_in_a_manifest_is_a_valid_reference(text: str) -> None:
         ImageRef.parse(text)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_arbitrary_text_round_trips_or_is_rejected_as_malformed(text: str) -> None:
     try:

@@ -88,6 +88,7 @@ def test_config_fields_may_be_missing_or_null() -> None:
     )
 
 
+@pytest.mark.slow
 @given(ARBITRARY_JSON | st.binary(max_size=40))
 def test_arbitrary_input_is_parsed_or_rejected_as_unusable(document: object) -> None:
     body = document if isinstance(document, bytes) else json.dumps(document).encode()

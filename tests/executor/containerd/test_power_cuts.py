@@ -17,7 +17,7 @@ from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.helpers import replicate_into_store
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 IMAGE = build_image(
     [
         build_layer([LayerFile("base.txt", b"base"), LayerFile("empty.txt", b"")]),

@@ -225,6 +225,7 @@ def _run_python(program: str) -> tuple[str, ...]:
     return "/usr/bin/python3", "-Sc", PYTHON_PRELUDE + program
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grace_s", [5.0, 0.0])
 async def test_ended_program_takes_no_further_step(container: Container, grace_s: float) -> None:
     processes = [

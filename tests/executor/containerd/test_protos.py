@@ -158,6 +158,7 @@ def test_every_enum_matches_upstream(upstream_descriptors: list[FileDescriptorPr
     } == describe_enums(load_our_descriptors())
 
 
+@pytest.mark.slow
 def test_every_service_method_matches_upstream(
     upstream_descriptors: list[FileDescriptorProto],
 ) -> None:

@@ -78,6 +78,7 @@ async def test_cached_pinned_image_makes_no_registry_request(client: ContainerdC
     )
 
 
+@pytest.mark.slow
 async def test_concurrent_pulls_of_one_image_share_a_download(client: ContainerdClient) -> None:
     test_image, layer_digest = big_image(b"shared")
     with serve_fake_registry() as registry:
@@ -93,6 +94,7 @@ async def test_concurrent_pulls_of_one_image_share_a_download(client: Containerd
     assert sorted(result.cached for result in pulled) == [False] + [True] * 5
 
 
+@pytest.mark.slow
 async def test_nodes_that_share_a_daemon_download_an_image_once(
     client: ContainerdClient, paths: daemon.DaemonPaths
 ) -> None:
@@ -138,6 +140,7 @@ async def test_index_without_this_platform_fails_permanently(client: ContainerdC
     assert raised.value.final
 
 
+@pytest.mark.slow
 async def test_basic_auth_works_with_a_real_registry(
     client: ContainerdClient, tmp_path: Path
 ) -> None:
@@ -206,6 +209,7 @@ async def test_unreachable_registry_is_retryable(client: ContainerdClient) -> No
     assert not raised.value.final
 
 
+@pytest.mark.slow
 async def test_tampered_blob_is_rejected_and_not_stored(client: ContainerdClient) -> None:
     test_image, layer_digest = big_image(b"tampered")
     with serve_fake_registry() as registry:
@@ -242,6 +246,7 @@ async def test_layer_that_does_not_match_its_diff_id_is_rejected(client: Contain
     assert await list_snapshots(client) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranges", [True, False])
 async def test_interrupted_download_resumes_at_its_offset(
     client: ContainerdClient, ranges: bool

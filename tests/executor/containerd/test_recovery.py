@@ -110,6 +110,7 @@ async def test_container_outlives_the_removal_of_its_image(
     assert [key for key in await list_snapshots(client) if not key.startswith("sha256:")] == []
 
 
+@pytest.mark.slow
 async def test_wait_survives_a_daemon_restart(tmp_path: Path, registry: str) -> None:
     """This test uses its own daemon, because other tests keep using the shared one."""
     daemon_dir = tmp_path / "daemon"
@@ -147,6 +148,7 @@ async def test_wait_survives_a_daemon_restart(tmp_path: Path, registry: str) -> 
     assert str(daemon_dir) not in read_file("/proc/self/mountinfo")
 
 
+@pytest.mark.slow
 async def test_daemon_directory_is_reusable_after_all_processes_were_killed(
     tmp_path: Path, registry: str
 ) -> None:
@@ -192,6 +194,7 @@ def _cut_power(paths: daemon.DaemonPaths, container_id: str, pid: int) -> None:
             path.write_bytes(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_daemon_running", [False, True])
 async def test_container_starts_after_a_power_cut_emptied_its_state_and_others_keep_running(
     tmp_path: Path, registry: str, is_daemon_running: bool
@@ -287,6 +290,7 @@ def test_socket_goes_in_run_if_the_directory_path_is_too_long(tmp_path: Path) ->
     assert daemon.find_daemon_pid(daemon_dir) is None
 
 
+@pytest.mark.slow
 async def test_cancelled_start_completes_and_can_be_removed(
     client: ContainerdClient, specs: ContainerSpecFactory
 ) -> None:

@@ -24,7 +24,7 @@ from tests.executor.containerd.conftest import (
 )
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 POLLUTING_WRAPPER = """
 trap '' HUP INT TERM
@@ -75,7 +75,6 @@ async def private_client(daemon_dir: Path) -> AsyncIterator[ContainerdClient]:
         yield client
 
 
-@pytest.mark.slow
 async def test_container_gets_default_process_attributes_instead_of_the_agents(
     private_client: ContainerdClient, daemon_dir: Path, registry: str, tmp_path: Path
 ) -> None:

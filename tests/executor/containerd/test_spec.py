@@ -68,6 +68,7 @@ def test_spec_environment_overrides_the_image_and_path_has_a_default() -> None:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("ABCD"), st.text(max_size=5))))
 def test_each_variable_appears_once_with_its_last_value(pairs: list[tuple[str, str]]) -> None:
     env = merge_container_env(
@@ -78,6 +79,7 @@ def test_each_variable_appears_once_with_its_last_value(pairs: list[tuple[str, s
     assert {name: variables[name] for name in dict(pairs)} == dict(pairs)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 1_000_000), st.integers(1 << 22, 1 << 50))
 def test_cpu_and_memory_limits_match_the_spec(cpu_milli: int, memory_bytes: int) -> None:
     spec = make_spec(cpu_milli=250, cpu_max_milli=cpu_milli, memory_bytes=memory_bytes)

@@ -10,7 +10,7 @@ from reconciler.oci import registry
 from tests.images.build import push_image, server_image
 from tests.images.registry import PASSWORD, USER, local_registry
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
 
 async def test_tag_list_follows_pagination_with_credentials(

@@ -154,6 +154,7 @@ def attributes_read_from(value: str, package: str) -> set[str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_type", "value", "package"),
     [(StartRequest, "request", "executor/agent"), (ContainerSpec, "spec", "executor/containerd")],

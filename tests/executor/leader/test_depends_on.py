@@ -63,6 +63,7 @@ async def test_after_a_power_cut_replicas_on_both_nodes_wait_for_their_dependenc
         await wait_for_app(w, "healthy", limit_s=5)
 
 
+@pytest.mark.slow
 async def test_one_outage_of_a_dependency_delays_only_one_restart(tmp_path: Path) -> None:
     async def crash_app() -> float:
         """Return the seconds until it is healthy again."""
@@ -87,6 +88,7 @@ async def test_one_outage_of_a_dependency_delays_only_one_restart(tmp_path: Path
             await set_db_status("healthy")
 
 
+@pytest.mark.slow
 async def test_deploy_says_that_it_waits_for_an_unchanged_dependency(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, 1, timings=TIMINGS) as w:
         await w.has_ended(await w.deploy(DB))

@@ -141,6 +141,7 @@ async def test_service_that_exits_before_its_database_is_healthy_is_restarted(
         assert (await w.has_ended(deploy)).outcome == "deployed"
 
 
+@pytest.mark.slow
 async def test_replaced_allocation_stops_after_in_flight_requests(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, 1) as w:
         node = w.nodes["node-1"]
@@ -331,6 +332,7 @@ async def test_agent_restart_restarts_no_container(tmp_path: Path) -> None:
         assert [a for a in node.runtime.started if a.startswith("web")] == started
 
 
+@pytest.mark.slow
 async def test_queued_starts_do_not_exceed_health_deadline(tmp_path: Path) -> None:
     """The starts together take several times the deadline, which applies to each separately."""
     async with virtual_time_world(tmp_path, 1) as w:

@@ -247,6 +247,7 @@ async def test_unhealthy_replica_does_not_block_drain(tmp_path: Path) -> None:
         assert alloc.node == "node-2"
 
 
+@pytest.mark.slow
 async def test_node_that_goes_down_during_drain_returns_draining(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, timings=FAST_NODE_DOWN_TIMINGS) as w:
         await deploy_baseline(w)

@@ -75,6 +75,7 @@ async def test_partial_bootstrap_removes_no_voter(tmp_path: Path) -> None:
         assert all(n.replica.membership.index == 0 for n in w.nodes.values())
 
 
+@pytest.mark.slow
 async def test_draining_voter_is_swapped_with_learner(tmp_path: Path) -> None:
     async with raft_cluster(tmp_path, 4, founders=3) as w:
         await w.start("node-4")

@@ -20,6 +20,8 @@ from tests.executor.world import service, task
 from tests.support.wait import wait_until
 from tests.upgrade.versions import WAY_BACK_FORMAT
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["backup_harness"]
 
 
@@ -80,7 +82,6 @@ async def test_wait_does_not_run_down_the_leaders_timer(backup_harness: BackupHa
     assert (await backup_harness.cluster.has_ended(deploy)).outcome == "deployed"
 
 
-@pytest.mark.slow
 async def test_scheduled_dump_gives_way_once_and_is_repeated_after_the_migration(
     backup_harness: BackupHarness,
 ) -> None:
@@ -128,7 +129,6 @@ async def test_manual_run_of_migration_that_names_no_database_waits_too(
     await cluster.until(lambda state: state.runs["migrate-1"].has_succeeded)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("changes_database", [False, True])
 async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_deploy(
     backup_harness: BackupHarness, changes_database: bool

@@ -89,6 +89,7 @@ async def test_container_lost_in_power_cut_must_become_healthy_again(
         assert node.runtime.started.count(web.id) == 2
 
 
+@pytest.mark.slow
 async def test_agent_restart_during_deploy_restarts_no_container(tmp_path: Path) -> None:
     async with world(tmp_path) as w:
         _fail_probes(w, "api")
@@ -104,6 +105,7 @@ async def test_agent_restart_during_deploy_restarts_no_container(tmp_path: Path)
         assert all(len(n.runtime.started) == 2 for n in w.nodes.values())
 
 
+@pytest.mark.slow
 async def test_deploy_moves_away_from_unresponsive_node(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, timings=FAST_NODE_DOWN_TIMINGS) as w:
         await w.nodes["node-2"].down()

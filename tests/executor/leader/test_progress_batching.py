@@ -37,6 +37,7 @@ async def deploy_and_time_progress(tmp_path, replicas):
         return sorted(healthy_at.values()), loop.time() - started_at
 
 
+@pytest.mark.slow
 async def test_large_deploy_records_progress_in_batches(tmp_path):
     healthy_at, _ = await deploy_and_time_progress(tmp_path, REPLICAS)
     batches = sorted(set(healthy_at[: -MIN_PENDING_STARTS - 1]))
@@ -48,6 +49,7 @@ async def test_small_deploy_records_each_replica_immediately(tmp_path):
     assert len(set(healthy_at)) == MIN_PENDING_STARTS - 1
 
 
+@pytest.mark.slow
 async def test_batches_do_not_delay_the_end_of_a_deploy(tmp_path):
     _, single_s = await deploy_and_time_progress(tmp_path / "single", 1)
     _, large_s = await deploy_and_time_progress(tmp_path / "large", REPLICAS)

@@ -170,6 +170,7 @@ async def test_surge_deploy_is_fine_and_suggests_watch(rehearsal_harness: Rehear
     assert result.played == result.of == len(result.worlds) >= 15
 
 
+@pytest.mark.slow
 async def test_crash_of_watched_service_has_no_impact(rehearsal_harness: RehearsalHarness) -> None:
     result = await rehearsal_harness.rehearse(web_manifest(NEW, 'watch = "1m"'), max_scenarios=3)
     assert (result.verdict, result.lines[1:]) == (
@@ -212,6 +213,7 @@ async def test_start_slower_than_health_deadline_fails(rehearsal_harness: Rehear
     assert "not healthy within 0.1 s" in result.lines[0]
 
 
+@pytest.mark.slow
 async def test_first_version_is_estimated_and_unchanged_manifest_is_reported(
     rehearsal_harness: RehearsalHarness,
 ) -> None:

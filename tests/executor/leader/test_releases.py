@@ -216,6 +216,7 @@ async def test_advice_after_reverted_variables_is_to_change_them_back(shop: Shop
     assert alarm.line == "mill git set shop --unset-var user"
 
 
+@pytest.mark.slow
 async def test_five_good_releases_outlive_failures_and_the_history(shop: Shop):
     commits = [await shop.release(user) for user in range(1, 8)]
     for user in range(10, 17):

@@ -11,6 +11,7 @@ from reconciler.fsm import commands as c
 from tests.executor.world import service, slow_start_service, virtual_time_world
 
 
+@pytest.mark.slow
 async def test_recreate_starts_no_second_container_while_the_first_may_run(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         await w.has_ended(await w.deploy(service("web", strategy="recreate")))

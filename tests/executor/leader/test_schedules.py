@@ -56,6 +56,7 @@ async def test_due_time_starts_one_run_across_leader_changes(tmp_path: Path) -> 
         assert w.ledger.state.tasks["report"].missed == 0
 
 
+@pytest.mark.slow
 async def test_paused_schedule_starts_no_run_after_a_deploy_and_misses_none(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         due = (await _deploy_scheduled_task(w)).next_due_ms
@@ -72,6 +73,7 @@ async def test_paused_schedule_starts_no_run_after_a_deploy_and_misses_none(tmp_
         await w.until(lambda s: s.runs)
 
 
+@pytest.mark.slow
 async def test_single_clock_jump_starts_no_run(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         first = await _deploy_scheduled_task(w)

@@ -30,6 +30,7 @@ async def test_run_whose_permit_expired_in_the_queue_starts_only_with_a_new_one(
         assert len(node.runtime.started) == 1
 
 
+@pytest.mark.slow
 async def test_database_is_adopted_before_the_restarted_agent_knows_its_health(
     tmp_path: Path,
 ) -> None:

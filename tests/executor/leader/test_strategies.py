@@ -190,6 +190,7 @@ async def start_planned_deploy(w: ExecutorCluster, *specs: ServiceSpec) -> str:
     return f"d-{index}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 async def test_new_service_takes_over_volume_after_old_service_stops(
     tmp_path: Path, shared: bool

@@ -139,6 +139,7 @@ async def cut_power(w: ExecutorCluster, outage_s: float, *, kept: bool) -> None:
     w.lead()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [False, True])
 @pytest.mark.parametrize("crashes", [False, True])
 async def test_watch_continues_after_a_power_cut_that_outlasts_its_period(

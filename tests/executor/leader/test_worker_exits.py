@@ -136,6 +136,7 @@ async def test_planned_exits_do_not_fail_a_deploy_that_waits_for_another_service
         assert (await w.has_ended(deploy)).outcome == "deployed"
 
 
+@pytest.mark.slow
 async def test_program_that_daemonizes_is_a_crash_loop(
     tmp_path: Path, kernel: LimitCountingRuntime
 ) -> None:
@@ -149,6 +150,7 @@ async def test_program_that_daemonizes_is_a_crash_loop(
         assert "restarts" in alarms(w)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("counter", "event", "alarm"),
     [("oom_kills", "oom_killed", "oom"), ("refused_forks", "process_limit", "processes")],

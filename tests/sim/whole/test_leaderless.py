@@ -30,6 +30,8 @@ from tests.sim.whole.leaderless import DB, cut_off, reboot
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 
+pytestmark = pytest.mark.slow
+
 WEB = service("web", replicas=3, depends_on=())
 LONGER_THAN_ANY_WAIT_S = local_restarts.STARTUP_WAIT_S + 2
 
@@ -93,7 +95,6 @@ def play(story: Callable[[DeployedService], None], spec: ServiceSpec = WEB) -> N
     stories.run_story(run)
 
 
-@pytest.mark.slow
 def test_crashes_back_off_and_are_recorded_when_the_leader_returns() -> None:
     def story(scene: DeployedService) -> None:
         scene.lose_quorum()
@@ -174,7 +175,6 @@ def _lose_raft_traffic(scene: DeployedService) -> None:
     cut_off(scene.recorder.world, scene.node, raft=True, agents=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [_lose_election, _fill_disk, _lose_raft_traffic])
 def test_node_leaves_restarts_to_a_leader_that_reaches_its_agent(
     fault: Callable[[DeployedService], None],
@@ -281,7 +281,6 @@ def test_restarts_are_not_recorded_while_a_node_cannot_read_the_entry(
     play(story)
 
 
-@pytest.mark.slow
 def test_invariants_hold_in_a_random_outage() -> None:
     """Not every outage needs a restart, and any change of timing changes which ones do."""
     assert any(leaderless.run_seed(seed, rounds=1) for seed in range(3, 9))
@@ -291,7 +290,6 @@ async def _skip_sync(_self: RestartRecordSyncer, _alloc: str) -> None:
     pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutation", "story", "noticed"),
     [

@@ -28,6 +28,8 @@ from tests.sim.whole.source_story import MIGRATE, SourceStory
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 
+pytestmark = pytest.mark.slow
+
 
 def list_alarms(recorder: stories.StoryRecorder) -> dict[str, Alarm]:
     process = recorder.wait_for_leader().process
@@ -57,7 +59,6 @@ def list_unhealthy_ingresses(recorder: stories.StoryRecorder) -> list[str]:
     return [p.name for p in processes if p.edge_index < p.required_edge_index]
 
 
-@pytest.mark.slow
 def test_ingresses_stay_healthy_without_a_quorum() -> None:
     def tell(recorder: stories.StoryRecorder) -> None:
         recorder.wait_for_leader()
@@ -92,7 +93,6 @@ def log_port_is_blocked(recorder: stories.StoryRecorder) -> None:
     recorder.until(lambda: not list_unhealthy_ingresses(recorder))
 
 
-@pytest.mark.slow
 def test_node_without_the_log_raises_an_alarm_and_gets_no_containers() -> None:
     stories.run_story(log_port_is_blocked)
 
@@ -216,7 +216,6 @@ def end_migration(story: SourceStory, exit_code: int) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["tunnel to the database", "node of the database", "idle node"])
 def test_commit_is_blamed_only_if_nothing_that_it_needs_is_failing(fault: str) -> None:
     def tell(recorder: stories.StoryRecorder) -> None:
@@ -267,7 +266,6 @@ def test_commit_that_fails_without_dns_waits_and_is_retried() -> None:
     stories.run_story(tell)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "story", "noticed"),
     [

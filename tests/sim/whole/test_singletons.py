@@ -16,6 +16,8 @@ from tests.sim.whole.helpers import isolate_node
 from tests.sim.whole.users import service
 from tests.sim.whole.world import SimClusterNode
 
+pytestmark = pytest.mark.slow
+
 
 def kill_node(recorder: stories.StoryRecorder, node: SimClusterNode) -> None:
     recorder.world.kill(node)

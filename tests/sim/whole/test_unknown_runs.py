@@ -20,6 +20,8 @@ from tests.sim.whole.source_story import MIGRATE, SourceStory
 from tests.sim.whole.users import service, task
 from tests.sim.whole.world import SimClusterNode
 
+pytestmark = pytest.mark.slow
+
 WEB = service("web", depends_on=())
 
 
@@ -54,7 +56,6 @@ def make_migration_story(
     return tell
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("exit_code", "ends_while_cut_off"), [(0, False), (0, True), (3, True)])
 def test_migration_on_a_cut_off_node_runs_once_and_decides_the_commit(
     exit_code: int, ends_while_cut_off: bool
@@ -136,7 +137,6 @@ def skip_until_the_timeout(recorder: stories.StoryRecorder) -> None:
     assert story.state.runs[run.id].is_unknown
 
 
-@pytest.mark.slow
 def test_schedule_skips_an_unknown_run_until_its_timeout() -> None:
     stories.run_story(skip_until_the_timeout)
 

@@ -42,6 +42,7 @@ def test_error_of_an_earlier_run_is_not_brought_back(tmp_path: Path) -> None:
     assert last_lines(tmp_path) == [f"line {n}" for n in range(20)]
 
 
+@pytest.mark.slow
 async def test_error_without_a_newline_is_logged_at_the_exit(tmp_path: Path) -> None:
     store = LogStore(tmp_path / "logs")
     try:

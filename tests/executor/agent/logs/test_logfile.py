@@ -40,6 +40,7 @@ def line_texts(lines: list[LogLine]) -> list[str]:
     return [line.line for line in lines]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.binary(max_size=200), st.lists(st.integers(0, 200), max_size=8))
 def test_splitter_result_is_independent_of_chunk_boundaries(data: bytes, cuts: list[int]) -> None:
@@ -75,6 +76,7 @@ def test_long_lines_are_split_between_characters(runs: list[tuple[str, int]], st
     assert len(chunks) <= len(data) // (MAX_LINE_BYTES - 3) + 1
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 2 * DECODE_CHUNK_BYTES), max_size=20), st.booleans())
 def test_split_block_yields_chunks_of_complete_lines(
     lengths: list[int], has_partial_line: bool
@@ -158,6 +160,7 @@ def test_line_truncated_by_kill_is_skipped(tmp_path: Path) -> None:
     assert line_texts(read_last_lines(tmp_path, 10)) == ["one", "two"]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.binary(max_size=60))
 def test_garbage_in_log_file_never_raises(garbage: bytes) -> None:
@@ -174,6 +177,7 @@ def test_tail_of_missing_log_is_empty(tmp_path: Path) -> None:
     assert read_last_lines(tmp_path, 0) == []
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     bursts=st.lists(st.tuples(st.integers(0, 30), st.booleans()), max_size=12),

@@ -83,6 +83,7 @@ async def test_stdout_and_stderr_are_labelled(logs: LogStore) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_concurrent_starts_create_one_log_process(logs: LogStore, logs_dir: Path) -> None:
     await logs.stop()
     others = [LogStore(logs_dir) for _ in range(4)]
@@ -115,6 +116,7 @@ async def test_no_line_is_lost_while_agents_are_killed(logs: LogStore, logs_dir:
     assert await read_texts(logs) == [f"line {number} is whole" for number in range(count)]
 
 
+@pytest.mark.slow
 async def test_killed_log_process_restarts_and_resumes(logs: LogStore, logs_dir: Path) -> None:
     stdout, stderr = await logs.start_capturing_output(ALLOC)
     await logs.start_capturing_output("api-bbbbbb")
@@ -185,6 +187,7 @@ async def test_attach_works_again_after_stop(logs: LogStore) -> None:
     assert len(await wait_until_logged(logs, ALLOC, "hello")) == 1
 
 
+@pytest.mark.slow
 async def test_follow_crosses_rotations_and_ends_on_detach(logs: LogStore) -> None:
     count, dots = 25_000, "." * 900  # 24 MB in the files: two rotations
     stdout, _ = await logs.start_capturing_output(ALLOC)
@@ -260,6 +263,7 @@ async def test_uncreatable_log_directory_is_reported(tmp_path: Path) -> None:
     assert caught.value.at == str(tmp_path / "file" / "logs")
 
 
+@pytest.mark.slow
 async def test_log_process_responds_with_sixty_attached_allocations(logs: LogStore) -> None:
     await asyncio.gather(*(logs.start_capturing_output(f"web-{number:06}") for number in range(60)))
     for number in range(60):
@@ -287,6 +291,7 @@ async def test_run_boundaries_keep_last_output_with_its_run(logs: LogStore) -> N
     assert [line.line for line in await logs.tail(ALLOC, 1, start, end)] == ["run 2 brea"]
 
 
+@pytest.mark.slow
 async def test_read_since_timestamp_has_no_line_limit(logs: LogStore) -> None:
     stdout, _ = await logs.start_capturing_output(ALLOC)
     assert await (await start_writer(stdout, 0, 30_000)).wait() == 0

@@ -77,6 +77,7 @@ async def test_expensive_pattern_is_stopped_and_other_searches_continue(pattern:
     assert await queued == PREFIX + b"ok\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grep", ["000 ", r"\d000 "])
 async def test_tail_counts_matches_across_rotated_files(tmp_path: Path, grep: str) -> None:
     (tmp_path / ALLOC).mkdir()
