@@ -9,7 +9,7 @@
 # make quick     run the linter, the cheap tests and those nearest to the changed files, in about two minutes
 # make quick BASE=HEAD~3  count the changes since another commit than the upstream branch or main
 # make unit      run the tests that need no containers, except the slowest
-# make test      run the checks and the main tests, in about 13 minutes; without root, those that need no privileges
+# make test      run the checks and the main tests, in about 10 minutes; without root, those that need no privileges
 # make test-slow run the tests that make test leaves out; CI runs both
 # make test LANES="edge git"  run only some lanes of the tests; an unknown name lists them
 # make coverage  run the tests with branch coverage, and list the refusals that never fired
