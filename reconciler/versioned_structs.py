@@ -259,7 +259,8 @@ def _versioned_fields(kind: type[VersionedStruct]) -> tuple[_VersionedField, ...
     types = get_type_hints(kind)
     versioned = []
     for field in msgspec.structs.fields(kind):
-        added, type_ = kind.__later__.get(field.name, _AddedField(1, None)), types[field.name]
+        added = kind.__later__.get(field.name, _AddedField(1, None))
+        type_ = types[field.name]
         values = {
             value: since
             for (literal, value), since in _literal_value_formats.items()

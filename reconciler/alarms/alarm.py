@@ -133,5 +133,6 @@ def group_by_root_cause(alarms: Iterable[Alarm]) -> list[list[Alarm]]:
 
 
 def _severity_sort_key(alarm: Alarm) -> tuple[int, bool, bool, int, str]:
-    rank, is_machine_fault = SEVERITY_RANK[alarm.severity], get_alarm_traits(alarm.kind).in_doctor
+    rank = SEVERITY_RANK[alarm.severity]
+    is_machine_fault = get_alarm_traits(alarm.kind).in_doctor
     return rank, not is_machine_fault, not alarm.since_ms, alarm.since_ms, alarm.id

@@ -104,7 +104,8 @@ def evaluate_interrupted_watch_alarms(
     ids = {alarm.id for alarm in earlier}
     failed = [deploy for deploy in state.deploys.values() if f"deploy:{deploy.id}" in ids]
     for watch in list_interrupted_watches(state):
-        deploy, services = watch.deploy, watch.services
+        deploy = watch.deploy
+        services = watch.services
         with contain("deploy", deploy.id):
             owner = state.services[services[0]].owner if services[0] in state.services else ""
             waiting = sorted(

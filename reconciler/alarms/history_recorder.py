@@ -47,7 +47,8 @@ class AlarmHistoryRecorder(msgspec.Struct):
 
     async def record_changes(self) -> None:
         """Evaluate the alarms once, and record each start or end that has lasted long enough."""
-        state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
+        state = self.ledger.state
+        now_ms = self.ledger.clock.wall_ms()
         if not state.all_nodes_support_format(HISTORY_FORMAT):
             return
         active = {

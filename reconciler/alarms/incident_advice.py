@@ -74,7 +74,8 @@ def _describe_load(state: State, spec: ServiceSpec, traffic: ServiceTraffic, ala
     onset_ms = max(onset_ms, min(traffic.since_ms + CURRENT_RATE_MS, alarm.since_ms))
     current = traffic.compute_rate(traffic.until_ms - CURRENT_RATE_MS, traffic.until_ms)
     earlier = traffic.compute_rate(onset_ms - EARLIER_RATE_MS, onset_ms)
-    what, advice = alarm.what, []
+    what = alarm.what
+    advice = []
     if current is not None:
         before = "the earlier rate is unknown" if earlier is None else f"{earlier:.1f} before"
         advice.append(f"{current:.1f} requests a second now, {before}")

@@ -29,7 +29,8 @@ class IncidentMemory(msgspec.Struct):
     def observe(self, alarms: Collection[Alarm], now_ms: int) -> None:
         """Record the start of new alarms, and forget those that have ended."""
         if abs(now_ms - self._now_ms) > INCIDENT_WINDOW_MS:  # another node has led meanwhile
-            self._started_ms, self.suspects = {}, {}
+            self._started_ms = {}
+            self.suspects = {}
         self._now_ms = now_ms
         keys = [(alarm.id, alarm.severity) for alarm in alarms]
         self._started_ms = {key: self._started_ms.get(key, now_ms) for key in keys}

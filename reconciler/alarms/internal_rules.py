@@ -20,7 +20,8 @@ def evaluate_internal_alarms(failures: Iterable[tuple[str, FailureReport]]) -> I
         groups.setdefault(key, []).append((node, failure))
     for (subject, kind), group in sorted(groups.items()):
         nodes = format_name_list(sorted({node for node, _ in group if node}))
-        place, first = f" on {nodes}" if nodes else "", group[0][1]
+        place = f" on {nodes}" if nodes else ""
+        first = group[0][1]
         activities = format_name_list(sorted({failure.activity for _, failure in group}))
         headline = f"cannot process {kind} {subject}" if kind else f"the {subject} keeps failing"
         summary = f"{headline}{f' in {activities}' if kind else ''}{place}: {first.reason}"

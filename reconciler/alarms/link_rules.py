@@ -60,7 +60,8 @@ def _closed_port_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterat
     ports: dict[Link, set[int]] = {}
     for name, health in observed.nodes.items():
         for peer, port in health.links.closed_ports if health.links else ():
-            node, peer_health = state.nodes.get(peer), observed.nodes.get(peer)
+            node = state.nodes.get(peer)
+            peer_health = observed.nodes.get(peer)
             if node is None or node.status == "down":
                 continue
             if peer_health and peer_health.connection_error:

@@ -61,7 +61,8 @@ def link_to_lower_causes(
         by_id[alarm.id] = replace(alarm, cause=cause, follows=frozenset(follows), affects=affects)
     linked = []
     for alarm in by_id.values():
-        hint, suspect = alarm.hint, ""
+        hint = alarm.hint
+        suspect = ""
         root = find_root_cause(alarm, by_id)
         if root.subject != alarm.subject or root.is_planned:
             memory.suspects[alarm.id] = root.what
@@ -107,7 +108,9 @@ class _CauseFinder:
     def __init__(
         self, state: State, observed: AlarmEvaluationInputs, alarms: Mapping[str, Alarm]
     ) -> None:
-        self._state, self._alarms, self._leader = state, alarms, observed.leader
+        self._state = state
+        self._alarms = alarms
+        self._leader = observed.leader
         self._full: dict[tuple[str, str], str] = {
             (node, holds): ":".join(filter(None, (AlarmKind.DISK, node, disk_alarm_part(disk))))
             for node, health in sorted(observed.nodes.items())
@@ -153,7 +156,8 @@ class _CauseFinder:
         return affected
 
     def iter_causes(self, alarm: Alarm) -> Iterator[str]:
-        state, subject = self._state, alarm.subject
+        state = self._state
+        subject = alarm.subject
         if alarm.part in state.runs:
             return  # An unknown run needs a decision, and a cause would hide its command.
         if alarm.kind in _WORKLOAD_KINDS:

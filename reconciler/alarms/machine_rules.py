@@ -252,7 +252,8 @@ def _node_down_alarm(
     """Create the alarm for a node that is down. It does not suggest removing the node while another
     node reaches its machine.
     """
-    name, detail = node.name, f": {connection_error}" if connection_error else ""
+    name = node.name
+    detail = f": {connection_error}" if connection_error else ""
     hint = (
         f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "
         "if it is permanently lost, remove it"
@@ -261,7 +262,8 @@ def _node_down_alarm(
     if node.shutdown_volumes is not None:
         detail = ": it has not returned from a planned reboot or shutdown"
     elif witnesses:
-        leader, port = observed.leader or "the leader", node.agent.rpartition(":")[2]
+        leader = observed.leader or "the leader"
+        port = node.agent.rpartition(":")[2]
         detail = (
             f": {leader} cannot reach its agent on TCP {port}, but its machine answers "
             f"{format_name_list(witnesses)}"

@@ -248,7 +248,8 @@ async def _send_http_request(
 
 async def _send_webhook(address: _ReceiverAddress, key: str, message: AlarmNotification) -> None:
     """Post JSON that is signed as https://www.standardwebhooks.com specifies."""
-    body, timestamp = msgspec.json.encode(build_webhook_payload(message)), str(int(time.time()))
+    body = msgspec.json.encode(build_webhook_payload(message))
+    timestamp = str(int(time.time()))
     signed = f"{message.id}.{timestamp}.".encode() + body
     signature = hmac.new(_decode_key(key), signed, hashlib.sha256).digest()
     await _send_http_request(
@@ -388,7 +389,8 @@ def _parse_smtp_url(address: _ReceiverAddress) -> _MailServer:
             f"{_ENCODING_HINT}"
         )
     implicit_tls = match["scheme"].lower() == "smtps"
-    user, password = unquote(match["user"] or ""), unquote(match["password"] or "")
+    user = unquote(match["user"] or "")
+    password = unquote(match["password"] or "")
     if not (user + password).isascii():
         raise NotificationDeliveryError(
             f"the login in secret {address.secret} must be ASCII; if it contains a "

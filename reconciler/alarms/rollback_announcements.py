@@ -112,8 +112,10 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
     That is a user's rollback, the revert after a watch, or a commit whose containers failed. A
     rollback that its watch has undone is covered by the message about that.
     """
-    name, history = source.name, find_release_history(state, source.name)
-    failed, reason = state.deploys.get(deploy.reverts), deploy.failure and deploy.failure.reason
+    name = source.name
+    history = find_release_history(state, source.name)
+    failed = state.deploys.get(deploy.reverts)
+    reason = deploy.failure and deploy.failure.reason
     severity: Severity = "failed"
     who = describe_exceptions_to_rollback(state, [deploy])
     who = who or "the previous version is running again"
@@ -127,7 +129,8 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         if user := failed.origin.author or failed.origin.token:
             who = f"the version that {user} rolled back is serving again"
     elif deploy.origin.kind == "rollback" and deploy.committed and not deploy.reverted_by:
-        what, severity = _describe_manual_rollback(history, deploy), "soon"
+        what = _describe_manual_rollback(history, deploy)
+        severity = "soon"
         hint = advise_after_rollback(state, name, deploy)
         line = f"mill git show {name}"
     elif is_commit_deploy(deploy, name) and _has_failed_before_switch(state, deploy):
@@ -139,10 +142,12 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
     else:
         return None
     if source.hold is not None and (step := find_next_step_for_source(state, source)):
-        hint, line = step.advice, step.command
+        hint = step.advice
+        line = step.command
     if effects := [text for text in list_lasting_effects(deploy) if text not in who]:
         who = "; ".join((who.removeprefix("none: "), *effects))
-    kind, subject = AlarmKind.SOURCE, name
+    kind = AlarmKind.SOURCE
+    subject = name
     if failed is not None and failed.origin.kind == "rollback" and failed.hold is None:
         kind, subject = AlarmKind.DEPLOY, failed.id  # the source has no alarm of its own
     return Alarm(
@@ -181,7 +186,8 @@ def _has_failed_before_switch(state: State, deploy: Deploy) -> bool:
 
 
 def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:
-    hold, user = deploy.hold, deploy.origin.author or deploy.origin.token
+    hold = deploy.hold
+    user = deploy.origin.author or deploy.origin.token
     rollback = next((item for item in history.rollbacks if item.deploy.id == deploy.id), None)
     described = hold.replaced[:7] if hold else ""
     if rollback is not None:

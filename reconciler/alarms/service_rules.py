@@ -78,11 +78,14 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     by_service: dict[str, list[Allocation]] = {}
     for alloc in state.allocations.values():
         by_service.setdefault(alloc.service, []).append(alloc)
-    histories, placement_checks = _collect_failure_histories(state, now_ms), 0
-    imageless, restoring = missing_image_hints(state), services_awaiting_image_restore(state)
+    histories = _collect_failure_histories(state, now_ms)
+    placement_checks = 0
+    imageless = missing_image_hints(state)
+    restoring = services_awaiting_image_restore(state)
     for name in sorted(state.services):
         with contain("service", name):
-            service, spec = state.services[name], state.live_spec(name)
+            service = state.services[name]
+            spec = state.live_spec(name)
             if service.owner in state.preview_sources:
                 continue  # Previews raise no alarms.
             if step := find_next_step_for_service(state, service):
@@ -102,10 +105,8 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 for replica in allocs
                 if replica.live and replica.status not in ENDED_STATUSES
             ]
-            desired, healthy = (
-                state.desired_replicas(spec),
-                sum(replica.status == "healthy" for replica in live),
-            )
+            desired = state.desired_replicas(spec)
+            healthy = sum(replica.status == "healthy" for replica in live)
             history = histories.get(name, _FailureHistory())
             cause = _find_failed_dependency(spec, state, by_service)
             if history.oom_kills:
@@ -475,7 +476,8 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
                 history.oom_survivor = alloc.id
             if FULL_NODE_NOTE in note.message and not history.oom_kills:
                 history.full_node = alloc.node
-            history.oom_kills, history.oom_killed_ms = history.oom_kills + 1, at_ms
+            history.oom_kills = history.oom_kills + 1
+            history.oom_killed_ms = at_ms
             history.last_oom_ms = history.last_oom_ms or at_ms
         if note.kind == "process_limit":
             history.process_limit_alloc = history.process_limit_alloc or alloc.id
@@ -487,7 +489,8 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
             history.alloc, history.restart_reason = alloc.id, note.message
             history.restarted_ms = at_ms
         if at_ms > now_ms - CRASH_LOOP_WINDOW_MS:
-            history.restarts, history.since_ms = history.restarts + 1, at_ms
+            history.restarts = history.restarts + 1
+            history.since_ms = at_ms
     return histories
 
 

@@ -72,7 +72,8 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
 
 
 def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | None:
-    name, step = source.name, find_next_step_for_source(state, source)
+    name = source.name
+    step = find_next_step_for_source(state, source)
     is_unreachable = source.status == "unreachable" and not source.is_suspended
     if step is not None and source.hold is not None and not is_unreachable:
         return make_alarm(
@@ -178,7 +179,8 @@ def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
     verdict = find_gate_verdict_of_waiting_commit(source)
     if verdict is None or source.gates is None or not awaits_only_approval(state, source):
         return
-    commit, approvers = verdict.commit[:7], " or ".join(source.gates.approvers)
+    commit = verdict.commit[:7]
+    approvers = " or ".join(source.gates.approvers)
     hotfixed = format_name_list([h.workload for h in list_hotfixed_workloads(state, source.name)])
     yield Alarm(
         kind=AlarmKind.APPROVAL,
@@ -228,7 +230,8 @@ def _problem_since_ms(state: State, source: Source, now_ms: int) -> int | None:
 
 
 def _read_episode(state: State, name: str) -> _SourceEpisode:
-    since_ms, has_failed = 0, False
+    since_ms = 0
+    has_failed = False
     for event in (event for chunk in reversed(state.events) for event in reversed(chunk)):
         note = event.data
         if not isinstance(note, ClusterEventData) or note.subject != name:
@@ -242,7 +245,8 @@ def _read_episode(state: State, name: str) -> _SourceEpisode:
         ):
             return _SourceEpisode(event.at_ms, since_ms, has_failed)
         if note.kind in ("source_failing", "source_held") and not is_empty_repository(note.message):
-            since_ms, has_failed = event.at_ms, True
+            since_ms = event.at_ms
+            has_failed = True
         elif note.kind == "source_unreachable" or (
             note.kind == "source_waiting" and not is_routine_wait(note.message)
         ):

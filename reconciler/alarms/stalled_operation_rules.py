@@ -75,7 +75,8 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
 def _stalled_run_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
     """Yield alarms for stuck runs, which make their schedule skip every later run."""
     for run in state.runs.values():
-        task, spec = state.tasks.get(run.name), state.task_specs.get(run.spec_hash)
+        task = state.tasks.get(run.name)
+        spec = state.task_specs.get(run.spec_hash)
         if (
             run.has_ended
             or run.cause == "manual"

@@ -76,7 +76,8 @@ def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
     The alarm names no cause, because an alarm with a cause is shown without its command.
     """
     for run in runs:
-        task, deploy = state.tasks.get(run.name), state.deploys.get(run.deploy)
+        task = state.tasks.get(run.name)
+        deploy = state.deploys.get(run.deploy)
         owner = task.owner if task else deploy.origin.source if deploy else ""
         if not (run.is_unknown and blocks_deploys(state, run) and (task or run.deploy)):
             continue

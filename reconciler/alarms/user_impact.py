@@ -52,7 +52,8 @@ def rank_alarm_groups(
 
 
 def _assess_group(state: State, environments: _Environments, group: Sequence[Alarm]) -> UserImpact:
-    root, deploy = group[0], find_failed_deploy(state, group[0])
+    root = group[0]
+    deploy = find_failed_deploy(state, group[0])
     headline, detail = _describe_deploy(deploy) if deploy else _describe_alarm(root)
     noticed = [alarm for alarm in group if alarm.severity == "now" and _concerns_requests(alarm)]
     in_production = [alarm for alarm in noticed if not environments.of_alarm(alarm, None)]
@@ -154,7 +155,8 @@ class _Environments:
         return "" if names <= PRODUCTION_NAMES else names.pop()
 
     def _list_environments(self, alarm: Alarm, deploy: Deploy | None) -> list[str]:
-        state, subject = self._state, alarm.subject
+        state = self._state
+        subject = alarm.subject
         if alarm.kind == AlarmKind.DEPLOY:
             deploy = deploy or state.deploys.get(subject)
         source = subject if alarm.kind == AlarmKind.SOURCE else deploy and deploy.origin.source

@@ -117,7 +117,8 @@ def evaluate_volume_alarms(
             volume_sizes = (
                 observed.nodes[record.node].volume_sizes if record.node in observed.nodes else {}
             )
-            used, warnings = volume_sizes.get(record.folder, -1), []
+            used = volume_sizes.get(record.folder, -1)
+            warnings = []
             is_nearly_full = bool(size) and used >= VOLUME_FULL_RATIO * size
             if is_nearly_full:
                 warnings.append(

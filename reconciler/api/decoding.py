@@ -37,7 +37,8 @@ def convert_response(value: object, kind: type[T]) -> T:
 
 
 def _convert(value: object, kind: Any) -> Any:
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin in (Union, UnionType):
         if value is None and NoneType in arguments:
             return None

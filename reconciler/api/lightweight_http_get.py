@@ -53,7 +53,8 @@ def try_get_without_http_library(
         base = _BASE_URL_RE.fullmatch(address_to_base_url(address))
         if base is None:
             return None
-        host, port = base[2] or base[3], int(base[4] or _DEFAULT_PORTS[base[1]])
+        host = base[2] or base[3]
+        port = int(base[4] or _DEFAULT_PORTS[base[1]])
         # A host that is given as text makes `socket` import the IDNA codec, which takes 1.5 ms.
         peer: tuple[Any, int] = (host.encode() if host.isascii() else host, port)
         try:

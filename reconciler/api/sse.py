@@ -123,8 +123,12 @@ class SseDecoder:
         return None
 
     def _dispatch(self) -> SseMessage | None:
-        id_, event, data = self._id, self._event, self._data
-        self._id, self._event, self._data = None, "", []
+        id_ = self._id
+        event = self._event
+        data = self._data
+        self._id = None
+        self._event = ""
+        self._data = []
         return SseMessage(id_, event or "message", "\n".join(data)) if data else None
 
 

@@ -122,7 +122,9 @@ def run_operation_with_progress(
     """
 
     async def work(client: Client) -> int:
-        code, step_lines, started = 1, list[str](), False
+        code = 1
+        step_lines = list[str]()
+        started = False
         async with aclosing(start(client)) as steps:
             async for step in steps:
                 if not (started or settings.json or settings.quiet):
@@ -133,7 +135,8 @@ def run_operation_with_progress(
                 if settings.json:
                     print_progress_step_json(step)
                 elif not settings.quiet or step.phase == "failed":
-                    before, step_lines = step_lines, list(format_step(step))
+                    before = step_lines
+                    step_lines = list(format_step(step))
                     print_lines(step_lines if step_lines != before else [])
         return code
 

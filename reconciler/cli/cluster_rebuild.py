@@ -184,7 +184,8 @@ async def _retry_without_leader(settings: CliSettings, send: Callable[[], Awaita
     """Repeat a request while the cluster elects a leader, or its node restarts."""
     import asyncio
 
-    deadline, has_failed = time.monotonic() + LEADER_TIMEOUT_S, False
+    deadline = time.monotonic() + LEADER_TIMEOUT_S
+    has_failed = False
     while True:
         try:
             return await send()

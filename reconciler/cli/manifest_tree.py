@@ -25,7 +25,8 @@ def read_manifest_tree(paths: Sequence[str], known: Collection[str]) -> Manifest
     """Search those of `paths` that are directories, or else the current one, for manifests other
     than the `known` ones.
     """
-    tree, seen = ManifestTree({}, []), set(map(os.path.realpath, known))
+    tree = ManifestTree({}, [])
+    seen = set(map(os.path.realpath, known))
     for root in map(Path, paths or ["."]):
         for path in _walk_committable(root):
             if path.is_symlink():

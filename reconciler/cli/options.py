@@ -205,9 +205,11 @@ def _check_occurrences(
         is_global = option.callback in (_store_setting, _set_output_format)
         name = _long_name(option)
         for value in values:
-            key, setting = name, value
+            key = name
+            setting = value
             if is_global and option.name in ("json", "output"):
-                key, setting = "the output format", value in (True, "json")
+                key = "the output format"
+                setting = value in (True, "json")
             if chosen.get(key, inherited.get(key, setting)) != setting:
                 if not is_global or (key in chosen and name != "--token"):
                     raise click.UsageError(_describe_conflict(option, key), context)

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 def format_release_review(review: ReleaseReview) -> list[str]:
     """Format a release's commits with their links, and what an approver must know about it."""
-    lines, count = [], len(review.commits)
+    lines = []
+    count = len(review.commits)
     if review.commits:
         since = f" since {review.since[:SHORT_COMMIT_CHARS]}" if review.since else ""
         lines.append(f"  {count} {'commit' if count == 1 else 'commits'}{sanitize_line(since)}:")

@@ -79,7 +79,8 @@ class BypassConnectionTracker:
         self._former = (self._former | (self._current - backends)) - backends
         if self._state is None or len(self._state.nodes) != len(state.nodes):
             self._wake.set()
-        self._current, self._state = backends, state
+        self._current = backends
+        self._state = state
         if unreachable_networks != self._unreachable_since.keys():
             self._unreachable_since = {
                 network: self._unreachable_since.get(network, monotonic())
@@ -132,7 +133,9 @@ class BypassConnectionTracker:
         """Reset the connections to dead replicas, probe idle ones, and return the number of all."""
         flows = await self._list_connections(only_declared_ports=False)
         dead = self._select_dead({flow.backend for flow in flows})
-        translated, direct, idle = list[TcpFlow](), list[TcpFlow](), list[TcpFlow]()
+        translated = list[TcpFlow]()
+        direct = list[TcpFlow]()
+        idle = list[TcpFlow]()
         local_prefix = self._layout.subnet.removesuffix("0/24")
         for flow in flows:
             if flow.backend in dead:

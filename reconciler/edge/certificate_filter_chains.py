@@ -60,7 +60,8 @@ class CertificateGroup:
 
     def add_if_compatible(self, site: CertificateWithHosts) -> bool:
         """Add the site unless its certificate conflicts with the group's. Return True if added."""
-        hosts, names = _named_hosts(site), _certificate_names(site)
+        hosts = _named_hosts(site)
+        names = _certificate_names(site)
         matches = _matching_names(hosts)
         if not (self._names.isdisjoint(matches) and self._host_matches.isdisjoint(names)):
             return False

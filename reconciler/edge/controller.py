@@ -162,9 +162,11 @@ class EdgeController:
         self._error = ""
         self._envoy_error = ""
         self._dns_error = ""
-        self._retry_delay_s, self._retry_at = RETRY_DELAY_S, 0.0
+        self._retry_delay_s = RETRY_DELAY_S
+        self._retry_at = 0.0
         self._published_at = 0.0
-        self._has_drains, self._has_busy_drains = asyncio.Event(), asyncio.Event()
+        self._has_drains = asyncio.Event()
+        self._has_busy_drains = asyncio.Event()
         self._republish = asyncio.Event()
         self._next_table_sent = asyncio.Event()
 
@@ -366,7 +368,8 @@ class EdgeController:
         return state
 
     async def _watch_state(self, ledger: StateSource, state: State) -> None:
-        attempted, served = state, await self._publish_all(state)
+        attempted = state
+        served = await self._publish_all(state)
         while True:
             if served:
                 self._confirm(state)
@@ -374,9 +377,11 @@ class EdgeController:
             state = await self._batch_new_replicas(ledger, attempted, state)
             if self._republish.is_set() or (not served and self._consume_due_retry()):
                 self._republish.clear()
-                attempted, served = state, await self._publish_all(state)
+                attempted = state
+                served = await self._publish_all(state)
             elif not _has_same_edge_inputs(attempted, state):
-                attempted, served = state, await self._publish_changes(state)
+                attempted = state
+                served = await self._publish_changes(state)
             elif served and self._promotion_delay_s() == 0:
                 self._builder.certificate_slots.move_to_permanent_filter_chains()
                 served = await self._publish(state, self._publish_envoy(state))
@@ -541,7 +546,8 @@ class EdgeController:
             if names != self._zone or self._dns_error:
                 await self._dns.ensure_running()
                 await self._dns.publish(state.index, names)
-            self._zone, self._dns_error = names, ""
+            self._zone = names
+            self._dns_error = ""
         except (MillError, OSError) as error:
             self._dns_error = f"DNS: {error}"
 

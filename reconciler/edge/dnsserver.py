@@ -253,7 +253,8 @@ def main() -> int:
     control = companion.listen(16)
     companion.daemonize()
     limit_file_size(MAX_STDERR_BYTES)
-    udp, tcp = [pair[0] for pair in bound], [pair[1] for pair in bound]
+    udp = [pair[0] for pair in bound]
+    tcp = [pair[1] for pair in bound]
     asyncio.run(DnsServer(config, lock).serve(control, udp, tcp))
     return 0
 

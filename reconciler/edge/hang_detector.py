@@ -26,7 +26,9 @@ class HangDetector:
         on_change: Callable[[], None],
         interval_s: float,
     ) -> None:
-        self._checks, self._on_change, self._interval_s = checks, on_change, interval_s
+        self._checks = checks
+        self._on_change = on_change
+        self._interval_s = interval_s
         self.error = ""
 
     async def run(self) -> None:

@@ -75,7 +75,8 @@ class IncrementalEdgeConfig:
             return
         if not _has_same_cluster_settings(self._state, state):
             self._reset(state)
-        before, self._state = self._state, state
+        before = self._state
+        self._state = state
         services = self._find_outdated_services(before, state)
         changed, removed = find_changed_and_removed(before.allocations, state.allocations)
         self._update_routings(state, services)
@@ -95,7 +96,8 @@ class IncrementalEdgeConfig:
             extended_retries = services_with_extended_retries(state)
             held = services_whose_requests_wait_for_a_backend(state)
             names |= (extended_retries ^ self._extended_retries) | (held ^ self._held)
-            self._extended_retries, self._held = extended_retries, held
+            self._extended_retries = extended_retries
+            self._held = held
         return names
 
     def _update_routings(self, state: State, names: Set[str]) -> None:

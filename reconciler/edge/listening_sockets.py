@@ -16,7 +16,10 @@ from reconciler.language.spec import ListenProtocol
 
 # port owners Ask the kernel which programs have which ports in this process's network namespace.
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLMSG_DONE, _NLMSG_ERROR = 4, 20, 3, 2
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLMSG_DONE = 3
+_NLMSG_ERROR = 2
 _DUMP_FLAGS = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
 _NETLINK_HEADER = struct.Struct("=IHHII")  # nlmsghdr
 _DIAG_REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states
@@ -102,7 +105,8 @@ def _query_sock_diag(kernel: socket.socket, request: bytes) -> bytes:
     kernel.send(head + request)
     messages = b""
     while True:
-        payload, offset = kernel.recv(1 << 16), 0
+        payload = kernel.recv(1 << 16)
+        offset = 0
         while offset < len(payload):
             size, kind, _, _, _ = _NETLINK_HEADER.unpack_from(payload, offset)
             if kind in (_NLMSG_DONE, _NLMSG_ERROR):

@@ -17,7 +17,8 @@ MAX_LOST_PROBES = 20
 """Even a link that loses half of all round trips loses this many in a row only once in a million
 times. This many probes also leave enough time to find the largest size that passes.
 """
-SMALLEST_BYTES, LARGEST_STEP_BYTES = 28, 8192
+SMALLEST_BYTES = 28
+LARGEST_STEP_BYTES = 8192
 
 
 class _PeerProbes(msgspec.Struct):
@@ -59,7 +60,8 @@ class PacketSizeProbes:
         taken for a narrow one. Those that are no longer `responsive` are forgotten.
         """
         if mtu != self._mtu:
-            self._mtu, self._peers = mtu, {}
+            self._mtu = mtu
+            self._peers = {}
         interval_s = max(MIN_PROBE_INTERVAL_S, PROBE_INTERVAL_PER_PEER_S * len(responsive))
         if self._peers.keys() != set(responsive):
             self._peers = {

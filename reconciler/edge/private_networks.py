@@ -25,11 +25,14 @@ class IncrementalPrivateNetworks:
 
     def update(self, state: State) -> PrivateNetworks:
         """Return the members in `state`. The result is the same object until they change."""
-        before, self._state = self._state, state
+        before = self._state
+        self._state = state
         services = find_changed_services(before, state)
-        old_changes, new_changes = _changes_by_deploy(before), _changes_by_deploy(state)
+        old_changes = _changes_by_deploy(before)
+        new_changes = _changes_by_deploy(state)
         for deploy in old_changes.keys() | new_changes.keys():
-            old, new = old_changes.get(deploy, ()), new_changes.get(deploy, ())
+            old = old_changes.get(deploy, ())
+            new = new_changes.get(deploy, ())
             if old != new:
                 services.update(change.service for change in (*old, *new))
         changed, removed = find_changed_and_removed(before.allocations, state.allocations)

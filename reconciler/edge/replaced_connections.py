@@ -93,7 +93,8 @@ class ReplacedConnectionCloser:
         would be killed: after one `stop_timeout` to drain, and another to exit.
         """
         await asyncio.sleep(stop_timeout_s + GRACE_PERIOD_S)
-        deadline, must_close_all = monotonic(), alloc.standby
+        deadline = monotonic()
+        must_close_all = alloc.standby
         while True:
             overdue_s = monotonic() - deadline
             if must_close_all and overdue_s >= stop_timeout_s:

@@ -166,7 +166,8 @@ class IncrementalServiceNat:
     """Computes the same rules as `build_service_nat`, but only for the services that changed."""
 
     def __init__(self) -> None:
-        self._state, self._avoided_networks = State(), frozenset[str]()
+        self._state = State()
+        self._avoided_networks = frozenset[str]()
         self._clusters = _RowsByService[UpstreamCluster]()
         self._addresses = _RowsByService[VirtualAddress]()
         self._ports = _RowsByService[PublishedTcpUdpPort]()
@@ -186,7 +187,8 @@ class IncrementalServiceNat:
             self._state, state
         ):
             services.update(state.services)
-        self._state, self._avoided_networks = state, avoided_networks
+        self._state = state
+        self._avoided_networks = avoided_networks
         self._rebuild(services)
         return self._nat
 
@@ -194,7 +196,8 @@ class IncrementalServiceNat:
         allocs = defaultdict(list)
         for alloc in find_allocs_of_services(self._state.allocations, services):
             allocs[alloc.service].append(alloc)
-        removed, added = [], []
+        removed = []
+        added = []
         for name in sorted(services):
             table = EdgeRoutingTable(
                 clusters=self._clusters.select(name),

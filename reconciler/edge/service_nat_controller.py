@@ -55,7 +55,8 @@ class ServiceNatController:
     @property
     def error(self) -> str:
         """The reason why connections do not reach Envoy although they should, or ""."""
-        loaded, desired = self._last_loaded, self._desired
+        loaded = self._last_loaded
+        desired = self._desired
         if self.warning and not (
             loaded.bypassed <= desired.bypassed
             and loaded.bypass_backends <= desired.bypass_backends
@@ -132,7 +133,8 @@ class ServiceNatController:
             try:
                 while self._applied != (desired := self._desired):
                     # The rules are unknown if the command fails or is cancelled.
-                    loaded, self._applied = self._applied, None
+                    loaded = self._applied
+                    self._applied = None
                     await ensure_service_nat(self._layout, desired, loaded)
                     self._applied = self._last_loaded = desired
                     self._has_loaded = True

@@ -36,7 +36,8 @@ def copy_allocations_with_update(
 ) -> dict[str, Allocation]:
     """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced."""
     copy = _copy_with_index(allocations)
-    by_service, by_node = copy.ids_by_service, copy.active_ids_by_node
+    by_service = copy.ids_by_service
+    by_node = copy.active_ids_by_node
     for alloc in updated:
         previous = copy.get(alloc.id)
         copy[alloc.id] = alloc
@@ -55,7 +56,8 @@ def copy_allocations_with_update(
             by_node = _add_id(by_node, alloc.node, alloc.id)
         elif was_active and not is_active:
             by_node = _remove_id(by_node, alloc.node, alloc.id)
-    copy.ids_by_service, copy.active_ids_by_node = by_service, by_node
+    copy.ids_by_service = by_service
+    copy.active_ids_by_node = by_node
     return copy
 
 

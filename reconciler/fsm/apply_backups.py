@@ -75,7 +75,8 @@ def set_backup_store(state: State, command: c.SetBackupStore) -> State:
                 failed_ms=0,
             ),
         )
-    old, new = state.store.location if state.store else "", store.location if store else ""
+    old = state.store.location if state.store else ""
+    new = store.location if store else ""
     if old != new and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
         moved = {
             name: _change_store(backups, old, new)
@@ -344,7 +345,8 @@ def volume_data_lineage_id(state: State, volume: str) -> str:
 
 def restored_lineage_id(state: State, volume: str) -> str:
     """Return the lineage that a volume's current data was restored from, or ""."""
-    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
+    record = state.volumes.get(volume)
+    backups = state.backups.get(volume, VolumeBackups())
     return backups.lineage if record and record.made_ms == backups.made_ms else ""
 
 
@@ -354,7 +356,8 @@ def restore_lineages(state: State, volume: str) -> tuple[str, ...]:
     A cluster's id stands for all backups that it wrote. `NAME-` stands for all lineages that a
     cluster with that name began, because versions before 0.10.0 did not record the writer.
     """
-    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
+    record = state.volumes.get(volume)
+    backups = state.backups.get(volume, VolumeBackups())
     lineages = (
         volume_data_lineage_id(state, volume) if record and record.made_ms else "",
         restored_lineage_id(state, volume),
@@ -448,7 +451,8 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
 
 def _record_unsuccessful_recovery(state: State, job: BackupJob, command: c.EndBackupJob) -> State:
     """Release a held volume that has no backup. After any other failure it stays held."""
-    record, node = state.volumes.get(command.volume), state.nodes.get(job.node)
+    record = state.volumes.get(command.volume)
+    node = state.nodes.get(job.node)
     if record is None or record.recovery is None or not record.is_held:
         return state
     recovery = replace(record.recovery, since_ms=state.time_ms)

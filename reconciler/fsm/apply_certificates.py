@@ -60,7 +60,8 @@ def begin_certificate_order(state: State, command: c.BeginCertificateOrder) -> S
 
 def store_certificate(state: State, command: c.StoreCertificate) -> State:
     """Store an issued TLS certificate, which every edge proxy serves from then on."""
-    record, account = state.certificates.get(command.host, CertificateRecord()), state.acme
+    record = state.certificates.get(command.host, CertificateRecord())
+    account = state.acme
     if account is None or record.order is None or record.order.url != command.order:
         raise CommandRejectedError(
             f"cannot store the issued TLS certificate: this certificate order for {command.host} "

@@ -72,7 +72,8 @@ def restore_state(state: State, command: c.RestoreState) -> State:
     chunks = state.spec_parts.get(command.sha256, ())
     if command.part == 0:
         # Discard any unfinished upload: only the chunks of one backup are kept at a time.
-        chunks, state = (), replace(state, spec_parts={})
+        chunks = ()
+        state = replace(state, spec_parts={})
     elif command.part != len(chunks):
         raise CommandRejectedError(
             f"cannot restore the cluster: chunk {command.part} of the backup is out of order",

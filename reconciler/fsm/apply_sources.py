@@ -662,7 +662,8 @@ def begin_preview(state: State, command: c.BeginPreview) -> State:
     """Create a preview environment by adding a source that tracks its branch. A branch can have
     only one preview.
     """
-    preview, name = command.preview, command.source.name
+    preview = command.preview
+    name = command.source.name
     if preview.parent_source not in state.previews:
         raise CommandRejectedError(
             f"previews are not enabled for source {preview.parent_source}",

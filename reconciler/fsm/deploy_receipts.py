@@ -157,13 +157,15 @@ def record_manual_action(state: State, container: str, description: str, by: str
     """
     if state.format < RECEIPTS_FORMAT:
         return state
-    at, alloc_or_run = format_rfc3339(state.time_ms), state.find_alloc_or_run(container)
+    at = format_rfc3339(state.time_ms)
+    alloc_or_run = state.find_alloc_or_run(container)
     action = ManualAction(
         at, alloc_or_run.service if alloc_or_run else container, description[:MAX_TEXT_CHARS], by
     )
     key = f"{at[:10]} {action.name} {by} {action.what}"
     if key not in state.manual_actions and len(state.manual_actions) >= MAX_MANUAL_ACTIONS:
-        key, action = "", ManualAction(at, "", "more, which mill audit may have")
+        key = ""
+        action = ManualAction(at, "", "more, which mill audit may have")
     times = state.manual_actions[key].times + 1 if key in state.manual_actions else 1
     return replace(
         state,
@@ -197,7 +199,8 @@ def query_receipts(
     was running then, and the manual actions of that time. Raises a not-found error if the deploy
     has no receipt.
     """
-    receipts, matches = _decode_receipts(state.receipts), list[DeployReceipt]()
+    receipts = _decode_receipts(state.receipts)
+    matches = list[DeployReceipt]()
     actions = [
         *(action for receipt in receipts for action in receipt.by_hand),
         *state.manual_actions.values(),
@@ -284,10 +287,8 @@ def _hash_line(line: bytes) -> str:
     return hashlib.sha256(line).hexdigest()
 
 
-_receipt_decoder, _link_decoder = (
-    msgspec.json.Decoder(DeployReceipt),
-    msgspec.json.Decoder(ReceiptHashChainLink),
-)
+_receipt_decoder = msgspec.json.Decoder(DeployReceipt)
+_link_decoder = msgspec.json.Decoder(ReceiptHashChainLink)
 
 
 # Export and verify receipts as a file, which can be checked without a cluster.
@@ -315,7 +316,8 @@ class InvalidReceiptsError(MillError):
 def export_signed_receipts(lines: ReceiptChunks, cluster_key: bytes) -> bytes:
     """Return all receipts as a signed file. Every node of a cluster signs with the same key."""
     key = Ed25519PrivateKey.from_private_bytes(hmac.digest(cluster_key, b"receipts", "sha256"))
-    count, last = sum(map(len, lines)), latest_receipt_chain_hash(lines)
+    count = sum(map(len, lines))
+    last = latest_receipt_chain_hash(lines)
     seal = ReceiptsSignature(
         count,
         last,

@@ -52,7 +52,8 @@ def find_original_build(state: State, image: str, digest: str) -> ImageName | No
 
 def workload_image_and_digest(state: State, name: str) -> tuple[str, str]:
     """Return the image and digest of a live service or a task; both are "" if there is none."""
-    revision, task = state.live_revision(name), state.tasks.get(name)
+    revision = state.live_revision(name)
+    task = state.tasks.get(name)
     if revision is not None:
         return state.spec_of_revision(revision).image, revision.digest
     return (state.task_specs[task.spec_hash].image, task.digest) if task else ("", "")

@@ -15,7 +15,8 @@ WORKLOAD_MOVES_FORMAT = 7
 
 def find_workload_owner(state: State, name: str) -> str:
     """Return the owner of a live service or a task, or "" if there is none with that name."""
-    service, task = state.services.get(name), state.tasks.get(name)
+    service = state.services.get(name)
+    task = state.tasks.get(name)
     if service is not None and service.live:
         return service.owner
     return task.owner if task else ""

@@ -29,7 +29,8 @@ def list_directories_to_keep_serving(state: State, alloc: Allocation) -> tuple[s
 def _list_usable_directories(state: State, alloc: Allocation) -> tuple[str, ...]:
     directories = []
     for volume in persistent_volumes(state.live_spec(alloc.service)):
-        record, backups = state.volumes.get(volume.name), state.backups.get(volume.name)
+        record = state.volumes.get(volume.name)
+        backups = state.backups.get(volume.name)
         is_restoring = backups and backups.job and backups.job.kind == "restore"
         if record is None or record.node != alloc.node or record.move or is_restoring:
             return ()
@@ -73,10 +74,8 @@ def resolve_unknown_allocs(state: State, node: str, running: Collection[str]) ->
 
 
 def _is_still_current(state: State, alloc: Allocation) -> bool:
-    service, deploy = (
-        state.services.get(alloc.service),
-        state.running_deploy_for_workload(alloc.service),
-    )
+    service = state.services.get(alloc.service)
+    deploy = state.running_deploy_for_workload(alloc.service)
     return (
         service is not None
         and service.live == alloc.revision

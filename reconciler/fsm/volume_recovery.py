@@ -82,7 +82,8 @@ def hold_restored_volumes(
         if (backups.snapshots or backups.previous_stores)
         and name not in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY)
     }
-    volumes, all_backups = dict(state.volumes), dict(state.backups)
+    volumes = dict(state.volumes)
+    all_backups = dict(state.backups)
     for name in sorted({*mounts, *(recorded if saved is None else saved)}):
         record = volumes.get(name) or VolumeRecord(name=name)
         if record.has_data and cluster == state.cluster:

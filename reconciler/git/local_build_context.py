@@ -252,7 +252,8 @@ class LocalBuildContext(BuildContextListing):
 
 def check_context_inside_root(root: Path, context: Path, dockerfiles: Collection[str]) -> None:
     """Raise Unprocessable if a build would read outside `root`, by its paths or through a link."""
-    top, directory = Path(os.path.realpath(root)), Path(os.path.realpath(context))
+    top = Path(os.path.realpath(root))
+    directory = Path(os.path.realpath(context))
     if not directory.is_relative_to(top):
         raise Unprocessable(
             f"the build context `{context}` is outside the repository", hint=f"move it into {top}"
@@ -275,7 +276,8 @@ def load_git_ignore_check(directory: Path) -> Callable[[Path], bool]:
     rules, prefix, tracked = _load_git_ignore_state(os.path.realpath(directory))
 
     def is_ignored(path: Path) -> bool:
-        name, slash = path.relative_to(directory).as_posix(), "/" if os.path.isdir(path) else ""
+        name = path.relative_to(directory).as_posix()
+        slash = "/" if os.path.isdir(path) else ""
         try:
             return name not in tracked and bool(rules.is_ignored(f"{prefix}{name}{slash}"))
         except OSError:  # git cannot read that directory either

@@ -220,7 +220,9 @@ def _is_public_user(user: str, host: str, path: str) -> bool:
 def _parse_ssh_url(url: str) -> GitLocation:
     try:
         parts = urlsplit(url)
-        host, port, user = parts.hostname or "", parts.port, parts.username or "git"
+        host = parts.hostname or ""
+        port = parts.port
+        user = parts.username or "git"
     except ValueError:  # its message may quote part of a password
         raise InvalidGitLocationError(
             f"cannot parse the URL {redact_url(url)}", hint=_UNPARSABLE_URL_HINT

@@ -158,7 +158,8 @@ def normalize_private_key(text: str) -> str:
             "the source's secret is not a private key, which an ssh URL requires",
             hint="omit --secret-ref to generate a key pair for the source",
         )
-    kind, body = match[1], re.sub(r"\s+", "", match[2])
+    kind = match[1]
+    body = re.sub(r"\s+", "", match[2])
     if "ENCRYPTED" in kind or "ENCRYPTED" in match[2]:
         raise _passphrase_error()
     lines = "\n".join(body[offset : offset + 70] for offset in range(0, len(body), 70))

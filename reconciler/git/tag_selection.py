@@ -159,7 +159,8 @@ def describe_moved_tag(source: Source, tag: GitTag) -> str:
     seen = next((other for other in source.seen_tags if other.name == tag.name), None)
     if seen is None or seen.commit == tag.commit:
         return ""
-    old, new = seen.commit[:SHORT_COMMIT_CHARS], tag.commit[:SHORT_COMMIT_CHARS]
+    old = seen.commit[:SHORT_COMMIT_CHARS]
+    new = tag.commit[:SHORT_COMMIT_CHARS]
     return (
         f"tag {tag.name} was moved from {old} to {new}, and a moved tag is not deployed; to "
         f"release {new}, push a higher tag, or move this one back with: git push --force REMOTE "

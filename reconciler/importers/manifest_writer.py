@@ -209,7 +209,8 @@ def to_valid_mill_name(name: str, existing: Iterable[str] = ()) -> str:
         slug = f"s-{slug}"
     slug = slug[:_MAX_NAME_CHARS].strip("-")
     used = set(existing)
-    candidate, number = slug, 2
+    candidate = slug
+    number = 2
     while candidate in used:
         suffix = f"-{number}"
         candidate = slug[: _MAX_NAME_CHARS - len(suffix)].strip("-") + suffix
@@ -321,7 +322,8 @@ def _find_host_mentions(text: str, variable: str = "") -> Iterator[tuple[int, in
 # secret value.
 
 
-PLACEHOLDER_START, PLACEHOLDER_END = "\U000f0000", "\U000f0001"
+PLACEHOLDER_START = "\U000f0000"
+PLACEHOLDER_END = "\U000f0001"
 PLACEHOLDER_RE = re.compile(f"{PLACEHOLDER_START}([^{PLACEHOLDER_END}]*){PLACEHOLDER_END}")
 SECRET_PLACEHOLDER_RE = re.compile(
     rf"{PLACEHOLDER_START}secret\(([^{PLACEHOLDER_END}]*)\){PLACEHOLDER_END}"

@@ -47,7 +47,9 @@ class AlarmTraits(NamedTuple):
         return self.page in (_SERVICE, _TASK)
 
 
-_NODE, _SERVICE, _TASK = "/nodes#{}", "/services/{}", "/tasks#{}"
+_NODE = "/nodes#{}"
+_SERVICE = "/services/{}"
+_TASK = "/tasks#{}"
 
 
 class AlarmKind(StrEnum):
@@ -57,7 +59,8 @@ class AlarmKind(StrEnum):
 
     def __new__(cls, name: str, traits: AlarmTraits) -> Self:
         kind = str.__new__(cls, name)
-        kind._value_, kind.traits = name, traits
+        kind._value_ = name
+        kind.traits = traits
         return kind
 
     # fmt: off

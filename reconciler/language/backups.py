@@ -82,7 +82,9 @@ def _pg_dump_restore_method(bin_prefix: str, args: tuple[str, ...]) -> RestoreMe
     than none.
     """
     connection_args, other_args = _split_connection_args(args)
-    dump_format, database, names = "p", "", []
+    dump_format = "p"
+    database = ""
+    names = []
     pending_option = ""
     for arg in other_args:
         if pending_option:

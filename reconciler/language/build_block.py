@@ -206,10 +206,8 @@ def resolve_image_or_build(
     cursor: ManifestReadCursor, block: Block, contents: BlockContents
 ) -> None:
     """Require exactly one of `image` and `build`, and derive the image name for a build."""
-    has_image, has_build = (
-        contents.has_attribute_or_block("image"),
-        contents.has_attribute_or_block("build"),
-    )
+    has_image = contents.has_attribute_or_block("image")
+    has_build = contents.has_attribute_or_block("build")
     if not has_image and not has_build:
         kind = "a task" if block.kind == "task" else "a service"
         cursor.report_error(
@@ -253,7 +251,8 @@ _MAX_IMAGE_CHARS = 512
 
 def is_image_reference(reference: str) -> bool:
     """Return True if the text is a valid image reference."""
-    match, registry = _IMAGE_REFERENCE_RE.fullmatch(reference), _parse_registry(reference)
+    match = _IMAGE_REFERENCE_RE.fullmatch(reference)
+    registry = _parse_registry(reference)
     if match is None or registry is None or len(reference) > _MAX_IMAGE_CHARS:
         return False
     repository = match["repository"]

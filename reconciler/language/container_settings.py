@@ -223,7 +223,8 @@ def read_devices(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[Device
         path, _, rest = raw.partition(":")
         target, colon, access = rest.rpartition(":") if ":" in rest else (rest, "", "")
         if not colon and _DEVICE_ACCESS_RE.fullmatch(rest):  # DEVICE:rw
-            target, access = "", rest
+            target = ""
+            access = rest
         device = Device(path.rstrip("/"), (target or path).rstrip("/"), access or "rwm")
         error = container_path_error(device.path) or container_path_error(device.target)
         if error or not _DEVICE_ACCESS_RE.fullmatch(device.access):

@@ -351,7 +351,8 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
     """Read a volume's `backup` block, or return None if it has errors."""
     errors_before = len(cursor.symbols.diagnostics)
     contents = read_block(cursor, block, BACKUP_SCHEMA)
-    starts, command = contents.offsets, contents.values.get("command", ())
+    starts = contents.offsets
+    command = contents.values.get("command", ())
     restore_attributes = [
         name
         for name in ("restore_command", "restore_file")

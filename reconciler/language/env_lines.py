@@ -47,10 +47,12 @@ def split_env_lines(text: str) -> Iterator[EnvLine]:
         if match[0].startswith("#"):
             continue
         if match["quote"]:
-            value, value_start = match["quoted"], match.start("quoted")
+            value = match["quoted"]
+            value_start = match.start("quoted")
             trailing = match["rest"].partition("#")[0].strip()
         else:
-            value_start, trailing = match.start("rest"), ""
+            value_start = match.start("rest")
+            trailing = ""
             comment = _COMMENT_RE.search(text, value_start, match.end())
             value = text[value_start : comment.start() if comment else match.end()].rstrip()
         yield EnvLine(

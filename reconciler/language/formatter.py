@@ -116,7 +116,8 @@ class _ManifestFormatter:
         return elements + self._comments_in(offset, end)
 
     def _comments_in(self, start: int, end: int) -> list[_Comment]:
-        first, stop = bisect_left(self.comment_starts, start), bisect_left(self.comment_starts, end)
+        first = bisect_left(self.comment_starts, start)
+        stop = bisect_left(self.comment_starts, end)
         return self.comments[first:stop]
 
     def _group_into_rows(self, elements: list[_Element]) -> Iterator[_SourceRow]:
@@ -127,7 +128,8 @@ class _ManifestFormatter:
                 gap = self.text[row[-1].end : element.start].count("\n")
                 if gap:
                     yield _SourceRow(tuple(row), blank)
-                    row, blank = [], gap > 1
+                    row = []
+                    blank = gap > 1
             row.append(element)
         if row:
             yield _SourceRow(tuple(row), blank)
@@ -180,7 +182,8 @@ class _ManifestFormatter:
             for element in row.elements:
                 if current and not isinstance(element, _Comment):
                     yield _SourceRow(tuple(current), blank)
-                    current, blank = [], False
+                    current = []
+                    blank = False
                 current.append(element)
             yield _SourceRow(tuple(current), blank)
 
@@ -229,7 +232,8 @@ class _ManifestFormatter:
 
     def _inline_row(self, elements: tuple[_Element, ...]) -> str | None:
         """Format the elements on one line, or return None if any needs several lines."""
-        line, open_statement = "", False
+        line = ""
+        open_statement = False
         remaining = len(_without_comments(elements))
         for index, element in enumerate(elements):
             if isinstance(element, _Comment):
@@ -295,7 +299,8 @@ class _ManifestFormatter:
     def _format_attribute(self, attribute: Attribute, indent: int) -> list[str]:
         if not self._has_plain_assignment(attribute):
             return self._original_text(attribute).split("\n")
-        value, head = attribute.value, f"{attribute.name} = "
+        value = attribute.value
+        head = f"{attribute.name} = "
         if isinstance(value, ListLiteral) and _has_only_scalar_items(self.text, value):
             return [
                 head + "[",

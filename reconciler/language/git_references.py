@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import re
 
-GIT_TAG, GIT_VERSION = "git.tag", "git.version"
-GIT_COMMIT, GIT_SHORT_COMMIT = "git.commit", "git.short_commit"
+GIT_TAG = "git.tag"
+GIT_VERSION = "git.version"
+GIT_COMMIT = "git.commit"
+GIT_SHORT_COMMIT = "git.short_commit"
 _SHORT_COMMIT_CHARS = 7
 """The length that git and the forges' CI systems use by default."""
 

@@ -66,7 +66,9 @@ class HostReplacer:
         """
         if not self._top_level_domains:
             return text
-        decoded, parts, copied = DecodedText(text), [], 0
+        decoded = DecodedText(text)
+        parts = []
+        copied = 0
         for found in decoded.find_hosts(self._top_level_domains):
             is_local = found.context == "path" or "." not in found.host or found.host[-1].isdigit()
             if (host := self._find_new_host(found)) and not (is_command and is_local):

@@ -83,7 +83,8 @@ class _DecodedLayer:
 
     def __init__(self, raw: str, budget: ScanBudget) -> None:
         self._budget = budget
-        self._plain_offsets, self._raw_offsets = [0], [0]
+        self._plain_offsets = [0]
+        self._raw_offsets = [0]
         self.plain = _ESCAPE_RE.sub(self._decode_escape, raw)
 
     def _decode_escape(self, match: re.Match[str]) -> str:
@@ -159,7 +160,8 @@ class DecodedText:
         if any(domain.startswith("xn--") for domain in top_level_domains):
             endings.append(r"\.[\w-]*?[^\W\x00-\x7f]")
         ending_re = re.compile("|".join(endings), re.IGNORECASE)
-        backwards, end = self.plain[::-1], 0
+        backwards = self.plain[::-1]
+        end = 0
         while ending := ending_re.search(self.plain, end):
             self._budget.spend(_NAME_COST)
             start = ending.start() - _count_name_chars(backwards, len(backwards) - ending.start())

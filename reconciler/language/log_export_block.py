@@ -45,7 +45,8 @@ from reconciler.util.host_names import is_usable_host
 MAX_LOG_EXPORTS = 5
 """Every node reads and encodes its logs once for each export."""
 MAX_PATTERNS = 200
-MAX_HEADERS, MAX_HEADER_CHARS = 20, 1000
+MAX_HEADERS = 20
+MAX_HEADER_CHARS = 1000
 DEFAULT_PATH = "/v1/logs"
 _EXAMPLE_URL = '"http://loki.mill:3100/otlp/v1/logs"'
 _URL_RE = re.compile(
@@ -182,7 +183,8 @@ def read_log_export_blocks(blocks: Sequence[TopLevelBlock]) -> tuple[LogExportSp
 
 
 def _read_log_export_block(cursor: ManifestReadCursor, block: Block) -> LogExportSpec | None:
-    symbols, label = cursor.symbols, block.labels[0]
+    symbols = cursor.symbols
+    label = block.labels[0]
     name = read_block_label(cursor, label)
     validate_block_name(name, label, "a log export")
     owner = LOG_EXPORT_PREFIX + name

@@ -92,7 +92,8 @@ class ProductionHostDetector:
 
     def _find_in_text(self, text: str) -> Iterator[str]:
         decoded = DecodedText(text, self._budget)
-        unexplained, copied = [], 0
+        unexplained = []
+        copied = 0
         for found in decoded.find_hosts(self._top_level_domains):
             host = self._describe(found)
             if host:

@@ -56,7 +56,8 @@ class ProjectSettings(msgspec.Struct, frozen=True):
 
 def read_project_settings(symbols: SymbolTable) -> ProjectSettings:
     """Read the project attributes of all files. Several files may name the same project."""
-    name, name_location = "", FileOffset(0, 0)
+    name = ""
+    name_location = FileOffset(0, 0)
     lists: dict[str, set[str]] = {"global_volumes": set(), "global_secrets": set()}
     has_project = any(item.name == "project" for _, item in symbols.top_level_attributes)
     for cursor, item in symbols.top_level_attributes:

@@ -166,7 +166,8 @@ def read_manifest(
     referenced_paths = {
         referenced.path for referenced in find_referenced_files(files, variables, documents)
     }
-    symbols.submitted_files, symbols.missing_files = files, lacks
+    symbols.submitted_files = files
+    symbols.missing_files = lacks
     manifests = {
         name: data
         for name, data in files.items()
@@ -384,7 +385,8 @@ def _report_cycles_from(
     """
     if start in visited:
         return
-    path, pending_edges = [start], [iter(edges.get(start, ()))]
+    path = [start]
+    pending_edges = [iter(edges.get(start, ()))]
     on_path = {start}
     while path:
         usage = next(pending_edges[-1], None)

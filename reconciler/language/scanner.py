@@ -119,12 +119,18 @@ class _Scanner:
         self.token_count = 0
 
     def run(self) -> None:
-        text, size, match, chunks = self.text, len(self.text), _TOKEN_RE.match, self.masked_chunks
-        offset, previous_char = 0, "\n"
+        text = self.text
+        size = len(self.text)
+        match = _TOKEN_RE.match
+        chunks = self.masked_chunks
+        offset = 0
+        previous_char = "\n"
         while offset < size:
             token_match = match(text, offset)
             assert token_match is not None
-            kind, token, end = token_match.lastgroup, token_match[0], token_match.end()
+            kind = token_match.lastgroup
+            token = token_match[0]
+            end = token_match.end()
             if kind == "blank":
                 chunks.append(token.replace("\f", " "))
             elif kind == "comment":

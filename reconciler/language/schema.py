@@ -172,7 +172,8 @@ def _read_statement(
 def _read_attribute(
     cursor: ManifestReadCursor, attribute: Attribute, schema: BlockSchema, contents: BlockContents
 ) -> None:
-    name, start = attribute.name, attribute.start
+    name = attribute.name
+    start = attribute.start
     field = schema.attributes.get(name)
     if field is None:
         if name in schema.blocks:
@@ -214,7 +215,8 @@ def read_attribute_value(
 def _read_child_block(
     cursor: ManifestReadCursor, block: Block, schema: BlockSchema, contents: BlockContents
 ) -> None:
-    name, start = block.kind, block.start
+    name = block.kind
+    start = block.start
     child_schema = schema.blocks.get(name)
     if child_schema is None:
         if name in schema.attributes:

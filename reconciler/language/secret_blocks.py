@@ -26,7 +26,8 @@ from reconciler.language.top_level_blocks import TopLevelBlock
 from reconciler.language.value_parsers import make_choice_parser, make_integer_parser
 
 MAX_DECLARED_SECRETS = 1_000
-MIN_GENERATED_CHARS, MAX_GENERATED_CHARS = 8, 1_024
+MIN_GENERATED_CHARS = 8
+MAX_GENERATED_CHARS = 1_024
 WHOLE_FILE_ENTRY = "data"
 """The only entry of a file that SOPS has encrypted as binary."""
 _STRUCTURED_NAME_RE = re.compile(r"(?:\A|[./])(yaml|yml|json|env|ini)(?=\.[^/]*\Z|\Z)", re.I)
@@ -199,8 +200,10 @@ def _check_entry(
     values_by_name: dict[str, list[SopsValue]],
 ) -> None:
     """Raise DiagnosticError unless the file has exactly one encrypted value for the secret."""
-    name, path = declaration.sops_entry, declaration.sops_file
-    values, edit = values_by_name.get(name, []), f"sops edit {shlex.quote(path)}"
+    name = declaration.sops_entry
+    path = declaration.sops_file
+    values = values_by_name.get(name, [])
+    edit = f"sops edit {shlex.quote(path)}"
     entry = f"entry `{name}` of {path}"
     if not values and any(other.startswith(f"{name}.") for other in values_by_name):
         message = f"{entry} is a mapping, not a single value"
@@ -215,7 +218,8 @@ def _check_entry(
         message = f"{path} has {len(values)} entries named `{name}`"
         hint = f"keep only one of them: {edit}"
     elif values[0].type == "null":
-        message, hint = f"{entry} has no value", f'set one, or "" for an empty value: {edit}'
+        message = f"{entry} has no value"
+        hint = f'set one, or "" for an empty value: {edit}'
     elif not values[0].iv and values[0].data:  # SOPS never encrypts an empty string
         message = f"{entry} is not encrypted"
         hint = (

@@ -421,7 +421,8 @@ def _merge_env(values: dict[str, object]) -> tuple[EnvVar, ...]:
 
 def _check_follow(cursor: ManifestReadCursor, contents: BlockContents) -> None:
     """Check that `follow` matches the image's tag, which is the baseline for newer tags."""
-    follow, image = contents.values.get("follow"), contents.values.get("image")
+    follow = contents.values.get("follow")
+    image = contents.values.get("image")
     if (
         isinstance(follow, str)
         and isinstance(image, str)
@@ -494,7 +495,8 @@ def _check_watch_errors(cursor: ManifestReadCursor, contents: BlockContents) -> 
 
 
 def _check_replicas(cursor: ManifestReadCursor, contents: BlockContents) -> None:
-    values, offsets = contents.values, contents.offsets
+    values = contents.values
+    offsets = contents.offsets
     per_node = values.get("per_node") is True
     replicas = values.get("replicas", 1)
     assert isinstance(replicas, int)

@@ -48,7 +48,8 @@ _MAC_TEXT_BY_SPELLING = {
     ".nan": "NaN",
 }
 _NULL_SPELLINGS = frozenset({"", "~", "null", "Null", "NULL"})
-_GCM_IV_BYTES, _GCM_TAG_BYTES = 32, 16
+_GCM_IV_BYTES = 32
+_GCM_TAG_BYTES = 16
 
 
 class SopsValue(msgspec.Struct, frozen=True):
@@ -95,7 +96,8 @@ def parse_sops_file(path: str, data: bytes) -> SopsFile:
             "was committed in plain text",
         )
     data_keys = _read_data_keys(metadata)
-    mac, last_modified = metadata.get("mac"), _text_of(metadata.get("lastmodified"))
+    mac = metadata.get("mac")
+    last_modified = _text_of(metadata.get("lastmodified"))
     if (
         not isinstance(mac, SopsScalar)
         or not mac.text.startswith(_ENCRYPTED_PREFIX)

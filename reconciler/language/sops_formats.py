@@ -110,7 +110,8 @@ def _load_yaml_documents(text: str) -> list[dict[str, SopsNode]]:
 
 def _build_node(event: Any, events: Iterator[Any], depth: int) -> SopsNode:
     """Build the node that starts with `event`. Scalars keep their text, which the MAC covers."""
-    kind, line = type(event).__name__, event.start_mark.line + 1
+    kind = type(event).__name__
+    line = event.start_mark.line + 1
     if kind == "ScalarEvent":
         is_binary = event.tag == "tag:yaml.org,2002:binary"
         return SopsScalar(event.value, line, not event.style and not event.tag, is_binary)
@@ -197,7 +198,10 @@ def _load_dotenv(text: str) -> SopsTree:
 
 def _load_ini(text: str) -> SopsTree:
     documents: list[dict[str, SopsNode]] = []
-    metadata, section, offset, number = [], "DEFAULT", 0, 1
+    metadata = []
+    section = "DEFAULT"
+    offset = 0
+    number = 1
     while offset < len(text):
         match = _INI_LINE_RE.match(text, offset)
         if match is None:
@@ -209,7 +213,8 @@ def _load_ini(text: str) -> SopsTree:
                 metadata.append((key, value, number))
             else:
                 documents.append({section: {key: SopsScalar(value, number)}})
-        offset, number = match.end(), number + match[0].count("\n")
+        offset = match.end()
+        number = number + match[0].count("\n")
     return SopsTree("ini", documents, _unflatten_metadata(metadata))
 
 

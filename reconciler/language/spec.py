@@ -209,7 +209,8 @@ class ListenPortSpec(
 
 
 DumpEngine = Literal["", "postgres", "mariadb", "mysql", "mongodb"]
-VERIFY_NEVER_MS, VERIFY_MONTHLY_MS = -1, 30 * 24 * 3600 * 1000
+VERIFY_NEVER_MS = -1
+VERIFY_MONTHLY_MS = 30 * 24 * 3600 * 1000
 
 
 class VolumeBackupSpec(

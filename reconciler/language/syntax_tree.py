@@ -312,7 +312,8 @@ class _SyntaxTreeBuilder:
         return ListLiteral(first.start_pos, last.end_pos, items)
 
     def _build_unsupported(self, node: Tree[Token], description: str) -> UnsupportedExpression:
-        start, end = node.meta.start_pos, node.meta.end_pos
+        start = node.meta.start_pos
+        end = node.meta.end_pos
         trimmed = self.masked[start:end].rstrip()
         span = self.strings.get(start)
         return UnsupportedExpression(span[0] if span else start, start + len(trimmed), description)
@@ -325,7 +326,8 @@ _STATEMENT_SYNTAX_HINT = "write NAME = VALUE for an attribute, or NAME { ... } f
 
 def _diagnose_parse_error(error: UnexpectedInput, scanned: ScanResult) -> DiagnosticError:
     """Convert a parser error to a diagnostic with the position, the unexpected token and a hint."""
-    text, token = scanned.source.text, getattr(error, "token", None)
+    text = scanned.source.text
+    token = getattr(error, "token", None)
     expected = frozenset(getattr(error, "expected", None) or ())
     offset = error.pos_in_stream or 0
     if expected == {"LBRACE"}:
@@ -513,7 +515,8 @@ def _merge_adjacent_text(parts: Iterator[str | InterpolationRef]) -> list[str | 
 
 def _decode_quoted_string(content: str, base: int) -> Iterator[str | InterpolationRef]:
     for match in _STRING_TOKEN_RE.finditer(content):
-        offset, token = base + match.start(), match[0]
+        offset = base + match.start()
+        token = match[0]
         kind = match.lastgroup
         if kind == "escape":
             yield _decode_escape(token, offset)
@@ -567,7 +570,8 @@ def _decode_heredoc(text: str, value: StringLiteral) -> Iterator[str | Interpola
 
 def _decode_heredoc_line(line: str, base: int) -> Iterator[str | InterpolationRef]:
     for match in _HEREDOC_TOKEN_RE.finditer(line):
-        offset, token = base + match.start(), match[0]
+        offset = base + match.start()
+        token = match[0]
         kind = match.lastgroup
         if kind == "broken":
             raise DiagnosticError(

@@ -83,7 +83,8 @@ def parse_manifest_files(
     documents: list[SyntaxDocument | None] = []
     tokens = 0
     for index, file in enumerate(sorted(files)):
-        source, document = SourceText(file, ""), None
+        source = SourceText(file, "")
+        document = None
         try:
             if tokens < MAX_MANIFEST_TOKENS:
                 document = cache.find(file, files[file])
@@ -421,7 +422,8 @@ def _iter_build_blocks(
 
 def _build_context_reference(cursor: ManifestReadCursor, block: Block) -> ReferencedFile:
     attributes = {item.name: item for item in block.body if isinstance(item, Attribute)}
-    context_attribute, dockerfile = attributes.get("context"), attributes.get("dockerfile")
+    context_attribute = attributes.get("context")
+    dockerfile = attributes.get("dockerfile")
     path = build_context_identifier(
         cursor.source.file,
         read_context_path(cursor, context_attribute.value) if context_attribute else ".",

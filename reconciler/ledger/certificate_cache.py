@@ -84,7 +84,8 @@ class HostCertificateCache:
             or last_state.acme is not state.acme
             or _have_live_routes_changed(last_state, state)
         ):
-            old_cache, self._cache = self._cache, {}
+            old_cache = self._cache
+            self._cache = {}
             self._sites = tuple(
                 self._secret_site(state, name, hosts, old_cache)
                 for name, hosts in hosts_by_tls_secret(live_service_specs(state)).items()
@@ -188,7 +189,8 @@ class HostCertificateCache:
 
 def _have_live_routes_changed(before: State, after: State) -> bool:
     for name in find_changed_services(before, after):
-        old, new = before.live_spec(name), after.live_spec(name)
+        old = before.live_spec(name)
+        new = after.live_spec(name)
         if (old.routes if old else ()) != (new.routes if new else ()):
             return True
     return False

@@ -36,4 +36,5 @@ class DraftLedger(Ledger):
 
     def restore(self, state: State, commands: tuple[AnyCommand, ...]) -> None:
         """Return to an earlier `state` and `commands`, after an operation has failed halfway."""
-        self._state, self.commands = state, commands
+        self._state = state
+        self.commands = commands

@@ -87,7 +87,8 @@ def replay_log_files(read_file: ReadLogFile, index: int, time_ms: int) -> State:
     Writes nothing, so it also works on a full disk. Raises MillError or OSError if the files are
     unreadable or do not lead to that position.
     """
-    snapshot_data, journal_data = read_file(SNAPSHOT_FILE), read_file(JOURNAL_FILE)
+    snapshot_data = read_file(SNAPSHOT_FILE)
+    journal_data = read_file(JOURNAL_FILE)
     snapshot = decode_snapshot(snapshot_data, SNAPSHOT_FILE) if snapshot_data else None
     base_index = snapshot.index if snapshot else 1
     journal = recover_journal_contents(journal_data, JOURNAL_FILE).entries if journal_data else []

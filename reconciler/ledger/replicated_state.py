@@ -156,7 +156,8 @@ class StateMachine:
 
     def _set_state(self, state: State) -> None:
         if state.index >= self.state.index:
-            self.state, self._replay_state = state, None
+            self.state = state
+            self._replay_state = None
         else:
             self._replay_state = state
 

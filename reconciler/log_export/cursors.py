@@ -109,7 +109,9 @@ class ChunkReader:
         if self._follower is None or self._position != position:
             self.close()
             self._follower = LogFollower(self._directory, position.timestamp, keeps_marks=True)
-        size, block, self._read_ahead = measure_log(self._directory), self._read_ahead, b""
+        size = measure_log(self._directory)
+        block = self._read_ahead
+        self._read_ahead = b""
         while len(block) < max_bytes and (more := self._follower.read()):
             block += more
         if len(block) >= max_bytes:
@@ -131,4 +133,5 @@ class ChunkReader:
     def close(self) -> None:
         if self._follower is not None:
             self._follower.close()
-        self._follower, self._read_ahead = None, b""
+        self._follower = None
+        self._read_ahead = b""

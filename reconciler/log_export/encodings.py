@@ -18,9 +18,11 @@ import msgspec
 from reconciler.log_export.records import LogRecord, ResourceLogs
 from reconciler.versioned_structs import DECODE_ERRORS
 
-_GZIP_LEVEL, _GZIP_WINDOW_BITS = 1, 31
+_GZIP_LEVEL = 1
+_GZIP_WINDOW_BITS = 31
 _SCOPE_NAME = "mill"
-_VARINT, _LENGTH_DELIMITED = 0, 2
+_VARINT = 0
+_LENGTH_DELIMITED = 2
 
 
 class Encoding(NamedTuple):
@@ -105,7 +107,9 @@ def _read_varint(data: Iterator[int]) -> int:
 
 def _decode_fields(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
     """Return a message's integers and strings by field number. Raises ValueError for other data."""
-    integers, strings, data = {}, {}, iter(message)
+    integers = {}
+    strings = {}
+    data = iter(message)
     for tag in data:
         value = _read_varint(data)
         if tag & 0x87 == _VARINT:

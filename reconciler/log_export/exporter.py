@@ -43,7 +43,8 @@ PROBE_SERVICE = "mill.export"
 """The `service.name` of the line that tests a receiver. No service has a dot in its name."""
 MAX_BATCH_BYTES = 256 * 1024
 """Of the log files. As JSON, that is under 2 MB, and receivers commonly accept 4 MB or more."""
-MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 2.0, 30.0
+MIN_RETRY_DELAY_S = 2.0
+MAX_RETRY_DELAY_S = 30.0
 MAX_RETRY_AFTER_S = 600.0
 ALARM_DELAY_MS = 30_000
 """A receiver may be unavailable for this long, as for a restart, without an alarm."""
@@ -74,8 +75,12 @@ class LogExporter:
         clock: Clock,
     ) -> None:
         self.spec = spec
-        self._node, self._logs_dir, self._progress_path = node, logs_dir, progress_path
-        self._get_state, self._receiver, self._clock = get_state, receiver, clock
+        self._node = node
+        self._logs_dir = logs_dir
+        self._progress_path = progress_path
+        self._get_state = get_state
+        self._receiver = receiver
+        self._clock = clock
         self._progress = load_progress(progress_path)
         # Lines that rotation removed before the export selected their log are no loss.
         self._is_new = self._progress.selection != (spec.services, spec.access)
@@ -86,13 +91,16 @@ class LogExporter:
         self._readers: dict[str, ChunkReader] = {}
         self._batch_bytes = MAX_BATCH_BYTES
         self._backoff_s = 0.0
-        self._error, self._failing_since_ms, self._is_misconfigured = "", 0, False
+        self._error = ""
+        self._failing_since_ms = 0
+        self._is_misconfigured = False
         self._is_saved = False
         self._has_pending_lines = asyncio.Event()
 
     def build_report(self) -> LogExportReport:
         """Return the export's status for the node's heartbeat."""
-        now_ms, progress = self._clock.wall_ms(), self._progress
+        now_ms = self._clock.wall_ms()
+        progress = self._progress
         is_lasting = self._is_misconfigured or now_ms - self._failing_since_ms >= ALARM_DELAY_MS
         return LogExportReport(
             name=self.spec.name,
@@ -119,7 +127,8 @@ class LogExporter:
 
     def scan(self, log_names: set[str]) -> None:
         """Notice the logs that are new, have grown or were removed since the last scan."""
-        state, cursors = self._get_state(), self._progress.cursors
+        state = self._get_state()
+        cursors = self._progress.cursors
         if new_names := log_names - cursors.keys() - self._unselected:
             self._selector = LogSelector(self.spec, state)
         for name in sorted(new_names):
@@ -136,7 +145,8 @@ class LogExporter:
             elif name in log_names:
                 size = measure_log(self._logs_dir / name)
                 if size and size[1] and size != cursor.size and not cursor.has_unsent_lines:
-                    cursor.has_unsent_lines, self._is_saved = True, False
+                    cursor.has_unsent_lines = True
+                    self._is_saved = False
                 continue
             elif cursor.has_unsent_lines:
                 self._record_loss(0, f"the log of {name} was removed before it was sent")
@@ -218,7 +228,9 @@ class LogExporter:
             raise
 
     def _read_and_parse(self, cursors: dict[str, LogCursor]) -> _Batch:
-        chunks, logs, remaining_bytes = {}, [], self._batch_bytes
+        chunks = {}
+        logs = []
+        remaining_bytes = self._batch_bytes
         for name, cursor in cursors.items():
             if name not in self._readers:
                 self._readers[name] = ChunkReader(self._logs_dir / name)
@@ -264,7 +276,8 @@ class LogExporter:
                 self._progress.sent_ms = self._clock.wall_ms()
             self._batch_bytes = min(self._batch_bytes * 33 // 32 + 1, MAX_BATCH_BYTES)
         else:
-            lost, self._batch_bytes = batch.line_count, MAX_BATCH_BYTES
+            lost = batch.line_count
+            self._batch_bytes = MAX_BATCH_BYTES
         if lost:
             self._record_loss(lost, result.reason)
 
@@ -281,7 +294,9 @@ class LogExporter:
         return any(chunk.block or chunk.has_gap for chunk in batch.chunks.values())
 
     def _clear_failure(self) -> None:
-        self._error, self._failing_since_ms, self._backoff_s = "", 0, 0.0
+        self._error = ""
+        self._failing_since_ms = 0
+        self._backoff_s = 0.0
 
     def _find_recent_loss(self) -> LogExportLoss | None:
         loss = self._progress.loss

@@ -60,7 +60,8 @@ class ExportResult(msgspec.Struct, frozen=True):
 
 def interpret_response(response: HttpResponse, credentials: Iterable[str] = ()) -> ExportResult:
     """Decide what a response means. `credentials` are masked if the receiver echoes them."""
-    status, content_type = response.status, response.headers.get("Content-Type", "").lower()
+    status = response.status
+    content_type = response.headers.get("Content-Type", "").lower()
     is_page = content_type.startswith("text/html")
     if 200 <= status < 300:
         if is_page and response.body.lstrip().startswith(b"<"):  # such as a login page

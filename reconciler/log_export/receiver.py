@@ -64,7 +64,8 @@ class ReceiverClient:
         if result.may_be_encoding and self._encoding is None:
             fallback = await self._send_or_probe(spec, state, logs, probe, JSON)
             if fallback.kind in ("accepted", "invalid", "too_large"):
-                encoding, result = JSON, fallback
+                encoding = JSON
+                result = fallback
         if result.kind == "accepted":
             self._encoding = encoding
         elif result.may_be_encoding and result.kind == "misconfigured":
@@ -167,7 +168,8 @@ class ReceiverClient:
         self, spec: LogExportSpec, state: State, headers: dict[str, str], body: bytes
     ) -> HttpResponse:
         """Post directly to a replica, because the node's process cannot resolve `.mill` names."""
-        url, service = urlsplit(spec.url), spec.receiver_service
+        url = urlsplit(spec.url)
+        service = spec.receiver_service
         replicas = [
             alloc
             for alloc in state.active_allocs_of_service(service)
@@ -205,7 +207,9 @@ def _is_indivisible(logs: Sequence[ResourceLogs]) -> bool:
 
 
 async def _read_response(connection: h11.Connection, sock: socket.socket) -> HttpResponse:
-    status, headers, content = 0, {}, b""
+    status = 0
+    headers = {}
+    content = b""
     while len(content) < MAX_RESPONSE_BYTES:
         event = connection.next_event()
         if event is h11.NEED_DATA:

@@ -32,12 +32,14 @@ def parse_records(block: bytes) -> list[LogRecord]:
     """
     records: list[LogRecord] = []
     unfinished: dict[str, int] = {}  # the index of each stream's record that is continued
-    last_second, second_ns = "", 0
+    last_second = ""
+    second_ns = 0
     for second, us, stream, mark, text in _LINE_RE.findall(block.decode(errors="replace")):
         if second != last_second:
             last_second = second
             second_ns = calendar.timegm(time.strptime(second, "%Y-%m-%dT%H:%M:%S")) * 10**9
-        is_partial, index = mark == "+", unfinished.pop(stream, len(records))
+        is_partial = mark == "+"
+        index = unfinished.pop(stream, len(records))
         if index < len(records):
             time_ns, _, start, _ = records[index]
             records[index] = time_ns, stream, start + text, is_partial

@@ -36,8 +36,12 @@ class LogExportSupervisor:
         create_receiver: Callable[[], ReceiverClient],
         clock: Clock,
     ) -> None:
-        self._node, self._logs, self._directory = node, logs, directory
-        self._get_state, self._create_receiver, self._clock = get_state, create_receiver, clock
+        self._node = node
+        self._logs = logs
+        self._directory = directory
+        self._get_state = get_state
+        self._create_receiver = create_receiver
+        self._clock = clock
         self._running: dict[str, tuple[LogExporter, asyncio.Task[None]]] = {}
         self._saved_indexes = {
             path.stem: load_progress(path).index for path in directory.glob("*.json")

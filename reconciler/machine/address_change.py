@@ -24,7 +24,8 @@ from reconciler.util.files import write_private_file
 
 log = structlog.get_logger()
 
-LEADER_WAIT_S, RETRY_DELAY_S = 30.0, 1.0
+LEADER_WAIT_S = 30.0
+RETRY_DELAY_S = 1.0
 
 
 def check_machine_has_address(config: NodeConfig) -> None:

@@ -24,7 +24,10 @@ SEND_TIMEOUT_S = 5.0
 
 _IP_HEADER = struct.Struct("!B7xBB2x4s4s")  # the kernel fills in length, ID and checksum
 _TCP_HEADER = struct.Struct("!HH8xBB2xH2x")  # the sequence numbers and the window are 0
-_IPV4_WITHOUT_OPTIONS, _TTL, _TCP_WITHOUT_OPTIONS, _ACK = 0x45, 64, 0x50, 0x10
+_IPV4_WITHOUT_OPTIONS = 0x45
+_TTL = 64
+_TCP_WITHOUT_OPTIONS = 0x50
+_ACK = 0x10
 
 
 def list_bypass_connections(layout: NodeNetworkLayout) -> list[TcpFlow]:
@@ -39,8 +42,10 @@ def list_forwarded_connections(layout: NodeNetworkLayout) -> list[TcpFlow]:
     """Return the open connections that this node forwards from its containers to any port of a
     service, or to the address of a container on another node.
     """
-    plan, local_prefix = layout.addresses, layout.subnet.removesuffix("0/24")
-    services, containers = IPv4Network(plan.service_network), IPv4Network(plan.container_network)
+    plan = layout.addresses
+    local_prefix = layout.subnet.removesuffix("0/24")
+    services = IPv4Network(plan.service_network)
+    containers = IPv4Network(plan.container_network)
 
     @cache
     def is_forwarded(destination: str, backend: str) -> bool:
@@ -65,7 +70,8 @@ def list_forwarded_connections(layout: NodeNetworkLayout) -> list[TcpFlow]:
 
 def abort_at_client(layout: NodeNetworkLayout, alloc: str, flows: Collection[TcpFlow]) -> None:
     """Abort a container's sockets that belong to these flows."""
-    path, ends = layout.container_netns_path(alloc), {(f.client, f.destination) for f in flows}
+    path = layout.container_netns_path(alloc)
+    ends = {(f.client, f.destination) for f in flows}
     abort_tcp_connections(
         path, (item for item in list_tcp_connections(path) if (item.local, item.peer) in ends)
     )
@@ -101,7 +107,8 @@ def send_keepalive_probes(layout: NodeNetworkLayout, flows: Collection[TcpFlow])
 
 def _build_probe(flow: TcpFlow) -> bytes:
     """Build an empty TCP segment from the service's address to the client."""
-    source, target = socket.inet_aton(flow.destination[0]), socket.inet_aton(flow.client[0])
+    source = socket.inet_aton(flow.destination[0])
+    target = socket.inet_aton(flow.client[0])
     fields = flow.destination[1], flow.client[1], _TCP_WITHOUT_OPTIONS, _ACK
     pseudo_header = source + target + struct.pack("!HH", socket.IPPROTO_TCP, _TCP_HEADER.size)
     # The ones' complement sum of 16-bit words is the remainder modulo 0xFFFF (RFC 1071).

@@ -32,7 +32,8 @@ connections per second.
 """
 ACCEPT_RETRY_DELAY_S = 0.5
 LISTEN_BACKLOG = 1024
-TLS_HANDSHAKE_RECORD_TYPE, TLS_HEADER_BYTES = 22, 5
+TLS_HANDSHAKE_RECORD_TYPE = 22
+TLS_HEADER_BYTES = 5
 MAX_RECORD_BYTES = 16 << 10
 
 
@@ -68,12 +69,10 @@ class ConnectionAcceptor:
     ) -> None:
         self.tls = tls
         self._max_pending = max_pending
-        self._sock, self._protocol_factory, self._preferred_ips, self._on_rejected = (
-            sock,
-            protocol_factory,
-            preferred_ips,
-            on_rejected,
-        )
+        self._sock = sock
+        self._protocol_factory = protocol_factory
+        self._preferred_ips = preferred_ips
+        self._on_rejected = on_rejected
         self._pending: dict[PendingConnection, None] = {}  # in order of arrival
         self._handshakes: dict[PendingConnection, None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -130,7 +129,8 @@ class ConnectionAcceptor:
         task.add_done_callback(self._tasks.discard)
 
     async def _admit(self, pending: PendingConnection) -> None:
-        loop, tls = asyncio.get_running_loop(), self.tls
+        loop = asyncio.get_running_loop()
+        tls = self.tls
         handed_over = False
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
@@ -167,10 +167,8 @@ class ConnectionAcceptor:
         """Evict the oldest connection of the IP with the most connections, so that a flood
         displaces only itself.
         """
-        preferred_ips, count_by_ip = (
-            self._preferred_ips(),
-            Counter(connection.source_ip for connection in connections),
-        )
+        preferred_ips = self._preferred_ips()
+        count_by_ip = Counter(connection.source_ip for connection in connections)
         victim = min(
             connections,
             key=lambda connection: (

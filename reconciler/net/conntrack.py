@@ -18,15 +18,27 @@ from reconciler.net.netlink import find_attribute, pack_attribute, pack_nested
 from reconciler.net.netns import run_in_namespace
 
 # From linux/netfilter/nfnetlink_conntrack.h and linux/netfilter/nf_conntrack_tcp.h.
-_CT_GET, _CT_DELETE = 0x101, 0x102
-_TUPLE_ORIGINAL, _TUPLE_REPLY, _PROTOCOL_INFO, _TIMEOUT, _MARK, _FILTER = 1, 2, 4, 7, 8, 25
+_CT_GET = 0x101
+_CT_DELETE = 0x102
+_TUPLE_ORIGINAL = 1
+_TUPLE_REPLY = 2
+_PROTOCOL_INFO = 4
+_TIMEOUT = 7
+_MARK = 8
+_FILTER = 25
 _MARK_MASK = 21
-_TUPLE_IP, _TUPLE_PROTOCOL = 1, 2
-_IP_SOURCE, _IP_DESTINATION = 1, 2
-_PROTOCOL_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_INFO_TCP, _TCP_STATE = 1, 1
+_TUPLE_IP = 1
+_TUPLE_PROTOCOL = 2
+_IP_SOURCE = 1
+_IP_DESTINATION = 2
+_PROTOCOL_NUMBER = 1
+_SOURCE_PORT = 2
+_DESTINATION_PORT = 3
+_INFO_TCP = 1
+_TCP_STATE = 1
 _CLOSED_TCP_STATES = (6, 7, 8)  # LAST_ACK, TIME_WAIT and CLOSE: neither side sends more data
-_FILTER_ORIGINAL_FLAGS, _FILTER_BY_PROTOCOL = 1, 1 << 3
+_FILTER_ORIGINAL_FLAGS = 1
+_FILTER_BY_PROTOCOL = 1 << 3
 _IPV4_HEADER = bytes([socket.AF_INET, 0, 0, 0])  # nfgenmsg
 _UDP = bytes([socket.IPPROTO_UDP])
 

@@ -22,17 +22,31 @@ CONTAINER_LINK = "eth0"
 _SUBNET_PREFIX_LENGTH = 24
 
 # From linux/rtnetlink.h, linux/if_link.h, linux/if_addr.h and linux/veth.h.
-_NEW_LINK, _DELETE_LINK, _GET_LINK, _SET_LINK, _NEW_ADDRESS, _NEW_ROUTE = 16, 17, 18, 19, 20, 24
-_LINK_ADDRESS, _LINK_NAME, _LINK_MTU, _LINK_MASTER = 1, 3, 4, 10
+_NEW_LINK = 16
+_DELETE_LINK = 17
+_GET_LINK = 18
+_SET_LINK = 19
+_NEW_ADDRESS = 20
+_NEW_ROUTE = 24
+_LINK_ADDRESS = 1
+_LINK_NAME = 3
+_LINK_MTU = 4
+_LINK_MASTER = 10
 _LINK_INFO = 18
 _LINK_FAMILY_SETTINGS = 26
 _LINK_GROUP = 27
 _LINK_NAMESPACE_FD = 28
-_INFO_KIND, _INFO_DATA, _VETH_PEER = 1, 2, 1
-_IPV6_ADDRESS_MODE, _IPV6_ADDRESS_MODE_NONE = 8, b"\x01"
-_ADDRESS_PEER, _ADDRESS_LOCAL = 1, 2
+_INFO_KIND = 1
+_INFO_DATA = 2
+_VETH_PEER = 1
+_IPV6_ADDRESS_MODE = 8
+_IPV6_ADDRESS_MODE_NONE = b"\x01"
+_ADDRESS_PEER = 1
+_ADDRESS_LOCAL = 2
 _ROUTE_GATEWAY = 5
-_MAIN_TABLE, _BOOT_PROTOCOL, _UNICAST = 254, 3, 1
+_MAIN_TABLE = 254
+_BOOT_PROTOCOL = 3
+_UNICAST = 1
 _LINK_UP = 0x1
 _LINK_HEADER = struct.Struct("=4xiII")  # ifinfomsg: index, flags, mask of the flags to change
 _ADDRESS_HEADER = struct.Struct("=BB2xI")  # ifaddrmsg: family, prefix length, link index
@@ -50,7 +64,8 @@ def connect_container(layout: NodeNetworkLayout, alloc: str, address: str, group
     """Give an allocation's existing namespace a link to the bridge, `address` and a default
     route. If given, the link is in the interface `group` before it carries a packet.
     """
-    path, node_end = layout.container_netns_path(alloc), layout.container_veth_name(alloc)
+    path = layout.container_netns_path(alloc)
+    node_end = layout.container_veth_name(alloc)
     with (
         _explain_failure(f"connect {alloc} to the network bridge {layout.bridge_name}", path),
         netlink.open_netlink_socket(layout.node_netns_path, socket.NETLINK_ROUTE) as node,

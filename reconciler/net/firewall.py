@@ -356,7 +356,8 @@ def _match_iptables_rule(
     """Evaluate an iptables rule against the packet. Return None if it does not match or has no
     target.
     """
-    is_certain, expected = True, True
+    is_certain = True
+    expected = True
     remaining_args = iter(args)
     for arg in remaining_args:
         if arg == "!":
@@ -434,7 +435,8 @@ def _parse_nft(
     """
     tables: dict[str, FirewallTable] = {}
     for row in json.loads(ruleset or "{}").get("nftables", ()):
-        chain, rule = row.get("chain"), row.get("rule")
+        chain = row.get("chain")
+        rule = row.get("rule")
         entry = chain or rule
         if (
             not entry

@@ -22,7 +22,12 @@ _PROGRAMS = {"ip": "iptables", "ip6": "ip6tables"}
 
 # From linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
 _NFTABLES_GROUP = 1 << 7 - 1
-_NEW_TABLE, _DELETE_TABLE, _NEW_CHAIN, _DELETE_CHAIN, _NEW_RULE, _DELETE_RULE = 0, 2, 3, 5, 6, 8
+_NEW_TABLE = 0
+_DELETE_TABLE = 2
+_NEW_CHAIN = 3
+_DELETE_CHAIN = 5
+_NEW_RULE = 6
+_DELETE_RULE = 8
 _RULE_CHANGES = (_NEW_TABLE, _DELETE_TABLE, _NEW_CHAIN, _DELETE_CHAIN, _NEW_RULE, _DELETE_RULE)
 
 

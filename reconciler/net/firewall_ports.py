@@ -204,7 +204,9 @@ async def _plan_range(
     ports: PortRange,
     closed: list[tuple[str, ClosedPort]],
 ) -> None:
-    ufw_families, is_firewalld, others = set(), False, []
+    ufw_families = set()
+    is_firewalld = False
+    others = []
     for family, block in closed:
         if is_denied_by_ufw_rule(block.table):  # `ufw allow` would replace the rule
             plan.skipped.append(_skip(block, [ports]))
@@ -241,7 +243,8 @@ def _build_ufw_command(ports: PortRange, families: set[str], comment: str) -> Po
     """ufw deletes a rule with a comment only if the comment matches. A rule for both families would
     replace the administrator's rule for one of them.
     """
-    protocol, text = ports[0], format_ports(ports[1], ":")
+    protocol = ports[0]
+    text = format_ports(ports[1], ":")
     rule: Command = (f"{text}/{protocol}",)
     if len(families) == 1:
         (family,) = families

@@ -187,7 +187,8 @@ async def _ensure_uplink(layout: NodeNetworkLayout, mtu: int) -> None:
     That happens after the node's number or namespace has changed. The tunnels then belong to the
     previous namespace, and are removed too.
     """
-    machine, node = layout.machine_address, layout.overlay_address
+    machine = layout.machine_address
+    node = layout.overlay_address
     add = (
         f"link add {layout.uplink_interface_name} type veth peer name uplink netns "
         f"{layout.node_netns}"

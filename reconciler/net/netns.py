@@ -31,7 +31,9 @@ from reconciler.net.addresses import ClusterAddressPlan
 NETNS_DIR = Path("/run/netns")
 
 _CLONE_NEWNET = 0x40000000
-_MS_BIND, _MS_REC, _MS_SHARED = 4096, 16384, 1 << 20
+_MS_BIND = 4096
+_MS_REC = 16384
+_MS_SHARED = 1 << 20
 _MNT_DETACH = 2
 
 _libc = ctypes.CDLL(None, use_errno=True)

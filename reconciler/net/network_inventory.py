@@ -16,12 +16,15 @@ from reconciler.net.netlink import DUMP, find_attribute, pack_attribute, send_re
 from reconciler.net.netns import NodeNetworkLayout
 
 # From linux/netlink.h, linux/rtnetlink.h, linux/if_link.h and linux/fib_rules.h.
-_SOL_NETLINK, _FILTER_DUMPS = 270, 12
+_SOL_NETLINK = 270
+_FILTER_DUMPS = 12
 _GET_LINK = 18
 _GET_ADDRESS = 22
 _GET_ROUTE = 26
 _GET_RULE = 34
-_LINK_NAME, _LINK_MASTER, _LINK_UP = 3, 10, 0x1
+_LINK_NAME = 3
+_LINK_MASTER = 10
+_LINK_UP = 0x1
 _ADDRESS_LOCAL = 2
 _ROUTE_DESTINATION = 1
 _ROUTE_LINK = 4

@@ -17,9 +17,14 @@ from reconciler.net import netlink
 from reconciler.net.netlink import find_attribute, pack_attribute
 
 # From linux/sock_diag.h, linux/inet_diag.h and linux/tcp.h.
-_NETLINK_SOCK_DIAG, _LIST, _DESTROY = 4, 20, 21
-_FILTER, _PEER_CONDITION, _ANY_PORT = 1, 8, -1
-_INFO, _MARK = 2, 15
+_NETLINK_SOCK_DIAG = 4
+_LIST = 20
+_DESTROY = 21
+_FILTER = 1
+_PEER_CONDITION = 8
+_ANY_PORT = -1
+_INFO = 2
+_MARK = 15
 _CONNECTED = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8  # ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT
 _LISTENING = 1 << 10
 _REQUEST = struct.Struct("=BBBxI48s")  # inet_diag_req_v2: family, protocol, extensions, states, ID
@@ -55,7 +60,8 @@ def list_tcp_connections(netns_path: str, peer_address: str = "") -> list[TcpCon
     """Return the open and half-closed connections: all, or those to one IPv4 address."""
     selector = b""
     if peer_address:
-        size, address = _CONDITION.size, socket.inet_aton(peer_address)
+        size = _CONDITION.size
+        address = socket.inet_aton(peer_address)
         # A match jumps to the end of the program, and a jump beyond the end rejects the socket.
         condition = _PEER_CONDITION, size, size + 4, socket.AF_INET, 32, _ANY_PORT, address
         selector = pack_attribute(_FILTER, _CONDITION.pack(*condition))

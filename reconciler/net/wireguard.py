@@ -101,7 +101,8 @@ async def ensure_encrypted_tunnels(
     Returns each peer's last handshake time in seconds since the epoch, or 0 for never. Only
     differences are applied, so traffic is not interrupted. Raises `NetworkSetupError`.
     """
-    name, port = interface_name(layout, keys.generation), tunnel_port(keys.generation)
+    name = interface_name(layout, keys.generation)
+    port = tunnel_port(keys.generation)
     current = await _read_device(layout, name)
     if current is not None and current.public_key not in ("", keys.public):
         await _remove_interface(layout, name)  # it has the keys of an obsolete generation

@@ -142,7 +142,8 @@ def split_unused_ports(
     """Return the faults, and separately closed ingress ports without visitors, which may be
     intended.
     """
-    problems, notes = [], []
+    problems = []
+    notes = []
     for fault in faults:
         check, *ports = fault.name.split("-")
         if check != INGRESS_BLOCKED_FAULT:

@@ -182,9 +182,11 @@ class DiskCleanup:
         With `only_replaced`, images that this node has seen in no finished deploy stay: they may
         have been pulled for a deploy that its state does not show yet.
         """
-        client, state = self._images.store.client, self._ledger.state
+        client = self._images.store.client
+        state = self._ledger.state
         unused = await list_images(client)
-        used, deployed = digests_in_use(state), image_last_use_times(state)
+        used = digests_in_use(state)
+        deployed = image_last_use_times(state)
         unused = [
             image
             for image in unused

@@ -53,7 +53,8 @@ class FirewallMonitor:
 
     async def run(self) -> None:
         with contextlib.closing(FirewallChangeListener()) as listener:
-            checked_device, has_changed = "", True
+            checked_device = ""
+            has_changed = True
             while True:
                 if has_changed:
                     self._restore_own_table()

@@ -130,7 +130,8 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
         files = self._file_reads.call()
         disk_warning = HANGING_DISK_WARNING if self._file_reads.is_hanging else ""
         files = files or _FileReadings(None, None, self._list_recorded_devices())
-        edge, drift = self.edge, self.get_drift()
+        edge = self.edge
+        drift = self.get_drift()
         blocked, unused = split_unused_ports(self.firewall_monitor.faults, self.list_served_ports())
         closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES]
         return Heartbeat(

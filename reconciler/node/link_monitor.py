@@ -52,7 +52,8 @@ class LinkMonitor:
         )
         if self.pings is None:
             return LinkReport(closed_ports=closed)
-        reached, limits = self.pings.responsive, self.pings.size_limits
+        reached = self.pings.responsive
+        limits = self.pings.size_limits
         overhead = (
             WIREGUARD_OVERHEAD_BYTES
             if self._ledger.state.tunnel_key_generation

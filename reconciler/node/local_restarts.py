@@ -151,7 +151,8 @@ class LocalStateView:
 
     def set_statuses(self, statuses: dict[str, LocalStatus]) -> None:
         if statuses != self.statuses:
-            self.statuses, self._cached = statuses, None
+            self.statuses = statuses
+            self._cached = None
             self._ledger.notify_state_changed(0)
 
     async def wait_for_change(self, seen: State) -> State:
@@ -201,12 +202,14 @@ class LocalRestartController(msgspec.Struct):
     async def run(self) -> None:
         now = self.ledger.clock.monotonic
         restart_from = now() + STARTUP_WAIT_S
-        had_leader, changed_at = False, now()
+        had_leader = False
+        changed_at = now()
         while True:
             self._reported.clear()
             has_leader = self._check_leader_contact()
             if has_leader != had_leader:
-                had_leader, changed_at = has_leader, now()
+                had_leader = has_leader
+                changed_at = now()
             try:
                 if has_leader:
                     self._yield_to_leader(now() - changed_at)
@@ -231,7 +234,8 @@ class LocalRestartController(msgspec.Struct):
         Raft may be unavailable on this node only, as with a full disk. So if Raft knows no leader,
         the session counts only while its heartbeats are acknowledged.
         """
-        has_session, has_raft_leader = self.agent.has_session, self.has_raft_leader()
+        has_session = self.agent.has_session
+        has_raft_leader = self.has_raft_leader()
         if self.supervisor.request_heartbeat_acks(required=has_session and not has_raft_leader):
             self.agent.send_heartbeat()
         return has_session and (
@@ -254,7 +258,8 @@ class LocalRestartController(msgspec.Struct):
     async def _recover_state(self) -> bool:
         """Rebuild the last applied state from the log's files, and return True on success."""
         now = self.ledger.clock.monotonic()
-        index, time_ms = self.position.index, self.position.time_ms
+        index = self.position.index
+        time_ms = self.position.time_ms
         if not index or now < self._recover_at:
             return False
         self._recover_at = now + RECOVERY_RETRY_DELAY_S
@@ -353,7 +358,8 @@ class LocalRestartController(msgspec.Struct):
         self, alloc: Allocation, report: AllocReport | None, reason: str, series: _FailureSeries
     ) -> None:
         state = self.ledger.state
-        spec, failed_starts = state.spec_of_alloc(alloc), 0
+        spec = state.spec_of_alloc(alloc)
+        failed_starts = 0
         if (
             spec
             and report

@@ -16,12 +16,15 @@ async def correct_log_timestamps(ledger: Ledger, logs: LogStore, clock: Clock) -
 
     While the clock is behind the cluster's state, it may be the wrong one, so the logs stay.
     """
-    latest_ms, is_due = clock.wall_ms(), True
+    latest_ms = clock.wall_ms()
+    is_due = True
     while True:
         await sleep_until_next_tick(CHECK_INTERVAL_S)
-        now_ms, state = clock.wall_ms(), ledger.state
+        now_ms = clock.wall_ms()
+        state = ledger.state
         is_due = is_due or now_ms < latest_ms - CLOCK_TOLERANCE_MS
         latest_ms = max(latest_ms, now_ms)
         if is_due and ledger.leader and 0 < state.time_ms <= now_ms + CLOCK_TOLERANCE_MS:
             await logs.correct_future_timestamps()
-            latest_ms, is_due = now_ms, False
+            latest_ms = now_ms
+            is_due = False

@@ -37,11 +37,15 @@ class LogExportLauncher:
         decrypt: Callable[[Secret], str],
         clock: Clock,
     ) -> None:
-        self._config, self._ledger, self._logs = config, ledger, logs
-        self._decrypt, self._clock = decrypt, clock
+        self._config = config
+        self._ledger = ledger
+        self._logs = logs
+        self._decrypt = decrypt
+        self._clock = clock
         self._directory = Path(config.data) / "log-export"
         self._supervisor: LogExportSupervisor | None = None
-        self._error, self._failed_ms = "", 0
+        self._error = ""
+        self._failed_ms = 0
 
     def list_reports(self) -> tuple[LogExportReport, ...]:
         """Return the status of each export, for the node's heartbeat."""
@@ -62,7 +66,9 @@ class LogExportLauncher:
             if not any(self._directory.glob("*.json")):
                 await self._ledger.wait_until(lambda state: bool(state.log_exports))
             try:
-                self._supervisor, self._error, self._failed_ms = self._create_supervisor(), "", 0
+                self._supervisor = self._create_supervisor()
+                self._error = ""
+                self._failed_ms = 0
                 await self._supervisor.run()
             except Exception as error:
                 log.exception("log_export_failed")

@@ -85,7 +85,8 @@ def peer_api_urls(config: NodeConfig) -> tuple[str, ...]:
 
 def list_known_peers(config: NodeConfig) -> list[SavedNodeAddress]:
     """Return the other nodes: the saved ones, or else those from the join configuration."""
-    saved, api_port = _load_saved_addresses(config), config.local_peer.api_port
+    saved = _load_saved_addresses(config)
+    api_port = config.local_peer.api_port
     if saved is not None:
         return saved
     # Every machine has the same ports.

@@ -20,7 +20,8 @@ CHECK_INTERVAL_S, RECHECK_INTERVAL_S = 20.0, 5.0
 """A fault must be confirmed before the errors that it causes are sent, which takes 50 s."""
 NEW_NAME_INTERVAL_S = 60.0
 """A query for a new name travels to the public name servers, so it is rare."""
-_TIMEOUT_S, _ATTEMPTS = 1.5, 3
+_TIMEOUT_S = 1.5
+_ATTEMPTS = 3
 _QUERY_HEADER = bytes.fromhex("6d6c 0100 0001 0000 0000 0000")  # RFC 1035, 4.1
 _ROOT_NS_QUERY = _QUERY_HEADER + bytes.fromhex("00 0002 0001")
 """A query for the root name servers, which a cache answers for days."""

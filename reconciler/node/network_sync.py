@@ -106,9 +106,11 @@ class NetworkPolicyController:
         The first pass always writes them, because an earlier process may have left others.
         """
         applied: PrivateNetworks | None = None if shutil.which("nft") else {}
-        state, members = ledger.state, IncrementalPrivateNetworks()
+        state = ledger.state
+        members = IncrementalPrivateNetworks()
         while True:
-            desired, error = members.update(state), ""
+            desired = members.update(state)
+            error = ""
             if desired != applied and state.cluster:
                 try:
                     await ensure_network_policy(
@@ -262,12 +264,14 @@ class TunnelController:
         self._resync_requested.set()
 
     async def run(self) -> None:
-        desired, since = _tunnel_inputs(self._ledger.state), time.monotonic()
+        desired = _tunnel_inputs(self._ledger.state)
+        since = time.monotonic()
         while True:
             self._resync_requested.clear()
             state = await self._read_current_state()
             if (current := _tunnel_inputs(state)) != desired:
-                desired, since = current, time.monotonic()
+                desired = current
+                since = time.monotonic()
             complete = not state.cluster or await self._ensure_tunnels(state)
             await self._remove_old_tunnels(state)
             retry_fast = not complete and time.monotonic() - since < FAST_RETRY_PERIOD_S
@@ -463,7 +467,9 @@ class TunnelController:
         faults: tuple[MachineFault, ...],
     ) -> None:
         if (report, warnings, faults) != (self.report, self.warnings, self.faults):
-            self.report, self.warnings, self.faults = report, warnings, faults
+            self.report = report
+            self.warnings = warnings
+            self.faults = faults
             self._on_change()
 
     async def _remove_old_tunnels(self, state: State) -> None:

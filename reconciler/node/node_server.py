@@ -548,7 +548,8 @@ class NodeServer:
         """Return the loops that start once the agent has adopted its containers."""
         assert self.cleanup is not None, "created with the agent"
         assert self.edge is not None, "created first"
-        ledger, edge = self.ledger, self.edge
+        ledger = self.ledger
+        edge = self.edge
         self.drift = DriftCorrector(supervisor, runtime, self.clock, self._send_heartbeat_now)
         assert self.images is not None, "created with the runtime"
         client = self.images.store.client
@@ -946,7 +947,8 @@ class NodeServer:
         with contain("cleanup of", "incomplete-copies"):
             self.volumes.discard_incomplete_copies()
         await supervisor.adopt_existing_containers(group)
-        local, identity = self.config.local_peer, self.identity_store.identity
+        local = self.config.local_peer
+        identity = self.identity_store.identity
         await agent.start(
             f"{local.host}:{local.agent_port}",
             identity.ca_pem,
@@ -954,7 +956,8 @@ class NodeServer:
             identity.key_pem,
             backend_path=Path(self.config.run) / "agent.sock",
         )
-        self.agent, self.supervisor = agent, supervisor
+        self.agent = agent
+        self.supervisor = supervisor
         supervisor.on_pause_change = agent.send_heartbeat
         self.credentials.local = LocalRpcDispatcher(
             self.config.name, handlers, agent.explain_stale_leader_rejection
@@ -963,7 +966,8 @@ class NodeServer:
 
     def _create_dependency_gate(self) -> DependencyGate:
         assert self.edge is not None, "created first"
-        edge, peers = self.edge, PeerClient(self.ledger, self.credentials)
+        edge = self.edge
+        peers = PeerClient(self.ledger, self.credentials)
         return DependencyGate(
             self.local_view,
             lambda: edge.served_state,

@@ -25,7 +25,9 @@ class OlderDiskDetector:
     """
 
     def __init__(self, node: str, ledger: Ledger, replica: RaftReplica, requests_dir: Path) -> None:
-        self._node, self._ledger, self._replica = node, ledger, replica
+        self._node = node
+        self._ledger = ledger
+        self._replica = replica
         self._requests_dir = requests_dir
         self._requests_at_start = self._list_requests()  # the agent will remove obsolete ones
         self._is_done = False

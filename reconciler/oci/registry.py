@@ -49,7 +49,8 @@ PULL_RETRY_BUDGET_S = 120.0
 RESOLVE_RETRY_BUDGET_S = 15.0
 """Shorter than for a pull, because a user is waiting for a deploy or plan."""
 
-TAGS_PER_PAGE, MAX_TAGS = 1_000, 50_000
+TAGS_PER_PAGE = 1_000
+MAX_TAGS = 50_000
 
 
 class _TagListResponse(msgspec.Struct):
@@ -149,7 +150,8 @@ class RegistryClient:
         """Return the digest that a tag currently points to. Tries HEAD first, which does not count
         against Docker Hub's pull limit.
         """
-        digest, headers = "", {"Accept": ", ".join(INDEX_MEDIA_TYPES + MANIFEST_MEDIA_TYPES)}
+        digest = ""
+        headers = {"Accept": ", ".join(INDEX_MEDIA_TYPES + MANIFEST_MEDIA_TYPES)}
         # A HEAD error has no body, and some registries reject every HEAD, so fall back to GET.
         try:
             async with self._session.open_authenticated_request(

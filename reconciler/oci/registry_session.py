@@ -362,7 +362,8 @@ class RegistrySession:
         """Get a token from the challenge's realm, with credentials if there are any, and return the
         Authorization header.
         """
-        parameters, login = challenge.parameters, self._login
+        parameters = challenge.parameters
+        login = self._login
         try:
             realm = self._http.base_url.join(parameters.get("realm", ""))
         except httpx.InvalidURL as error:

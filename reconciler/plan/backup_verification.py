@@ -44,7 +44,8 @@ class VerificationProblem(NamedTuple):
 
 def find_verification_problem(state: State, volume: str) -> VerificationProblem:
     """Return what is wrong with the tests of a volume's backups."""
-    backups, record = state.backups.get(volume, VolumeBackups()), state.volumes.get(volume)
+    backups = state.backups.get(volume, VolumeBackups())
+    record = state.volumes.get(volume)
     last = backups.verification
     has_failed = last is not None and last.error and last.at_ms >= (record.made_ms if record else 0)
     return VerificationProblem(
@@ -68,8 +69,10 @@ def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnaps
     backup settings, and after each interval. A failed test is repeated with the next backup or the
     next settings.
     """
-    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
-    newest, last = backups.newest_snapshot, backups.verification
+    record = state.volumes.get(volume)
+    backups = state.backups.get(volume, VolumeBackups())
+    newest = backups.newest_snapshot
+    last = backups.verification
     if newest is None or record is None or not record.node or record.preview or record.is_held:
         return None
     interval_ms = get_verify_interval_ms(state, volume)
@@ -94,7 +97,8 @@ def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnaps
 
 def _follows_untested_migration(state: State, volume: str, snapshot: str) -> bool:
     """Return True if a migration lies between the last tested backup and `snapshot`, the newest."""
-    newest, last = state.backups[volume].newest_snapshot, state.backups[volume].verification
+    newest = state.backups[volume].newest_snapshot
+    last = state.backups[volume].verification
     if newest is None or last is None or newest.id != snapshot:
         return False
     return any(
@@ -118,7 +122,8 @@ def find_backup_to_spare(state: State, volume: str) -> str:
     There is none without automatic tests, because no later backup would ever take its place.
     """
     backups = state.backups.get(volume, VolumeBackups())
-    interval_ms, newest = get_verify_interval_ms(state, volume), backups.newest_snapshot
+    interval_ms = get_verify_interval_ms(state, volume)
+    newest = backups.newest_snapshot
     if newest is None or interval_ms == VERIFY_NEVER_MS:
         return ""
     is_large = (
@@ -144,12 +149,14 @@ def find_backup_kept_beyond_limit(state: State, volume: str) -> str:
 
 def describe_backup_settings(state: State, volume: str) -> tuple[str, int]:
     """Return a hash of a volume's image and backup settings, and since when they apply to it."""
-    record, policy = state.volumes.get(volume), find_backup_policy(state, volume)
+    record = state.volumes.get(volume)
+    policy = find_backup_policy(state, volume)
     made_ms = record.made_ms if record else 0
     live = state.live_revision(policy.service) if policy else None
     if policy is None or live is None:
         return "", made_ms
-    settings, since_ms = _hash_settings(state, live, volume), live.at_ms
+    settings = _hash_settings(state, live, volume)
+    since_ms = live.at_ms
     revisions = state.services[policy.service].revisions
     for revision in sorted(revisions, key=lambda revision: -revision.number):
         if revision.number < live.number:

@@ -368,5 +368,6 @@ def backup_schedule_start_ms(state: State, name: str) -> int:
     """Return the time from which to look for a volume's next scheduled backup: its creation or its
     last scheduled backup, whichever is later.
     """
-    record, backups = state.volumes.get(name), state.backups.get(name, VolumeBackups())
+    record = state.volumes.get(name)
+    backups = state.backups.get(name, VolumeBackups())
     return max(backups.due_ms, record.made_ms if record else 0)

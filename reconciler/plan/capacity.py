@@ -309,10 +309,8 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
         node = state.nodes.get(name)
         if node is None:
             continue
-        cpu, memory = (
-            reservation.guaranteed_cpu_milli - node.cpu_milli,
-            reservation.memory_bytes - node.memory_bytes,
-        )
+        cpu = reservation.guaranteed_cpu_milli - node.cpu_milli
+        memory = reservation.memory_bytes - node.memory_bytes
         if (cpu <= 0 and memory <= 0) or name in _nodes_in_transition(state):
             continue
         by_preview: dict[str, list[AllocOrRun]] = {}

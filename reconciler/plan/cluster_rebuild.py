@@ -165,7 +165,8 @@ def _assess_task(
 ) -> RebuildItem:
     """Assess a migration to repeat. It starts only if this cluster has no run of it at all."""
     assert state.restore is not None
-    name, task = spec.name, state.tasks[spec.name]
+    name = spec.name
+    task = state.tasks[spec.name]
     runs = sorted(runs_of_workload(state, name), key=lambda run: run.scheduled_ms)
     failed = next((run for run in runs if run.has_ended and not run.has_succeeded), None)
     item = RebuildItem("task", name, "waiting", command=f"mill run {name}")
@@ -297,7 +298,8 @@ def _assess_service(
     """Assess one service. Its time to become healthy counts from `data_ms`, when the last image or
     volume came back, because it may depend on any other service.
     """
-    name, desired = spec.name, state.desired_replicas(spec)
+    name = spec.name
+    desired = state.desired_replicas(spec)
     allocs = [alloc for alloc in state.active_allocs_of_service(name) if alloc.live]
     healthy = sum(alloc.status == "healthy" for alloc in allocs)
     count = f"{healthy} of {desired} replicas healthy"
@@ -358,7 +360,8 @@ def _assess_checks(
         if not has_check and volume.status != "not tested":
             continue
         backups = state.backups.get(name, VolumeBackups())
-        last, job = backups.last, backups.job
+        last = backups.last
+        job = backups.job
         if last is not None and last.kind == "verify":
             verified = [s.at_ms for s in backups.snapshots if s.verified_ms >= last.since_ms]
             yield RebuildItem(

@@ -91,7 +91,8 @@ def plan_data_rollback(state: State, name: str, to: int | str | None) -> DataRol
             origins = (
                 dict.fromkeys(_list_affected_workloads(state, other, upgrade), other) | origins
             )
-    services, tasks = [], []
+    services = []
+    tasks = []
     for workload, origin in sorted(origins.items()):
         fallback = _require_old_revision(state, upgrade, origin)
         if workload in state.tasks:
@@ -201,7 +202,8 @@ def _select_attempts(state: State, name: str, to: int | None) -> Sequence[Upgrad
                 hint=hint or _advise_on_manual_way(name),
             )
         return records[: len(numbers) - numbers[::-1].index(to)]
-    last, digest = records[-1], workload_image_and_digest(state, name)[1]
+    last = records[-1]
+    digest = workload_image_and_digest(state, name)[1]
     attempted: set[str] = set()
     for record in records:
         if record.completed_by:
@@ -346,7 +348,8 @@ def _restore_service(
     """
     live = state.live_revision(name)
     assert live is not None, "it has an image"
-    running, old = state.spec_of_revision(live), _find_old_revision(state, upgrade, name)
+    running = state.spec_of_revision(live)
+    old = _find_old_revision(state, upgrade, name)
     if (old or fallback).digest == live.digest:  # the upgrade has failed, or was rolled back
         return DesiredService(running, live.digest, live.secrets, restart=True)
     if old is None:

@@ -45,7 +45,8 @@ def with_declared_secret_versions(
     A service with a hotfix restarts only for a secret that changes now. A manual deploy does not
     bring back a version that its service was rolled back from.
     """
-    declared, rotated = {pin.name: pin.version for pin in secrets.versions}, secrets.rotated_names
+    declared = {pin.name: pin.version for pin in secrets.versions}
+    rotated = secrets.rotated_names
 
     def is_outdated(name: str) -> bool:
         live = state.live_revision(name)
@@ -124,7 +125,8 @@ def _list_restarting_services(plan: DeployPlan, secret: str) -> tuple[str, ...]:
 def _outside_user_warnings(
     plan: DeployPlan, secrets: DeclaredSecretsPlan, state: State
 ) -> Iterator[str]:
-    rotated, planned = secrets.rotated_names, {diff.service for diff in plan.diffs}
+    rotated = secrets.rotated_names
+    planned = {diff.service for diff in plan.diffs}
     users = [
         name
         for name in sorted(state.services.keys() - planned)
@@ -141,7 +143,9 @@ def plan_secret_rollback(
     state: State, source: str, versions: tuple[PinnedSecretVersion, ...]
 ) -> DeclaredSecretsPlan:
     """Plan making the secret versions of a source's earlier commit current again."""
-    changes, restored, warnings = [], [], []
+    changes = []
+    restored = []
+    warnings = []
     for pin in versions:
         secret = state.secrets.get(pin.name)
         if secret is None or secret.source != source:

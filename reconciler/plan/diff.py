@@ -307,7 +307,8 @@ def _diff_for_removal(service: Service, state: State) -> ServiceDiff:
 def _diff_service(
     desired: DesiredService, state: State, owner: str, discard_hotfix: bool
 ) -> ServiceDiff:
-    service, live = state.services.get(desired.spec.name), state.live_revision(desired.spec.name)
+    service = state.services.get(desired.spec.name)
+    live = state.live_revision(desired.spec.name)
     if service is None or live is None:
         return ServiceDiff(
             service=desired.spec.name,
@@ -548,10 +549,8 @@ def _field_changes(
     old: ServiceSpec, live: Revision, desired: DesiredService, pins: tuple[PinnedSecretVersion, ...]
 ) -> tuple[FieldChange, ...]:
     changes = []
-    before, after = (
-        format_pinned_image(old.image, live.digest),
-        format_pinned_image(desired.spec.image, desired.digest),
-    )
+    before = format_pinned_image(old.image, live.digest)
+    after = format_pinned_image(desired.spec.image, desired.digest)
     if before != after:
         changes.append(FieldChange("image", before, after))
     changes += changed_fields(old, desired.spec)
@@ -573,7 +572,8 @@ def diff_alarms(
 
     A receiver that belongs to a git source may be changed only by that source.
     """
-    by_name, changes = {alarm.name: alarm for alarm in desired_alarms}, []
+    by_name = {alarm.name: alarm for alarm in desired_alarms}
+    changes = []
     for name, spec in sorted(by_name.items()):
         existing = state.alarms.get(name)
         if (
@@ -620,7 +620,8 @@ def outdated_secret_warnings(state: State) -> Iterator[tuple[str, str]]:
     secret version.
     """
     for name, service in sorted(state.services.items()):
-        spec, live = state.live_spec(name), service.find_revision(service.live)
+        spec = state.live_spec(name)
+        live = service.find_revision(service.live)
         if (
             spec is not None
             and live is not None
@@ -659,7 +660,8 @@ def changed_fields(old: WorkloadSpec, new: WorkloadSpec) -> list[FieldChange]:
 
     A field that one spec lacks is "" on that side.
     """
-    before, after = render_spec_fields(old), render_spec_fields(new)
+    before = render_spec_fields(old)
+    after = render_spec_fields(new)
     if {old.cpu_origin, new.cpu_origin} == {"default", "stated"}:
         (before if old.cpu_origin == "default" else after)["cpu"] += " (default)"
     names = [name for name in before | after if name != "image"]
@@ -750,7 +752,8 @@ def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
     if other is None:
         return False
     if not (spec.cpu_origin and other.cpu_origin):
-        spec, other = without_cpu_origin(spec), without_cpu_origin(other)
+        spec = without_cpu_origin(spec)
+        other = without_cpu_origin(other)
     return spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
 
 

@@ -90,7 +90,8 @@ def next_allocs_to_move(state: State) -> list[Allocation]:
     """Return each service's next allocation to move off a draining node. Services that have a move
     or a deploy in progress are skipped.
     """
-    draining, busy = draining_nodes(state), services_being_deployed(state)
+    draining = draining_nodes(state)
+    busy = services_being_deployed(state)
     first: dict[str, Allocation] = {}
     for (service, _), allocs in _live_allocs_by_slot(state).items():
         if service in busy:

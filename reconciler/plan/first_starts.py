@@ -59,7 +59,8 @@ def is_volume_in_deploy(state: State, name: str) -> bool:
 def describe_slow_first_start(state: State, spec: ServiceSpec, run_s: float) -> list[str]:
     """Return a warning if a service has passed its usual deadline, but gets more time."""
     records = list_unproven_volumes(state, spec)
-    usual_ms, extended_ms = spec.health.deadline_ms, get_health_deadline_ms(state, spec)
+    usual_ms = spec.health.deadline_ms
+    extended_ms = get_health_deadline_ms(state, spec)
     if not usual_ms <= 1000 * run_s < extended_ms or not (records or _is_upgraded(state, spec)):
         return []
     cause = f"Its volume {records[0].name} is new" if records else "This is an upgrade"

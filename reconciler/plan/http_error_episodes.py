@@ -127,7 +127,8 @@ def _has_recovered(
     is_replaced: bool,
 ) -> bool:
     """Return True if the responses show that the episode is over."""
-    samples, observed_ms = history.samples, now_ms - history.since_ms
+    samples = history.samples
+    observed_ms = now_ms - history.since_ms
     if not any(sample.counts.errors for sample in samples):
         served = sum(sample.counts.requests for sample in samples)
         if is_replaced and (served >= MIN_RECOVERY_REQUESTS or observed_ms >= MINUTE_MS):
@@ -141,7 +142,8 @@ def _has_recovered(
     for sample in reversed(samples):
         if requests >= needed and sample.at_ms <= now_ms - MINUTE_MS:
             break
-        requests, errors = requests + sample.counts.requests, errors + sample.counts.errors
+        requests = requests + sample.counts.requests
+        errors = errors + sample.counts.errors
     return requests >= needed and 2 * 100 * errors <= limit_percent * requests
 
 

@@ -27,7 +27,8 @@ def diff_log_exports(
     `remove` holds qualified names. Raises OwnershipConflictError if an export of another git
     source would change, and Conflict if the cluster would have too many.
     """
-    by_name, changes = {spec.name: spec for spec in desired}, []
+    by_name = {spec.name: spec for spec in desired}
+    changes = []
     for name, spec in sorted(by_name.items()):
         existing = state.log_exports.get(name)
         if existing is not None and existing.owner not in (MANUAL_OWNER, owner):

@@ -10,7 +10,8 @@ _NAME_RE = re.compile(
     r"(?P<name>[a-z0-9][a-z0-9-]*)(?=$|[ :;,])"
 )
 """The places where a list of names can stand: the subject, or after a preposition."""
-_NAMES, _ARGUMENTS = "\0", "\1"
+_NAMES = "\0"
+_ARGUMENTS = "\1"
 
 
 def merge_warnings(warnings: Iterable[str], workloads: Collection[str]) -> tuple[str, ...]:

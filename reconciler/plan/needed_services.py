@@ -15,7 +15,8 @@ def iter_needed_services(state: State, spec: Workload, owner: str) -> Iterator[S
     Many programs name their database only in a URL. So a workload that stores no data itself also
     needs the services of its git source, `owner`, that do.
     """
-    seen, pending = {spec.name}, [spec]
+    seen = {spec.name}
+    pending = [spec]
     for current in pending:
         for name in (
             *getattr(current, "depends_on", ()),

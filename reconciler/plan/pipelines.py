@@ -73,7 +73,8 @@ def is_commit_rolled_back(state: State, source: Source, commit: str) -> bool:
 
 def find_next_step_for_stage(state: State, source: Source) -> NextStep | None:
     """Return the one thing that a user should do so that a stage reaches its head, or None."""
-    name, status = source.name, find_source_status(state, source).status
+    name = source.name
+    status = find_source_status(state, source).status
     show = f"mill git show {name}"
     if source.is_suspended:
         return NextStep(status, "resume the source when it is safe to deploy again", show)

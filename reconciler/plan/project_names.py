@@ -37,7 +37,9 @@ def check_project_names(specs: Sequence[ServiceSpec], state: State, removed: Set
             others = [service for service in users[key] if service != spec.name]
             if not others:
                 continue
-            name, other, project = key[1], others[0], spec.project_name
+            name = key[1]
+            other = others[0]
+            project = spec.project_name
             if key not in list_project_names(before.get(spec.name)):
                 owner = (
                     f", {describe_owner(state.services[other].owner)}" if other in before else ""

@@ -431,12 +431,15 @@ def compute_deploy_resource_claims(
 
     `specs` is keyed by hash, and may include specs that are not stored yet.
     """
-    exclusive, created_or_removed, required = _secret_claims(secrets), set[str](), set[str]()
+    exclusive = _secret_claims(secrets)
+    created_or_removed = set[str]()
+    required = set[str]()
     for change in changes:
         exclusive.add(f"service {change.service}")
         if change.action == "unchanged":
             continue
-        new, old = specs.get(change.spec_hash), state.live_spec(change.service)
+        new = specs.get(change.spec_hash)
+        old = state.live_spec(change.service)
         if change.action in ("create", "remove"):
             created_or_removed.add(f"service {change.service}")
         required |= _dependency_claims(new)
@@ -491,11 +494,9 @@ def resource_claims_for_reverting_deploy(deploy: Deploy, state: State) -> Deploy
     """Return the resources that must stay unchanged so that a deploy can still be reverted after it
     has switched traffic to the new version.
     """
-    exclusive, created_or_removed, required = (
-        {f"task {record.task}" for record in deploy.tasks} | _secret_claims(deploy.secrets),
-        set[str](),
-        set[str](),
-    )
+    exclusive = {f"task {record.task}" for record in deploy.tasks} | _secret_claims(deploy.secrets)
+    created_or_removed = set[str]()
+    required = set[str]()
     earlier = (
         {record.name: record for record in deploy.before} if deploy.committed else state.services
     )

@@ -151,7 +151,8 @@ class _Planner:
     """Places services one after another, and keeps the sum of what it reserved."""
 
     def __init__(self, state: State, placement: RestorePlacement) -> None:
-        self._state, self._placement = state, placement
+        self._state = state
+        self._placement = placement
         self._used = reservations_by_node(state, count_previews=False)
         self.reserved: dict[str, NodeReservation] = {}
 
@@ -195,7 +196,8 @@ class _Planner:
 
     def _find_task_preferences(self, group: _VolumeGroup) -> tuple[frozenset[str], list[str]]:
         """Return the nodes that a group's tasks may run on, and those of their other volumes."""
-        state, names = self._state, {record.name for record in group.records}
+        state = self._state
+        names = {record.name for record in group.records}
         tasks = [
             spec
             for _, task in sorted(state.tasks.items())

@@ -75,7 +75,8 @@ def warn_about_migrations_newer_than_data(
 
 def _will_rebuild_run(state: State, volume: str, name: str, taken_ms: int) -> bool:
     """Return True if a rebuild runs the task for this volume, so that a user must not do so too."""
-    task, record = state.tasks[name], state.volumes.get(volume)
+    task = state.tasks[name]
+    record = state.volumes.get(volume)
     return (
         bool(record and record.recovery and record.recovery.is_rebuild)
         and 0 < taken_ms < task.succeeded_ms

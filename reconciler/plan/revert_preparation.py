@@ -55,7 +55,8 @@ def is_revert_to_same_version(
         live = state.live_revision(change.service)
         if live is None or change.action != "update" or change.secrets != live.secrets:
             return False
-        old_spec, live_spec = state.specs[change.spec_hash], state.spec_of_revision(live)
+        old_spec = state.specs[change.spec_hash]
+        live_spec = state.spec_of_revision(live)
         if not is_same_version_and_scale(old_spec, change.digest, live_spec, live.digest):
             return False
     return True

@@ -77,14 +77,14 @@ def plan_commit_rollback(state: State, source: Source, target: Release) -> Commi
     hotfixed = {*target.hotfixed, *(releases.live.hotfixed if releases.live else ())}
     # Without the hotfixes, the changes of these deploys say what git has added and removed.
     until, since = ([d for d in part if d.origin.kind == "git"] for part in (until, since))
-    desired_services, revisions, remove = [], {}, []
+    desired_services = []
+    revisions = {}
+    remove = []
     for name, service in sorted(state.services.items()):
         if service.owner != source.name or not service.live:
             continue
-        after, revision = (
-            _changes_to_service(since, name),
-            find_revision_of_release(state, service, target),
-        )
+        after = _changes_to_service(since, name)
+        revision = find_revision_of_release(state, service, target)
         if name not in target.services and after and after[0].action == "unchanged":
             # The source took over a running service: go back to that version.
             revision = _find_retained_revision(state, service, after[:1])
@@ -153,13 +153,13 @@ def _plan_task_rollback(
         c.task: c for deploy in reversed(since) for c in deploy.tasks if not c.diverged
     }
     owned = {name for name, task in state.tasks.items() if task.owner == source}
-    desired, remove, warnings = [], [], []
+    desired = []
+    remove = []
+    warnings = []
     for name in sorted(owned | target.tasks.keys()):
-        task, version, first = (
-            state.tasks.get(name),
-            target.tasks.get(name),
-            first_changes.get(name),
-        )
+        task = state.tasks.get(name)
+        version = target.tasks.get(name)
+        first = first_changes.get(name)
         version = version and _with_retained_spec(state, source, name, version)
         if task is not None and (
             name not in owned or (version and version.is_same_as(get_version(state, task)))
@@ -243,7 +243,8 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
     """Return the desired service for a rollback to `revision`, keeping the current replica count if
     a user has scaled the service.
     """
-    spec, live = state.spec_of_revision(revision), state.live_spec(service.name)
+    spec = state.spec_of_revision(revision)
+    live = state.live_spec(service.name)
     running = service.find_revision(service.live)
     if (
         live
@@ -278,7 +279,8 @@ def _not_restored_warnings(
     """Yield a warning for each service that a later commit removed, and that stays removed."""
     removed = {change.service for deploy in (*until, *since) for change in deploy.changes}
     for name in sorted(removed - present):
-        before, after = _changes_to_service(until, name), _changes_to_service(since, name)
+        before = _changes_to_service(until, name)
+        after = _changes_to_service(since, name)
         if (after[0].action != "create") if after else (before and before[-1].action != "remove"):
             yield (
                 f"{name} was removed and is not restored, because its revision, image or "

@@ -178,7 +178,8 @@ def plan_post_deploy_watches(
     for diff in diffs:
         if diff.old is None or diff.action == "unchanged" or _continues_watch(state, diff):
             continue
-        name, choice = diff.service, choices[diff.service]
+        name = diff.service
+        choice = choices[diff.service]
         period_ms = diff.spec.watch_ms if diff.spec else 0
         if diff.action == "update" and diff.keeps_containers:
             continue
@@ -296,7 +297,8 @@ def _still_runs_as_before(state: State, previous: Service | None) -> bool:
     """
     if previous is None:
         return False
-    old, live = previous.find_revision(previous.live), state.live_revision(previous.name)
+    old = previous.find_revision(previous.live)
+    live = state.live_revision(previous.name)
     return (
         old is not None
         and live is not None

@@ -68,7 +68,8 @@ class ServiceTraffic(NamedTuple):
         self, allocs: Collection[str], since_ms: int
     ) -> tuple[str, int, int] | None:
         """Return the one of `allocs` that has most of their errors, its errors, and the total."""
-        requests, errors = Counter[str](), Counter[str]()
+        requests = Counter[str]()
+        errors = Counter[str]()
         for item in self.samples:
             if item.at_ms >= since_ms and item.alloc in allocs:
                 requests[item.alloc] += item.requests

@@ -102,7 +102,8 @@ def _skip_run_if_same_image(state: State, change: TaskChange) -> TaskChange:
         )
     if change.action != "update" or task is None or change.digest != task.digest:
         return change
-    spec, old = state.task_specs[change.spec_hash], state.task_specs[task.spec_hash]
+    spec = state.task_specs[change.spec_hash]
+    old = state.task_specs[task.spec_hash]
     if spec.build is None or not is_same_task_ignoring_build(spec, old):
         return change
     change = replace(change, run="", node="")
@@ -167,7 +168,8 @@ def _is_live_spec(state: State, change: ServiceChange) -> bool:
 
 
 def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
-    service, live = state.services[change.service], state.live_revision(change.service)
+    service = state.services[change.service]
+    live = state.live_revision(change.service)
     assert live is not None, "only a live service is updated"
     return replace(
         change,

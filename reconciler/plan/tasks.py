@@ -224,7 +224,8 @@ def to_task_plan(diff: TaskDiff, node: str) -> TaskPlan:
 
 
 def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: bool) -> TaskDiff:
-    spec, task = desired.spec, state.tasks.get(desired.spec.name)
+    spec = desired.spec
+    task = state.tasks.get(desired.spec.name)
     key = spec_hash(spec)
     if task is None:
         return TaskDiff(
@@ -282,10 +283,8 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
             is_recorded=new_owner != task.owner or diverged != task.diverged,
             warnings=(describe_kept_change(state, task.name),) if keeps_hotfix else (),
         )
-    before, after = (
-        format_pinned_image(old.image, task.digest),
-        format_pinned_image(spec.image, desired.digest),
-    )
+    before = format_pinned_image(old.image, task.digest)
+    after = format_pinned_image(spec.image, desired.digest)
     image = [FieldChange("image", before, after)] if before != after else []
     replaces_hotfix = (
         task.diverged
@@ -390,7 +389,8 @@ def count_due_times(schedule: str, timezone: str, after_ms: int, before_ms: int)
     """Count how often a cron schedule fires strictly between `after_ms` and `before_ms`, up to
     MAX_COUNTED_DUE_TIMES.
     """
-    count, at_ms = 0, after_ms
+    count = 0
+    at_ms = after_ms
     while (
         count < MAX_COUNTED_DUE_TIMES
         and 0 < (at_ms := next_due_time_ms(schedule, timezone, at_ms)) < before_ms
@@ -409,7 +409,8 @@ def _first_due_after(calendar: _CronCalendar, zone: ZoneInfo, after: datetime) -
     due = wall.replace(tzinfo=zone).astimezone(UTC)
     if _has_stable_offset(zone, after) and _has_stable_offset(zone, due):
         return due
-    from_, until = _to_wall_time(after, zone) - _MAX_CLOCK_SHIFT, wall + 2 * _MAX_CLOCK_SHIFT
+    from_ = _to_wall_time(after, zone) - _MAX_CLOCK_SHIFT
+    until = wall + 2 * _MAX_CLOCK_SHIFT
     near = sorted(due for due in _due_instants(calendar, zone, from_, until) if due > after)
     return near[0] if near else None
 

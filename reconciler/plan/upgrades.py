@@ -158,7 +158,8 @@ def add_upgrade_record(
     A downgrade to an earlier image adds no record, so that a rollback with data still restores the
     backups from before the upgrade.
     """
-    name, spec = change.service, state.specs[change.spec_hash]
+    name = change.service
+    spec = state.specs[change.spec_hash]
     kept = list_kept_upgrades(state, name)
     if _is_downgrade(state, change):
         return kept

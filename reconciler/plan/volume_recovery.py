@@ -93,7 +93,8 @@ def _find_outcome(
     placement: RestorePlacement,
     image_errors: dict[str, str],
 ) -> VolumeOutcome:
-    name, job = record.name, state.backups.get(record.name, VolumeBackups()).job
+    name = record.name
+    job = state.backups.get(record.name, VolumeBackups()).job
     outcome = VolumeOutcome(
         volume=name,
         status="restoring",

@@ -100,7 +100,8 @@ def select_workers_to_watch(
     workers = []
     for change in changes:
         name = change.service
-        old, new = state.live_spec(name), specs[name]
+        old = state.live_spec(name)
+        new = specs[name]
         if old is None or new is None or old.routes or new.watch_ms or change.watch_ms:
             continue
         if not _is_down(state, name):

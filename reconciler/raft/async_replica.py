@@ -97,7 +97,9 @@ class RaftReplica:
     def __init__(
         self, settings: RaftSettings, machine: RaftStateMachine, open_disk: DiskOpener = OsDisk
     ) -> None:
-        self._settings, self._machine, self._open_disk = settings, machine, open_disk
+        self._settings = settings
+        self._machine = machine
+        self._open_disk = open_disk
         self._status = RaftStatus(Membership(settings.members))
         self._on_applied: list[Callable[[int], None]] = []
         self._on_leadership: list[Callable[[bool, int], None]] = []
@@ -107,7 +109,9 @@ class RaftReplica:
         self._reopen_task: asyncio.Task[None] | None = None
         self._stopping = False
         self.leaderless_history = LeaderlessHistory()
-        self._pending_proposals, self._proposed_bytes, self._pending_reads = 0, 0, 0
+        self._pending_proposals = 0
+        self._proposed_bytes = 0
+        self._pending_reads = 0
 
     @property
     def is_leader(self) -> bool:
@@ -371,13 +375,15 @@ class RaftReplica:
         return RaftThread(self._settings, self._machine, loop, self._deliver, self._open_disk)
 
     def _start_engine(self, engine: RaftThread) -> None:
-        self._engine, self._reopener = engine, None
+        self._engine = engine
+        self._reopener = None
         self._status = engine.status()
         engine.start()
 
     def _close_and_reopen(self, error: MillError, loop: asyncio.AbstractEventLoop) -> None:
         """Discard the failed engine, and open a new one as soon as the disk allows."""
-        previous, self._engine = self._engine, None
+        previous = self._engine
+        self._engine = None
         if self.leader == self._settings.me.name:
             self._status = replace(self._status, leader=None)
         reopener = self._reopener = RaftLogReopener(
@@ -492,11 +498,9 @@ class RaftLogReopener:
         open_engine: Callable[[], RaftThread],
     ) -> None:
         self.reason = format_log_closed_reason(error, directory)
-        self._directory, self._retry_interval_s, self._open_engine = (
-            directory,
-            retry_interval_s,
-            open_engine,
-        )
+        self._directory = directory
+        self._retry_interval_s = retry_interval_s
+        self._open_engine = open_engine
         self._stopped = asyncio.Event()
 
     def stop(self) -> None:

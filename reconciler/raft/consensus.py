@@ -91,10 +91,14 @@ class RaftNode(SyncObjAdapter):
         snapshot_bytes: int,
         snapshot_entries: int = RaftSettings.snapshot_entries,
     ) -> None:
-        self.journal, self.snapshots = components.journal, components.snapshots
-        self.machine, self.listener = components.machine, components.listener
-        self._archive, self._disk = components.archive, components.disk
-        self.transport, self._io_poller = components.transport, components.poller
+        self.journal = components.journal
+        self.snapshots = components.snapshots
+        self.machine = components.machine
+        self.listener = components.listener
+        self._archive = components.archive
+        self._disk = components.disk
+        self.transport = components.transport
+        self._io_poller = components.poller
         self.timing = timing
         self.elections, self.reads = PreVoteElectionGuard(self), ReadIndexTracker(self)
         self.replication = LogReplication(self)
@@ -350,7 +354,8 @@ class RaftNode(SyncObjAdapter):
 
     def _load(self) -> None:
         self.machine.reset()
-        stored, first = self.snapshots.load(), self.journal[0]
+        stored = self.snapshots.load()
+        first = self.journal[0]
         if stored is None:
             check_no_gap_after_snapshot(self.journal, 1, self.snapshots.path)
             self.members.record_membership_entries(self.journal.copy_entries())
@@ -396,7 +401,8 @@ class RaftNode(SyncObjAdapter):
     # leadership. The log shows their outcome as soon as the next leader commits anything.
 
     def _orphan_pending(self) -> None:
-        waiting, self._pending = self._pending, {}
+        waiting = self._pending
+        self._pending = {}
         self._orphaned |= {(index, term): done for index, (term, done) in waiting.items()}
         self._orphaned_deadline_s = pysyncobj_monotonic_time() + OUTCOME_TIMEOUT_S
 
@@ -711,7 +717,8 @@ class PreVoteElectionGuard:
         )
         if granted and raft.members.is_voter:
             # The peer is about to stand. Competing with it would split the vote.
-            self._last_request, self._granted_term = (0, 0.0), 0
+            self._last_request = (0, 0.0)
+            self._granted_term = 0
             raft.delay_election(FAST_ELECTION_FRACTION)
         current = raft.term if has_no_leader else 0
         raft.transport.transmit(peer, PreVoteReply(request.term, granted, current))
@@ -741,7 +748,8 @@ class PreVoteElectionGuard:
 
         One of the two must wait, or neither would win.
         """
-        raft, (term, at_s) = self._raft, self._last_request
+        raft = self._raft
+        (term, at_s) = self._last_request
         if (
             term != request.term
             or pysyncobj_monotonic_time() - at_s > FAST_ELECTION_FRACTION * raft.conf.raftMinTimeout
@@ -771,7 +779,8 @@ class CompactionPolicy:
 
     def __init__(self, journal: Journal, snapshot_bytes: int, snapshot_entries: int) -> None:
         self._journal = journal
-        self._max_bytes, self._max_entries = snapshot_bytes, snapshot_entries
+        self._max_bytes = snapshot_bytes
+        self._max_entries = snapshot_entries
         self.index = 0  # of the snapshot; 0 if there is none
 
     def on_snapshot(self, index: int) -> None:

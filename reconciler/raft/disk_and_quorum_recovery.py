@@ -177,7 +177,8 @@ class RejoinProtocol:
                 hint="rename the *.damaged-N files to their original names, and delete this marker "
                 "file",
             )
-        self._raft, self._disk = raft, disk
+        self._raft = raft
+        self._disk = disk
         self._request_number = int(
             pysyncobj_monotonic_time() * 1e6
         )  # ignore responses meant for a previous process
@@ -238,7 +239,8 @@ class RejoinProtocol:
         return True
 
     def _request_terms(self) -> None:
-        raft, now = self._raft, pysyncobj_monotonic_time()
+        raft = self._raft
+        now = pysyncobj_monotonic_time()
         if now - self._requested_at < TERM_REQUEST_INTERVAL_S:
             return
         self._requested_at = now

@@ -53,7 +53,8 @@ class IndexNotRetainedError(NotFound):
             f"index {index} is no longer retained; the next available index is {oldest}",
             hint=f"request index {oldest} or later",
         )
-        self.index, self.oldest = index, oldest
+        self.index = index
+        self.oldest = oldest
 
 
 class SnapshotAndEntriesToReplay(msgspec.Struct, frozen=True):
@@ -102,9 +103,11 @@ class CompactedLogArchive:
         max_bytes: int = MAX_SNAPSHOT_BYTES,
         free_bytes: Callable[[Path], int] = _free_bytes,
     ) -> None:
-        self._log_dir, self._directory = log_dir, log_dir / ARCHIVE_DIR
+        self._log_dir = log_dir
+        self._directory = log_dir / ARCHIVE_DIR
         self._now = now
-        self._max_age_s, self._max_bytes = max_age_s, max_bytes
+        self._max_age_s = max_age_s
+        self._max_bytes = max_bytes
         self._free_bytes = free_bytes
         self._corrupt_paths: set[Path] = set()
 
@@ -278,7 +281,8 @@ class CompactedLogArchive:
                 return
             for path, stat in group.items():
                 path.unlink()
-                files, total = files - 1, total - stat.st_size
+                files = files - 1
+                total = total - stat.st_size
 
 
 def _slice_entries(entries: list[RaftEntry], base: int, index: int) -> list[RaftEntry]:

@@ -171,7 +171,8 @@ class Journal:
         if (term, vote) == (self._state.term, self._state.vote):
             return
         assert term >= self._state.term, "terms never go back"
-        self._state.term, self._state.vote = term, vote
+        self._state.term = term
+        self._state.vote = vote
         self._pending.append(encode_vote(self._state.end, term, vote))
         self.sync()
 
@@ -260,7 +261,8 @@ class Journal:
         return self._failure
 
     def _close_file(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             # Everything was either synced or abandoned, so an error from close(2) is irrelevant.
             with contextlib.suppress(OSError):
@@ -295,7 +297,10 @@ def check_no_gap_after_snapshot(journal: Journal, snapshot_index: int, path: str
 
 
 MAGIC = b"mill log 1\n"
-ENTRY_RECORD, TRUNCATE_RECORD, VOTE_RECORD, BASE_RECORD = 1, 2, 3, 4
+ENTRY_RECORD = 1
+TRUNCATE_RECORD = 2
+VOTE_RECORD = 3
+BASE_RECORD = 4
 COMMAND, NO_OP, CONFIGURATION = b"\0", b"\1", b"\2"  # an entry's first byte, as in pysyncobj
 RECORD_MARKER = 0x4CB5  # starts each record, to speed up the search for records after damage
 MAX_PAYLOAD_BYTES = 8 << 20  # larger than any entry; bounds a corrupt length field
@@ -424,8 +429,12 @@ def _replay_entries(state: JournalContents, data: bytes) -> None:
     time. It stops at any other record and leaves that to those two functions.
     """
     last = state.entries[-1]
-    index, term, end = last.index, last.term, state.end
-    unpack, crc32, append = _HEADER_WITH_CRC.unpack_from, zlib.crc32, state.entries.append
+    index = last.index
+    term = last.term
+    end = state.end
+    unpack = _HEADER_WITH_CRC.unpack_from
+    crc32 = zlib.crc32
+    append = state.entries.append
     while (body := end + RECORD_OVERHEAD_BYTES) <= len(data):
         marker, kind, length, batch, entry_index, entry_term, crc = unpack(data, end)
         stop = body + length
@@ -442,7 +451,9 @@ def _replay_entries(state: JournalContents, data: bytes) -> None:
         if crc32(payload, crc32(data[end : end + _HEADER.size])) != crc:
             break
         append(RaftEntry(payload, entry_index, entry_term))
-        index, term, end = entry_index, entry_term, stop
+        index = entry_index
+        term = entry_term
+        end = stop
     state.end = end
 
 

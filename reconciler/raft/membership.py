@@ -66,7 +66,10 @@ class MembershipManager:
     def __init__(
         self, raft: RaftNode, me: str, bootstrap_members: tuple[RaftMember, ...], disk: Disk
     ) -> None:
-        self._raft, self.me, self._bootstrap_members, self._disk = raft, me, bootstrap_members, disk
+        self._raft = raft
+        self.me = me
+        self._bootstrap_members = bootstrap_members
+        self._disk = disk
         self.last_committed = disk_and_quorum_recovery.load_membership(disk) or Membership(
             bootstrap_members
         )
@@ -128,7 +131,8 @@ class MembershipManager:
         """Put the newest Raft membership into effect, by updating the voters, followers and peer
         connections.
         """
-        latest, previous = self.current_membership, self._applied
+        latest = self.current_membership
+        previous = self._applied
         if latest is previous:
             return
         self._applied = latest
@@ -173,7 +177,8 @@ class MembershipManager:
         """Return each follower's progress, or an empty dict if this node is not the leader.
         Thread-safe.
         """
-        raft, now = self._raft, pysyncobj_monotonic_time()
+        raft = self._raft
+        now = pysyncobj_monotonic_time()
         if not raft.is_raft_leader:
             return {}
         return {
@@ -241,7 +246,8 @@ class MembershipManager:
         the leader then failed permanently, the node with the longest log could not stand and the
         others could not win.
         """
-        raft, latest = self._raft, self.current_membership
+        raft = self._raft
+        latest = self.current_membership
         last = raft.journal.last_entry.index
         if latest.index <= raft.commit_index or latest.is_voter(str(peer.id)):
             return last
@@ -253,7 +259,8 @@ class MembershipManager:
         return peer.id in self._leaving
 
     def _start_change(self, change: MembershipChange, done: ChangeCallback) -> None:
-        raft, current = self._raft, self.current_membership
+        raft = self._raft
+        current = self.current_membership
         if not raft.is_raft_leader or raft.transfer is not None:
             raise NotLeaderError(raft.leader_to_redirect_to)
         if not raft.is_leader_with_applied_log:
@@ -316,7 +323,8 @@ class MembershipManager:
             )
 
     def _is_responsive(self, name: str) -> bool:
-        raft, peer = self._raft, RaftPeer(name)
+        raft = self._raft
+        peer = RaftPeer(name)
         since = pysyncobj_monotonic_time() - raft.conf.leaderFallbackTimeout
         if peer not in self.voters:
             since -= raft.timing.learner_grace_s
@@ -324,7 +332,8 @@ class MembershipManager:
 
     def _update_peers(self) -> None:
         """Update pysyncobj's voter set and the transport's peer list."""
-        raft, latest = self._raft, self.current_membership
+        raft = self._raft
+        latest = self.current_membership
         self.voters = _sorted_peers(
             member.name for member in latest.voters if member.name != self.me
         )
@@ -383,7 +392,9 @@ class LeadershipTransfer:
     def __init__(self, raft: RaftNode, to: str | None, done: TransferCallback) -> None:
         if not raft.is_raft_leader:
             raise NotLeaderError(raft.leader_to_redirect_to)
-        self._raft, self._target, self._done = raft, to, done
+        self._raft = raft
+        self._target = to
+        self._done = done
         self._deadline_s = pysyncobj_monotonic_time() + TRANSFER_TIMEOUT_S
         self._notified_at = float("-inf")
         if not self._candidates():

@@ -84,7 +84,8 @@ class RaftThread:
         deliver: Callable[[RaftResultBatch], None],
         open_disk: DiskOpener = OsDisk,
     ) -> None:
-        self.loop, self._deliver = loop, deliver
+        self.loop = loop
+        self._deliver = deliver
         self._completions: list[Callable[[], None]] = []
         self._leadership_changes: list[tuple[bool, int]] = []
         self._pending_updates: deque[RaftResultBatch] = deque()
@@ -248,7 +249,8 @@ class RaftThread:
         self._pending_updates.append(
             RaftResultBatch(status, self._completions, self._leadership_changes, self._fatal)
         )
-        self._completions, self._leadership_changes = [], []
+        self._completions = []
+        self._leadership_changes = []
         if not self._delivery_scheduled:
             self._delivery_scheduled = True
             # If the loop is closed, there is no receiver left.
@@ -259,7 +261,8 @@ class RaftThread:
         """Return True if the status is unchanged since it was last published. Runs several times
         per tick.
         """
-        raft, published = self.raft, self._published_status
+        raft = self.raft
+        published = self._published_status
         return (
             raft.applied_index == published.applied_index
             and raft.term == published.term

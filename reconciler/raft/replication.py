@@ -68,7 +68,9 @@ class _SnapshotTransfer:
     """A snapshot that is being sent to one follower."""
 
     def __init__(self, data: bytes, index: int, term: int) -> None:
-        self.data, self.index, self.term = data, index, term
+        self.data = data
+        self.index = index
+        self.term = term
         self.offset = 0
 
 
@@ -141,12 +143,14 @@ class LogReplication:
 
     def update_learners_if_due(self) -> None:
         """Send every learner a heartbeat with the entries it lacks, after a commit or a pause."""
-        raft, now = self._raft, pysyncobj_monotonic_time()
+        raft = self._raft
+        now = pysyncobj_monotonic_time()
         if now < self._learners_due_at:
             return
         self._learners_due_at = now + raft.timing.learner_heartbeat_s
         if raft.commit_index != self._learners_commit_index:
-            self._learners_commit_index, self._learners_notified_at = raft.commit_index, now
+            self._learners_commit_index = raft.commit_index
+            self._learners_notified_at = now
         self._send_to_connected(raft.members.non_voters)
 
     def _send_to_connected(self, peers: list[RaftPeer]) -> None:
@@ -182,7 +186,8 @@ class LogReplication:
         if pysyncobj_monotonic_time() < self._announce_at:
             return
         self._announce_at = float("inf")
-        raft, last = self._raft, self._raft.journal.last_entry
+        raft = self._raft
+        last = self._raft.journal.last_entry
         notice = AppendEntries(raft.term, 0, raft.commit_index, last.index, last.term, [])
         for peer in raft.voters:
             if peer in raft.connected_peers:
@@ -195,7 +200,8 @@ class LogReplication:
         """Send a follower the Raft log entries that it lacks, as far as buffer space allows, or a
         heartbeat if it lacks none.
         """
-        raft, journal = self._raft, self._raft.journal
+        raft = self._raft
+        journal = self._raft.journal
         while raft.transport.has_buffer_space(peer):
             last = raft.members.last_index_to_send_to_peer(peer)
             next_index = min(raft.next_index[peer], last + 1)
@@ -371,11 +377,9 @@ class LogReplication:
                 peer, AppendResponse(raft.term, chunk.number, 0, success=False, reset=False)
             )
             return
-        data, self._incoming_snapshot, self._incoming_from = (
-            bytes(self._incoming_snapshot),
-            bytearray(),
-            None,
-        )
+        data = bytes(self._incoming_snapshot)
+        self._incoming_snapshot = bytearray()
+        self._incoming_from = None
         try:
             received = snapshot.decode_snapshot(data, f"snapshot from {peer.id}")
         except LogCorruptError as error:
@@ -389,7 +393,8 @@ class LogReplication:
 
     def send_deferred_acks(self) -> None:
         """Send the deferred acknowledgements. Call only after the journal is synced."""
-        deferred, self._deferred_acks = self._deferred_acks, []
+        deferred = self._deferred_acks
+        self._deferred_acks = []
         for peer, ack in deferred:
             self._raft.transport.transmit(peer, ack)
 
@@ -418,7 +423,8 @@ class LogReplication:
         )
 
     def _append_entries(self, entries: list[RaftEntry]) -> None:
-        raft, journal = self._raft, self._raft.journal
+        raft = self._raft
+        journal = self._raft.journal
         appended: list[RaftEntry] = []
         for entry in entries:
             if entry.index < journal.first_index or journal.has_entry(entry.index, entry.term):
@@ -440,7 +446,8 @@ class LogReplication:
         """Return the index the leader should try next: just past the log's end, or the start of the
         conflicting term.
         """
-        raft, journal = self._raft, self._raft.journal
+        raft = self._raft
+        journal = self._raft.journal
         local_entry = journal.get_entry(index)
         if local_entry is None:
             return journal.last_entry.index + 1
@@ -459,7 +466,8 @@ class LogReplication:
             )
         source = (peer.id, chunk.term, chunk.index, chunk.size)
         if chunk.offset == 0:
-            self._incoming_snapshot, self._incoming_from = bytearray(), source
+            self._incoming_snapshot = bytearray()
+            self._incoming_from = source
         if self._incoming_from != source or chunk.offset != len(self._incoming_snapshot):
             return False
         self._incoming_snapshot += chunk.data
@@ -470,7 +478,8 @@ class LogReplication:
 
 
 def _check_entries(message: AppendEntries) -> None:
-    index, term = message.prev_index, message.prev_term
+    index = message.prev_index
+    term = message.prev_term
     for entry in message.entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term or not entry.command:
@@ -525,12 +534,14 @@ class ReadIndexTracker:
         """
         if not self._queued:
             return
-        raft, batch = self._raft, [self._queued.popleft() for _ in range(len(self._queued))]
+        raft = self._raft
+        batch = [self._queued.popleft() for _ in range(len(self._queued))]
         if not raft.is_leader_with_applied_log:
             for done in batch:
                 done(0, NotLeaderError(raft.leader_to_redirect_to))
             return
-        index, number = raft.commit_index, raft.replication.next_number
+        index = raft.commit_index
+        number = raft.replication.next_number
         raft.send_heartbeat()
         self._pending += [_PendingRead(raft.term, index, number, done) for done in batch]
         if not raft.voters:
@@ -538,7 +549,9 @@ class ReadIndexTracker:
 
     def complete_confirmed_reads(self) -> None:
         """Complete the reads that a majority has confirmed and whose index is applied."""
-        raft, pending, self._pending = self._raft, self._pending, []
+        raft = self._raft
+        pending = self._pending
+        self._pending = []
         for read in pending:
             if not raft.is_leader_with_applied_log or read.term != raft.term:
                 read.done(0, NotLeaderError(raft.leader_to_redirect_to))

@@ -56,7 +56,8 @@ def decode_snapshot(data: bytes, path: str) -> RaftSnapshot:
     if len(data) < start or not data.startswith((MAGIC, MAGIC_V1)):
         raise LogCorruptError("the Raft snapshot has an invalid header", path, 0)
     index, term, length = _HEADER.unpack_from(data, len(MAGIC))
-    header, body = data[len(MAGIC) : len(MAGIC) + _HEADER.size], data[start:]
+    header = data[len(MAGIC) : len(MAGIC) + _HEADER.size]
+    body = data[start:]
     if len(body) != length:
         raise LogCorruptError(
             f"the Raft snapshot has {len(body)} bytes, expected {length}", path, len(data)

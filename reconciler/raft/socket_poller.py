@@ -52,7 +52,8 @@ class EpollPoller:
 
     def poll(self, timeout_s: float) -> None:
         """Wait for events and handle them."""
-        wait_s, self.skip_next_wait = (0.0 if self.skip_next_wait else timeout_s), False
+        wait_s = 0.0 if self.skip_next_wait else timeout_s
+        self.skip_next_wait = False
         for descriptor, events in self._epoll.poll(wait_s):
             callback = self._callbacks.get(descriptor)
             if callback is not None:

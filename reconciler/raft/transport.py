@@ -54,7 +54,8 @@ class TlsTransport(PeerTransport):
     def __init__(self, settings: RaftSettings, poller: EpollPoller) -> None:
         super().__init__()
         self._settings = settings
-        self._me, self.timing = settings.me, settings.timing
+        self._me = settings.me
+        self.timing = settings.timing
         self._members: dict[str, RaftMember] = {}
         self.poller = poller
         self.reload_tls_identity()
@@ -82,11 +83,13 @@ class TlsTransport(PeerTransport):
             raise LogFailedError(
                 f"cannot load the node's certificate: {error}", at=str(settings.cert_file)
             ) from error
-        self.server_tls, self.client_tls = server, client
+        self.server_tls = server
+        self.client_tls = client
 
     def set_members(self, members: dict[str, RaftMember]) -> None:
         """Connect to these members and reject all others. A member's address may have changed."""
-        previous, self._members = self._members, members
+        previous = self._members
+        self._members = members
         self._check_soon()
         for name, member in previous.items():
             if members.get(name) != member:
@@ -124,7 +127,8 @@ class TlsTransport(PeerTransport):
             self._checked_at, self._next_check_at = now, float("inf")
             deadline = max(self._check_connections(now), now + MIN_CHECK_INTERVAL_S)
             self._next_check_at = min(self._next_check_at, deadline)
-        unread, self._partially_read = self._partially_read, set()
+        unread = self._partially_read
+        self._partially_read = set()
         for connection in sorted(unread, key=lambda conn: conn.descriptor):
             connection.on_socket_ready(connection.descriptor, READ)
         self._advance_handshakes()
@@ -144,7 +148,8 @@ class TlsTransport(PeerTransport):
         Peers that replied to our part of the handshake go first, because few in a flood do. The
         newest go next, because the oldest will be closed soon. epoll reports the rest again.
         """
-        ready, self._ready_handshakes = self._ready_handshakes, {}
+        ready = self._ready_handshakes
+        self._ready_handshakes = {}
         deadline = pysyncobj_monotonic_time() + HANDSHAKE_BUDGET_S
         for conn in sorted(
             ready,
@@ -195,7 +200,8 @@ class TlsTransport(PeerTransport):
 
     def _check_established_connections(self, now: float) -> float:
         """Ping and time out the peers as due, and return the time of the next check."""
-        timing, members = self.timing, self.raft.members
+        timing = self.timing
+        members = self.raft.members
         # Names are compared instead of peers, whose hash is computed in Python.
         in_use = {peer.id for peer in self.raft.peers_with_active_traffic()}
         voters = {peer.id for peer in members.voters} if members.is_voter else set()
@@ -338,13 +344,16 @@ class PeerConnection:
     def __init__(
         self, transport: TlsTransport, raw: socket.socket, dialled_name: str | None
     ) -> None:
-        self._transport, self._raw, self.dialled_name = transport, raw, dialled_name
+        self._transport = transport
+        self._raw = raw
+        self.dialled_name = dialled_name
         self.peer: RaftPeer | None = None
         self.last_received_at = pysyncobj_monotonic_time()
         self._pinged_at = float("-inf")
         self.needs_frequent_pings = False
         self._tls: ssl.SSLSocket | None = None
-        self._incoming, self._outgoing = bytearray(), bytearray()
+        self._incoming = bytearray()
+        self._outgoing = bytearray()
         self._closed = False
         raw.setblocking(False)
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -488,7 +497,8 @@ class PeerConnection:
 
     def _dispatch_frames(self) -> None:
         assert self.peer is not None
-        start, data = 0, self._incoming
+        start = 0
+        data = self._incoming
         while len(data) - start >= _FRAME_LENGTH.size:
             (length,) = _FRAME_LENGTH.unpack_from(data, start)
             if length > messages.MAX_FRAME_BYTES:

@@ -91,11 +91,9 @@ def build_service_action_buttons(
     state: ClusterSnapshot, service: ServiceResponse, rollback_plan: DeployPlanResponse | None
 ) -> list[ActionButton]:
     """Return the rollback, restart and scale actions that apply to a service."""
-    name, base_path, count = (
-        service.name,
-        f"/services/{service.name}",
-        service.replicas.desired,
-    )
+    name = service.name
+    base_path = f"/services/{service.name}"
+    count = service.replicas.desired
     has_volume = any(name in volume.services for volume in state.volumes)
     strategy_text = STOP_FIRST_EXPLANATION if has_volume else START_FIRST_EXPLANATION
     actions = [
@@ -170,7 +168,8 @@ def list_changed_settings(plan: DeployPlanResponse) -> list[tuple[str, str, str]
 def _rollback_action(
     service: ServiceResponse, previous: RevisionRow, strategy_text: str, *, offers_hold: bool
 ) -> ActionButton:
-    name, source = service.name, "" if service.owner == "manual" else service.owner
+    name = service.name
+    source = "" if service.owner == "manual" else service.owner
     live = next((item for item in service.revisions if item.number == service.revision), service)
     drift_warning = (
         f"The service then drifts from {source}. Without a hold, the next commit that changes it "
@@ -207,7 +206,8 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
     """Return the web UI's drain or undrain button for a node, or an empty list if the node
     is down.
     """
-    name, count = node.name, node.allocations
+    name = node.name
+    count = node.allocations
     if node.status == "down":
         return []
     if node.status == "draining":
@@ -221,10 +221,8 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
                 steps=("Marks the node as schedulable. Existing allocations do not move back.",),
             )
         ]
-    pinned, shortages = (
-        services_with_volumes_on_node(state, node),
-        find_capacity_shortages_after_node_loss(state, node),
-    )
+    pinned = services_with_volumes_on_node(state, node)
+    shortages = find_capacity_shortages_after_node_loss(state, node)
     moves = choose_singular_or_plural(range(count), "moves", "move")
     steps = [
         f"{format_count(count, 'allocation')} {moves} to other nodes. Replacements start first."
@@ -256,7 +254,9 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
     """Return a volume's backup, verify and restore actions, or "mark as lost" if its node
     is down and no other node reaches the machine.
     """
-    name, base_path, services = volume.name, f"/volumes/{volume.name}", volume.services
+    name = volume.name
+    base_path = f"/volumes/{volume.name}"
+    services = volume.services
     if volume.status in ("gone", "moving") or volume.held or volume.reachable_node_hint:
         return []
     if volume.status == "waiting":

@@ -71,14 +71,17 @@ def build_alarm_cards(state: ClusterSnapshot) -> list[AlarmCard]:
 def _build_alarm_card(
     state: ClusterSnapshot, root: AlarmRow, symptoms: list[AlarmRow]
 ) -> AlarmCard:
-    traits, deploy = get_alarm_traits(root.kind), _find_related_deploy(state, root)
+    traits = get_alarm_traits(root.kind)
+    deploy = _find_related_deploy(state, root)
     link = traits.page.format(root.subject), "View details"
     if root.kind == AlarmKind.HOTFIX and any(task.name == root.subject for task in state.tasks):
         link = f"/tasks/{root.subject}", "View details"
     effects = " ".join(_as_sentence(alarm.what, alarm) for alarm in symptoms[:MAX_SYMPTOMS])
     if len(symptoms) > MAX_SYMPTOMS:
         effects += f" And {len(symptoms) - MAX_SYMPTOMS} more."
-    intro, command, description = traits.command_intro, root.line, traits.command_description
+    intro = traits.command_intro
+    command = root.line
+    description = traits.command_description
     if intro == "Logs:" and not command.startswith("mill logs"):
         intro = "Suggested command:"
     author, commit, change = (
@@ -89,7 +92,8 @@ def _build_alarm_card(
     elif root.last_change and root.since:
         last_change = build_change_view(root.last_change)
         before = format_time_span(seconds_between(root.last_change.at, root.since))
-        author, commit = last_change.author, last_change.commit
+        author = last_change.author
+        commit = last_change.commit
         change = f"{root.last_change.summary}, {before} before"
     rank = _get_rank(root)
     source = state.find_source(root.subject) if root.kind == AlarmKind.SOURCE else None

@@ -168,7 +168,8 @@ class _AsgiExchange:
 
     async def receive(self) -> Message:
         if self._body is not None:
-            body, self._body = self._body, None
+            body = self._body
+            self._body = None
             return {"type": "http.request", "body": body, "more_body": False}
         await self._finished.wait()
         return {"type": "http.disconnect"}

@@ -160,7 +160,8 @@ class WebUiApp:
 
     async def handle_request(self, request: Request) -> Response:
         """Serve a page or a static file, or process a submitted form."""
-        path, host = request.scope["path"], request.headers.get("host", "")
+        path = request.scope["path"]
+        host = request.headers.get("host", "")
         state = self._backend.ledger.state
         CLUSTER_NAMES.set((state.services, state.tasks, state.sources, state.volumes, state.nodes))
         if not self._is_allowed_host(
@@ -391,7 +392,8 @@ class WebUiApp:
         """Yield the page as a server-sent event each time its content changes."""
         path, index = (browser.request.query_params.get(name, "") for name in ("page", "index"))
         query = {name: browser.request.query_params.get(name, "") for name in VIEW_OPTIONS}
-        last_page, ledger = "", self._backend.ledger
+        last_page = ""
+        ledger = self._backend.ledger
         # The browser already has this version, unless it lacks a plan that was not ready.
         if str(ledger.state.index) == index and not path.startswith("/sources"):
             await self._wait_for_state_change(ledger.state)
@@ -526,7 +528,8 @@ class WebUiApp:
         )
         from reconciler.ui.rendering import MessagePage, render_public_page
 
-        params, now_ms = browser.request.query_params, self._backend.clock.wall_ms()
+        params = browser.request.query_params
+        now_ms = self._backend.clock.wall_ms()
         pending = self.sessions.decrypt_cookie(
             PendingSignIn, browser.cookies.get(f"{self._cookie_name}-sign-in", ""), now_ms
         )

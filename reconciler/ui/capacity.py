@@ -68,7 +68,8 @@ def _memory_segments(memory_by_service: dict[str, int], total: int) -> list[Memo
         visible[format_count(len(small), "small service")] = sum(
             memory_by_service[name] for name in small
         )
-    segments, offset = [], 0.0
+    segments = []
+    offset = 0.0
     for name, memory in visible.items():
         width = 100 * memory / total
         segments.append(
@@ -136,10 +137,8 @@ def _ready_nodes(state: ClusterSnapshot) -> list[NodeRow]:
 
 def describe_node_loss(state: ClusterSnapshot, node: NodeRow) -> str:
     """Describe what would happen to the node's allocations if it failed now."""
-    pinned, shortages = (
-        services_with_volumes_on_node(state, node),
-        find_capacity_shortages_after_node_loss(state, node),
-    )
+    pinned = services_with_volumes_on_node(state, node)
+    shortages = find_capacity_shortages_after_node_loss(state, node)
     pinned_note = (
         f"; {join_names(pinned)} would be down until the node returns or you restore the data"
         if pinned

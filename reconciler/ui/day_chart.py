@@ -52,7 +52,8 @@ def build_day_chart(
     environment: str,
 ) -> DayChart:
     """Chart the selected environment, or else production. Only production's alarms are recorded."""
-    axis, index = EventHistoryTimeAxis(state.now, HOURS), EnvironmentIndex(state)
+    axis = EventHistoryTimeAxis(state.now, HOURS)
+    index = EnvironmentIndex(state)
     shown = {environment} if environment else set(PRODUCTION_NAMES)
     # Nothing runs in production, so show all environments except previews.
     if not environment and shown.isdisjoint(index.names):

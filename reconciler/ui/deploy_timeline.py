@@ -97,7 +97,8 @@ def build_deploy_timeline(state: ClusterSnapshot, deploy: DeployView) -> DeployT
 
     def build_row(container: _ContainerPhases) -> TimelineRow:
         times_s = container.times_s
-        start, end = times_s.get("starting", end_s), times_s.get("healthy", end_s)
+        start = times_s.get("starting", end_s)
+        end = times_s.get("healthy", end_s)
         pulled = min(start, phase_times.get("pulled", end_s))
         return TimelineRow(
             name=container.name,

@@ -49,7 +49,9 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployView:
-    origin, reason, change = deploy.origin, deploy.reason, state.changes_by_deploy.get(deploy.id)
+    origin = deploy.origin
+    reason = deploy.reason
+    change = state.changes_by_deploy.get(deploy.id)
     names = [item.name for item in (*deploy.services, *deploy.tasks) if item.action != "unchanged"]
     names = [name for name in names if name not in (deploy.unaffected or ())]
     is_running = deploy.outcome in IN_PROGRESS_OUTCOMES
@@ -111,7 +113,8 @@ def index_deploys_by_revision(state: ClusterSnapshot) -> dict[tuple[str, int], D
     # Whichever deploy created a live revision, it is listed under the release that it runs.
     by_id = {deploy.id: deploy for deploy in deploys}
     for row in state.services:
-        release, created = by_id.get(row.release or ""), by_revision.get((row.name, row.revision))
+        release = by_id.get(row.release or "")
+        created = by_revision.get((row.name, row.revision))
         if release and created and created.id != release.id:
             action = "" if created.is_from_git else _describe_last_action(created)
             by_revision[row.name, row.revision] = replace(

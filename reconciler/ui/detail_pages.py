@@ -202,7 +202,8 @@ async def load_node(api: InProcessApiClient, state: ClusterSnapshot, node: NodeR
         report = await api.call(ShowResourceUsage())
         nodes, allocations = report.nodes, report.allocations
     except ApiResponseError:  # The rest of the page is still useful.
-        nodes, allocations = (), ()
+        nodes = ()
+        allocations = ()
     return NodePage(
         usage=next((usage for usage in nodes if usage.name == node.name), None),
         usage_by_alloc={usage.id: usage for usage in allocations},
@@ -277,7 +278,9 @@ async def load_logs(
     names = form.name.replace(",", " ").split()
     if not names and len(state.services) <= MAX_NAMES:
         names = [service.name for service in state.services]
-    grep, since, until = form.grep, form.since.strip(), form.until.strip()
+    grep = form.grep
+    since = form.since.strip()
+    until = form.until.strip()
     filters = (("--grep", grep), ("--since", since), ("--until", until))
     options = [word for option, value in filters if value for word in (option, value)]
     result = LogSearchResult()

@@ -34,7 +34,8 @@ class EventHistoryTimeAxis(msgspec.Struct, frozen=True):
     @property
     def ticks(self) -> list[tuple[float, str]]:
         """Return the positions and labels of round times, or of days if the axis covers a week."""
-        end, step = parse_timestamp(self.now), TICK_MINUTES_BY_HOURS[self.hours]
+        end = parse_timestamp(self.now)
+        step = TICK_MINUTES_BY_HOURS[self.hours]
         last = end - timedelta(minutes=(60 * end.hour + end.minute) % step, seconds=end.second)
         marks = [last - timedelta(minutes=step * n) for n in range(60 * self.hours // step)]
         return [

@@ -56,7 +56,8 @@ async def search_logs(
 
 
 async def _read_logs(api: InProcessApiClient, call: SearchLogs, *, stale: bool) -> LogSearchResult:
-    result, decoder = LogSearchResult(), SseDecoder()
+    result = LogSearchResult()
+    decoder = SseDecoder()
     try:
         async with (
             asyncio.timeout(SEARCH_TIMEOUT_S),
@@ -89,7 +90,8 @@ async def read_log_tail(api: InProcessApiClient, name: str) -> list[LogRow]:
 
 async def follow_logs(api: InProcessApiClient, name: str) -> AsyncGenerator[bytes, None]:
     """Yield a service's new log lines as server-sent events for the browser."""
-    call, decoder = StreamLogs(name, follow=True, tail=0), SseDecoder()
+    call = StreamLogs(name, follow=True, tail=0)
+    decoder = SseDecoder()
     async with aclosing(api.stream(call)) as chunks:
         async for chunk in chunks:
             events = (message.data for message in decoder.feed(chunk) if message.event == "log")

@@ -149,7 +149,8 @@ async def _load_overview(
     pipelines, history = await asyncio.gather(
         fetch_pipelines(api, state), api.call_with_local_fallback(ListAlarmHistory())
     )
-    previews, running = request.shows_previews, {deploy.id for deploy in state.running}
+    previews = request.shows_previews
+    running = {deploy.id for deploy in state.running}
     deploys = [build_deploy_view(state, deploy) for deploy in state.deploys if deploy.id in running]
     recent_changes = [
         change

@@ -159,7 +159,8 @@ def _approval_actions(
     """
     plan = result.plan if result else None
     closed = [gate.gate for gate in waiting.gates if not gate.open]
-    source, commit = row.name, waiting.commit
+    source = row.name
+    commit = waiting.commit
     if waiting.approved_by:
         return [
             ActionButton(

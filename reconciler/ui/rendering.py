@@ -111,7 +111,8 @@ def render_page(
     rehearsal: Rehearsal | None,
 ) -> str:
     """Render a page for a signed-in user."""
-    now, path = state.now, "/missing" if isinstance(page, NotFoundPage) else request.path
+    now = state.now
+    path = "/missing" if isinstance(page, NotFoundPage) else request.path
     section = path.strip("/").split("/")[0]
     environment = request.environment if request.is_filterable else ""
     nav_icons = alarm_icons_for_navigation_bar(cards)
@@ -152,10 +153,8 @@ def render_page(
         day=lambda at: formatting.format_day(at, now),
         since=lambda at: formatting.format_time_span(formatting.seconds_between(at, now)),
     )
-    template, variables = (
-        templates.get_template(page.template),
-        asdict(state) | asdict(layout) | asdict(page),
-    )
+    template = templates.get_template(page.template)
+    variables = asdict(state) | asdict(layout) | asdict(page)
     html = template.render(variables)
     if form_result and 'id="form-result"' not in html:  # The form's object is no longer shown.
         html = template.render(variables, form_result=replace(form_result, subject=""))

@@ -104,7 +104,9 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
 
 def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) -> ActionButton:
     """Describe the plan. The form names both releases, so that it does that or is rejected."""
-    name, target, live = source.name, plan.target, source.release
+    name = source.name
+    target = plan.target
+    live = source.release
     changes = [("commit", _format_release(live) if live else "unknown", _format_release(target))]
     changes += [
         (f"secret {secret}", f"version {live.secrets[secret]}", f"version {version}")

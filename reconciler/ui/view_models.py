@@ -55,7 +55,8 @@ def group_services_by_deploy(state: ClusterSnapshot) -> list[ServiceGroup]:
 
     Allocations that a running deploy has started already appear under that deploy.
     """
-    deploys_by_revision, groups = index_deploys_by_revision(state), dict[str, ServiceGroup]()
+    deploys_by_revision = index_deploys_by_revision(state)
+    groups = dict[str, ServiceGroup]()
     running = [build_deploy_view(state, deploy) for deploy in state.running]
     running_by_name = {name: deploy for deploy in running for name in deploy.names}
 
@@ -82,7 +83,8 @@ def group_services_by_deploy(state: ClusterSnapshot) -> list[ServiceGroup]:
 
 def service_group_matches_search(group: ServiceGroup, search: str) -> bool:
     """Return whether a deploy, its services or its allocations match all search terms."""
-    deploy, services = group.deploy, [service.row for service in group.services]
+    deploy = group.deploy
+    services = [service.row for service in group.services]
     text = " ".join(
         (
             *((deploy.summary, deploy.author, deploy.commit, deploy.source) if deploy else ()),
@@ -138,7 +140,8 @@ def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
 def build_host_views(state: ClusterSnapshot) -> list[HostView]:
     """Return the hosts of all routes, those with a certificate error first."""
     certificates = {certificate.host: certificate for certificate in state.certificates}
-    hosts, routes = [], build_route_views(state)
+    hosts = []
+    routes = build_route_views(state)
     for name in sorted({route.host for route in state.routes}):
         cert = certificates.get(name) or HostCertificateRow(host=name, ordering=False)
         remaining_fraction = (

@@ -83,7 +83,8 @@ class WaitingCommitPlanCache:
             for key, plan in list(self._plans.items())[-MAX_CACHED_PLANS:]
             if now_s < plan.expires_at_s + PLAN_LIFETIME_S
         }
-        name, commit = source.name, gated.commit
+        name = source.name
+        commit = gated.commit
         # A plan is outdated once the source's settings or services change, or the earlier stage has
         # run the commit and so determined its images.
         revisions = [row.revision for row in cluster.services if row.owner == name]

@@ -23,7 +23,8 @@ class ClockJumpTracker:
         """Return how far the clock has jumped ahead, or 0 once it has stayed there for a day."""
         boot_ms = wall_ms - uptime_ms
         if abs(boot_ms - self._boot_ms) > JUMP_TOLERANCE_MS:
-            self._boot_ms, self._jumped_at_ms = boot_ms, uptime_ms
+            self._boot_ms = boot_ms
+            self._jumped_at_ms = uptime_ms
         if (
             boot_ms - self._trusted_boot_ms <= JUMP_TOLERANCE_MS
             or uptime_ms - self._jumped_at_ms >= CONFIRMATION_MS

@@ -84,7 +84,9 @@ class FailureTracker:
     def record(
         self, activity: str, kind: str, name: str, error: Exception, is_retried: bool = True
     ) -> None:
-        now_s, key, error = self._clock.monotonic(), (activity, kind, name), _first_error(error)
+        now_s = self._clock.monotonic()
+        key = (activity, kind, name)
+        error = _first_error(error)
         series = self._series.get(key)
         if series is None or series.has_ended(now_s):
             self._prune()
@@ -96,7 +98,8 @@ class FailureTracker:
             )
         series.failure = series.failure._replace(reason=describe_error(error))
         series.longest_interval_s = max(series.longest_interval_s, now_s - series.last_s)
-        series.count, series.last_s = series.count + 1, now_s
+        series.count = series.count + 1
+        series.last_s = now_s
         if not isinstance(error, MillError):
             series.is_lasting |= bool(name) or series.count >= MIN_REPEATS
         elif not isinstance(error, Unavailable):  # a lost node or quorum has its own alarm
@@ -142,7 +145,10 @@ class contain:
     __slots__ = ("_is_retried", "_kind", "_name", "has_failed")
 
     def __init__(self, kind: str, name: str, *, is_retried: bool = True) -> None:
-        self._kind, self._name, self._is_retried, self.has_failed = kind, name, is_retried, False
+        self._kind = kind
+        self._name = name
+        self._is_retried = is_retried
+        self.has_failed = False
 
     def __enter__(self) -> contain:
         return self
@@ -253,7 +259,8 @@ _logged_at_s: dict[tuple[str, str, str], float] = {}
 
 
 def _log_failure(activity: str, item: str, error: Exception) -> None:
-    key, now_s = (activity, item, describe_error(error)), time.monotonic()
+    key = (activity, item, describe_error(error))
+    now_s = time.monotonic()
     if now_s - _logged_at_s.get(key, -LOG_INTERVAL_S) < LOG_INTERVAL_S:
         return
     if len(_logged_at_s) >= MAX_TRACKED_FAILURES:

@@ -27,7 +27,8 @@ class _SteppedTimeout:
     """A timeout that expires after TIMEOUT_STEPS timers in a row."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._step_s, self._remaining_steps = timeout_s / TIMEOUT_STEPS, TIMEOUT_STEPS
+        self._step_s = timeout_s / TIMEOUT_STEPS
+        self._remaining_steps = TIMEOUT_STEPS
         self._timeout = asyncio.Timeout(None)
 
     async def __aenter__(self) -> None:

@@ -30,5 +30,6 @@ def find_removed_and_added(before: Sequence[T], after: Sequence[T]) -> tuple[set
     Neither sequence may contain duplicates.
     """
     old_slice, new_slice = find_differing_slices(before, after)
-    old, new = set(before[old_slice]), set(after[new_slice])
+    old = set(before[old_slice])
+    new = set(after[new_slice])
     return old - new, new - old

@@ -28,7 +28,8 @@ class _TimerGroup:
 
     def _run_callbacks(self) -> None:
         del _groups[self._key]
-        callbacks, self.callbacks = self.callbacks, {}
+        callbacks = self.callbacks
+        self.callbacks = {}
         for callback in callbacks.values():
             callback()
 

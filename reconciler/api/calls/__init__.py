@@ -150,7 +150,8 @@ class BaseCall(msgspec.Struct, frozen=True):
 
     def to_http(self, *, stale: bool = False) -> HttpRequest:
         """Return the HTTP request. `stale` accepts the node's local state, if the route can."""
-        route, values = self.route, msgspec.structs.asdict(self)
+        route = self.route
+        values = msgspec.structs.asdict(self)
         path = "/".join(
             escape_path_segment(values.pop(segment[1:-1])) if segment.startswith("{") else segment
             for segment in route.path.split("/")
@@ -161,7 +162,8 @@ class BaseCall(msgspec.Struct, frozen=True):
             headers["content-type"] = route.upload_media_type or "application/json"
             body = body if isinstance(body, bytes) else msgspec.json.encode(body)
         # The defaults belong to the last fields.
-        fields, defaults = self.__struct_fields__, self.__struct_defaults__
+        fields = self.__struct_fields__
+        defaults = self.__struct_defaults__
         default_of = dict(zip(reversed(fields), reversed(defaults), strict=False))
         query = [
             (name.removesuffix("_"), "true" if item is True else str(item))

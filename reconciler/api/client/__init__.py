@@ -286,7 +286,8 @@ class Client(NamedCalls):
         While the deploy is queued, the callback `told` receives events that name the blocking
         deploys.
         """
-        options, key = options or DeployOptions(), key or secrets.token_hex(16)
+        options = options or DeployOptions()
+        key = key or secrets.token_hex(16)
         call = replace(build_manifest_call(StartDeploy, files, options), detach=True)
         try:
             response = await self._api.open_call(call, key=key)

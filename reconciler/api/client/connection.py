@@ -565,7 +565,8 @@ def describe_os_error(error: BaseException) -> str:
     """Return the message of the underlying OS error, which libraries wrap in their
     own exceptions.
     """
-    text, cause = str(error), error.__cause__ or error.__context__
+    text = str(error)
+    cause = error.__cause__ or error.__context__
     while cause is not None:
         if isinstance(cause, OSError) and cause.strerror:
             # asyncio overwrites strerror, so look it up by errno. DNS errors (gaierror) have

@@ -30,12 +30,10 @@ class EndpointMethod(Generic[A]):
     def __init__(
         self, method: str, path: str, response_type: type[A], *, idempotent: bool = False
     ) -> None:
-        self._method, self._path, self._response_type, self._idempotent = (
-            method,
-            path,
-            response_type,
-            idempotent,
-        )
+        self._method = method
+        self._path = path
+        self._response_type = response_type
+        self._idempotent = idempotent
 
     def __get__(self, client: _ConnectedClient, _owner: type) -> Callable[..., Awaitable[A]]:
         return partial(self._call, client._api)

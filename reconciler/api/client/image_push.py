@@ -149,7 +149,9 @@ class ImagePush(msgspec.Struct):
         )
         await response.aclose()
         upload = self._path("blobs", f"uploads/{response.headers['docker-upload-uuid']}")
-        digest, offset, source = hashlib.sha256(), 0, _coalesce_chunks(chunks())
+        digest = hashlib.sha256()
+        offset = 0
+        source = _coalesce_chunks(chunks())
         next_chunk = asyncio.create_task(asyncio.to_thread(next, source, b""))
         try:
             while chunk := await next_chunk:

@@ -196,7 +196,8 @@ class ApiApp:
         self.router = PathRouter(CALLS)
         self._read_pacer = ReadPacer(lambda: bool(backend.ledger.state.running_deploys()))
         self._authenticator = _Authenticator(self.server_context)
-        registry, git = RegistryServer(self.server_context), GitServer(self.server_context)
+        registry = RegistryServer(self.server_context)
+        git = GitServer(self.server_context)
         self.mounts: dict[str, tuple[Callable[[str], bool], MountHandler, AuditActionGetter]] = {
             "images": (
                 lambda path: path.startswith(f"{REGISTRY_PATH_PREFIX}/"),

@@ -24,7 +24,8 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
 
-MAX_FILE_BYTES, MAX_FILES = 4 << 20, 16
+MAX_FILE_BYTES = 4 << 20
+MAX_FILES = 16
 RETENTION_DAYS = 90
 """A file is deleted once its last record is this old, or earlier if there are more than
 `MAX_FILES`.
@@ -59,7 +60,8 @@ class AuditLog:
     """The audit log files of one node."""
 
     def __init__(self, directory: Path, clock: Clock) -> None:
-        self._directory, self._clock = directory, clock
+        self._directory = directory
+        self._clock = clock
         self._fd = -1
         self._lost_records = 0
         self._write_error = ""

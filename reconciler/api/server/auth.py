@@ -147,11 +147,13 @@ async def wait_until_token_invalid(
 
     If `token` is None, this node has not replicated it yet, and looks it up by `presented`.
     """
-    lookup, checks = TokenLookup(backend.cluster_key), 0
+    lookup = TokenLookup(backend.cluster_key)
+    checks = 0
     while True:
         tokens = backend.ledger.state.tokens
         if token is None:
-            token, checks = lookup.find_by_secret_value(tokens.values(), presented), checks + 1
+            token = lookup.find_by_secret_value(tokens.values(), presented)
+            checks = checks + 1
             if token is None and checks > MAX_UNKNOWN_TOKEN_CHECKS:
                 return TOKEN_REVOKED_MESSAGE
         elif token.id != ROOT_TOKEN_ID:  # the root token is not in the replicated state

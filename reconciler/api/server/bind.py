@@ -40,7 +40,8 @@ class _CallWithInvalidBody:
     """
 
     def __init__(self, call: BaseCall, error: MillError) -> None:
-        self._call, self._error = call, error
+        self._call = call
+        self._error = error
 
     def __getattr__(self, name: str) -> object:
         if name == "body":
@@ -54,7 +55,8 @@ def bind(*bindings: Binding[RequestContext]) -> tuple[Endpoint, ...]:
 
 
 def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
-    call, route = binding.call, binding.call.route
+    call = binding.call
+    route = binding.call.route
     types = {field.name: field.type for field in msgspec.structs.fields(call)}
     query = {
         name: _describe_query_param(name, kind)

@@ -350,7 +350,8 @@ def deploy_idempotency_key(ctx: RequestContext, files: Mapping[str, bytes] | Non
 
 
 def _build_request_id(ctx: RequestContext, content: object) -> str:
-    key, request = read_idempotency_key(ctx), ctx.request
+    key = read_idempotency_key(ctx)
+    request = ctx.request
     if not key:
         return ""
     query = sorted((name, value) for name, value in ctx.query.items() if name not in _WAIT_PARAMS)

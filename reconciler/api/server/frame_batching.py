@@ -24,7 +24,8 @@ async def batch_frames(
     A frame that follows a pause is not delayed, and neither are the last ones of the stream.
     """
     buffer = bytearray()
-    has_news, has_room = asyncio.Event(), asyncio.Event()
+    has_news = asyncio.Event()
+    has_room = asyncio.Event()
 
     async def read_frames() -> None:
         async for frame in frames:
@@ -40,7 +41,8 @@ async def batch_frames(
         while True:
             await has_news.wait()
             has_news.clear()
-            batch, has_ended = bytes(buffer), reader.done()
+            batch = bytes(buffer)
+            has_ended = reader.done()
             buffer.clear()
             has_room.set()
             if batch:

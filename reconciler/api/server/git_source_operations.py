@@ -148,7 +148,8 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
 
     def schedule_poll(self, name: str) -> None:
         """Make the source and preview controllers poll a source soon."""
-        controller, previews = self.get_controller(), self.get_preview_controller()
+        controller = self.get_controller()
+        previews = self.get_preview_controller()
         if controller is not None:
             controller.request_poll(name)
         if previews is not None:

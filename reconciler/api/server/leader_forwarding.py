@@ -218,7 +218,8 @@ class LeaderForwarder:
             return ClosingStreamingResponse(
                 frames, response.status_code, headers, release=response.aclose
             )
-        body, chunks = bytearray(), response.aiter_raw()
+        body = bytearray()
+        chunks = response.aiter_raw()
         try:
             while True:
                 async with asyncio.timeout(READ_RESPONSE_TIMEOUT_S):

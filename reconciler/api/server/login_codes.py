@@ -13,7 +13,8 @@ from reconciler.api.token_formats import MAX_LOGIN_ADDRESSES, LoginCode, format_
 
 def build_login_code(ctx: RequestContext, cluster: str, token: str = "", name: str = "") -> str:
     """Build a login code for the context `cluster`, with this node's address listed first."""
-    state, local_node = ctx.local_cluster_state, ctx.server_dependencies.node
+    state = ctx.local_cluster_state
+    local_node = ctx.server_dependencies.node
     nodes = sorted(state.nodes.values(), key=lambda node: (node.name != local_node, node.name))
     addresses = tuple(node.api for node in nodes)[:MAX_LOGIN_ADDRESSES]
     uses_tls = any(address_to_base_url(node.api).startswith("https:") for node in nodes)

@@ -134,7 +134,8 @@ def check_issuer_url(issuer: str) -> None:
         url = urlsplit(issuer)
         valid = url.scheme in ("http", "https") and url.port != 0
     except ValueError:  # its message may quote part of a password
-        url, valid = urlsplit(""), False
+        url = urlsplit("")
+        valid = False
     if not valid or not url.hostname or url.query or url.fragment or "@" in url.netloc:
         raise Unprocessable(
             f"invalid issuer URL {redact_url(issuer)[:MAX_QUOTED_CHARS]!r}",
@@ -283,7 +284,8 @@ def resolve_role_from_claims(settings: SignInProvider, claims: Claims) -> UiRole
 
 def _explain_no_role(settings: SignInProvider, claims: Claims) -> tuple[str, str]:
     """Return why the claims grant no role, and what to do about it."""
-    claim, issuer = settings.claim, settings.issuer
+    claim = settings.claim
+    issuer = settings.issuer
     present = get_oidc_claim_values(claims, claim)
     if present and claim in VERIFICATION_FLAGS and not _verification_status(claims, claim):
         return (
@@ -379,7 +381,8 @@ async def _verify_id_token(
             f"cannot parse the ID token from {settings.issuer}",
             hint="check that the issuer is an OpenID Connect provider",
         ) from error
-    audience, expires = claims.get("aud"), claims.get("exp")
+    audience = claims.get("aud")
+    expires = claims.get("exp")
     audience_matches = (
         settings.client in (audience if isinstance(audience, list) else [audience])
         and claims.get("azp", settings.client) == settings.client
@@ -428,7 +431,8 @@ async def _request_json(
     form: dict[str, str] | None = None,
 ) -> Any:
     """Send a request to the provider and decode its JSON response, with time and size limits."""
-    host, body = urlsplit(url).netloc, b""
+    host = urlsplit(url).netloc
+    body = b""
     try:
         async with (
             asyncio.timeout(PROVIDER_TIMEOUT_S),

@@ -97,7 +97,8 @@ def check_source_in_token_scope(ctx: Caller, name: str) -> None:
     That includes the removed services that a rollback could restore. A source that does not exist
     or owns nothing is outside the scope of every limited token.
     """
-    allowed, state = services_allowed_for_token(ctx), ctx.local_cluster_state
+    allowed = services_allowed_for_token(ctx)
+    state = ctx.local_cluster_state
     if not allowed:
         return
     names = (

@@ -14,7 +14,8 @@ from reconciler.util.aligned_timers import sleep_until_next_tick
 log = structlog.get_logger()
 TOKEN_USE_RESOLUTION_MS = 3_600_000
 """A token in constant use adds only one small log entry per hour."""
-TOKEN_USE_FLUSH_INTERVAL_S, CHECKS_PER_FLUSH = 60.0, 15
+TOKEN_USE_FLUSH_INTERVAL_S = 60.0
+CHECKS_PER_FLUSH = 15
 
 
 class TokenUsageTracker:
@@ -37,7 +38,8 @@ class TokenUsageTracker:
         These are the tokens used since the last call whose recorded use is older than
         TOKEN_USE_RESOLUTION_MS.
         """
-        seen, self._seen = self._seen, set()
+        seen = self._seen
+        self._seen = set()
         return tuple(
             sorted(
                 token_id
@@ -51,7 +53,8 @@ class TokenUsageTracker:
         while True:
             for _ in range(CHECKS_PER_FLUSH):
                 await sleep_until_next_tick(TOKEN_USE_FLUSH_INTERVAL_S / CHECKS_PER_FLUSH)
-                tokens, now_ms = ledger.state.tokens, ledger.clock.wall_ms()
+                tokens = ledger.state.tokens
+                now_ms = ledger.clock.wall_ms()
                 if any(
                     is_token_expiring(tokens[key], now_ms) for key in self._seen & tokens.keys()
                 ):

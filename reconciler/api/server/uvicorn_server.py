@@ -345,7 +345,8 @@ class _WriteCoalescer:
     """
 
     def __init__(self, app: ASGI3Application, cycle: RequestResponseCycle) -> None:
-        self._app, self._cycle = cast("ASGIApp", app), cycle
+        self._app = cast("ASGIApp", app)
+        self._cycle = cycle
         self._transport = cycle.transport
         self._buffer: list[bytes] = []
 

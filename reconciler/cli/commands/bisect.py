@@ -186,7 +186,8 @@ async def _find_first_bad_commit(
     Also returns the older commits that could not be tested, any of which could be the real first
     failure.
     """
-    bad, skipped = -1, set[int]()
+    bad = -1
+    skipped = set[int]()
     position: int | None = 0
     while position is not None:
         commit = job.commits[position]
@@ -278,10 +279,8 @@ async def _test_commit(
                     "MILL_URL": url,
                 },
             )
-            check_exit, preview_end = (
-                asyncio.ensure_future(process.wait()),
-                asyncio.ensure_future(anext(events, None)),
-            )
+            check_exit = asyncio.ensure_future(process.wait())
+            preview_end = asyncio.ensure_future(anext(events, None))
             try:
                 await asyncio.wait({check_exit, preview_end}, return_when=asyncio.FIRST_COMPLETED)
                 if preview_end.done():

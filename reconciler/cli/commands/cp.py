@@ -86,12 +86,15 @@ def copy_files(
       mill cp ./fixtures web:/tmp
       mill cp --inherit-owner uploads/. web:/app/uploads
     """
-    source_path, target_path = parse_copy_path(source), parse_copy_path(target)
+    source_path = parse_copy_path(source)
+    target_path = parse_copy_path(target)
     match source_path, target_path:
         case str(), ContainerPath(name, path):
-            direction, local = "in", source_path
+            direction = "in"
+            local = source_path
         case ContainerPath(name, path), str():
-            direction, local = "out", target_path
+            direction = "out"
+            local = target_path
         case _:
             raise click.UsageError(
                 "exactly one of the two paths must be in a container, for example: "

@@ -463,7 +463,8 @@ async def deploy_example_service(
     echo("building the example image from this machine's Python...")
     images = await asyncio.to_thread(build_example_images)
     text = ensure_example_manifest(f"127.0.0.1:{legacy_port}/{EXAMPLE_NAME}:", echo)
-    transcript, done = DeployProgressFormatter(), False
+    transcript = DeployProgressFormatter()
+    done = False
     try:
         async with Client(cluster.addresses, cluster.token) as client:
             await _push_example_images(client, images)
@@ -526,7 +527,8 @@ async def watch_dev_source(cluster: ClusterContext, source_url: str, echo: Print
     """
     async with Client(cluster.addresses, cluster.token) as client:
         await _ensure_source(client, source_url, echo)
-        last_line, wait_s = "", STATUS_POLL_INTERVAL_S
+        last_line = ""
+        wait_s = STATUS_POLL_INTERVAL_S
         while True:
             try:
                 line = await _fetch_source_status(client)

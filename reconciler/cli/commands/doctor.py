@@ -253,7 +253,8 @@ def _diagnose_local_node(
 
     if os.geteuid() != 0 or not installation.config_path.exists():
         return []
-    name, running = installation.load_config().name, find_agent_pid(installation) is not None
+    name = installation.load_config().name
+    running = find_agent_pid(installation) is not None
     error = explain_last_agent_failure(installation, is_restarting=running)
     findings = [DiagnosedNodeProblem(name, error.what, error.hint)] if error else []
     if running and any(
@@ -297,10 +298,8 @@ def _diagnose_unjoined_machine(
     from reconciler.machine.installation import collect_init_errors
     from reconciler.node.diagnostics import split_unused_ports
 
-    name, blockers = (
-        socket.gethostname().partition(".")[0],
-        asyncio.run(collect_init_errors(installation)),
-    )
+    name = socket.gethostname().partition(".")[0]
+    blockers = asyncio.run(collect_init_errors(installation))
     if blockers and os.geteuid() != 0:
         raise blockers[0]  # only root can read the firewall rules
     faults, notes = split_unused_ports(asyncio.run(_check_host(installation)), ())

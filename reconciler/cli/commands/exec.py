@@ -69,7 +69,8 @@ def find_container_command_start_index(args: Sequence[str], value_options: froze
 
     Each option in `value_options` consumes the argument after it.
     """
-    names, skip = 0, False
+    names = 0
+    skip = False
     for index, arg in enumerate(args):
         if skip:
             skip = False

@@ -198,7 +198,9 @@ def wait_until_commit_deployed(
         raise click.UsageError("--timeout must be a duration such as 90s or 10m")
 
     async def work(client: Client) -> Reply[GitSourceResponse]:
-        loop, last, watched = asyncio.get_running_loop(), "", ""
+        loop = asyncio.get_running_loop()
+        last = ""
+        watched = ""
         deadline = loop.time() + timeout_ms / 1000
         awaited = _AwaitedCommit(client, commit, or_later)
         has_connected = False

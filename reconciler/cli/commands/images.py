@@ -415,7 +415,8 @@ def _gzipped_chunks(archive: ImageArchive, blob: ImageArchiveBlob) -> ChunkSourc
     """
 
     def chunks() -> Iterator[bytes]:
-        compressor, hasher = zlib.compressobj(GZIP_LEVEL, wbits=31), hashlib.sha256()
+        compressor = zlib.compressobj(GZIP_LEVEL, wbits=31)
+        hasher = hashlib.sha256()
         for chunk in _raw_chunks(archive, blob)():
             hasher.update(chunk)
             yield compressor.compress(chunk)
@@ -438,10 +439,12 @@ def _gzipped_chunks(archive: ImageArchive, blob: ImageArchiveBlob) -> ChunkSourc
 # recognized by `manifest.json`, which newer versions write next to the OCI `index.json`.
 
 
-DOCKER_MANIFEST_FILE, OCI_INDEX_FILE = "manifest.json", "index.json"
+DOCKER_MANIFEST_FILE = "manifest.json"
+OCI_INDEX_FILE = "index.json"
 MAX_METADATA_BYTES = 4 << 20
 """The size limit of a manifest or image config."""
-_GZIP_MAGIC, _ZSTD_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
+_GZIP_MAGIC = b"\x1f\x8b"
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _TAG_ANNOTATION = "org.opencontainers.image.ref.name"
 _NAME_ANNOTATION = "io.containerd.image.name"
 _INDEX_MEDIA_TYPES = (
@@ -636,7 +639,8 @@ def _inspect_layer(archive: ImageArchive, file: str, diff_id: str) -> ImageArchi
         if not head.startswith((_GZIP_MAGIC, _ZSTD_MAGIC)):
             return ImageArchiveBlob(file, diff_id)
         stream.seek(0)
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         while chunk := stream.read(1 << 20):
             digest.update(chunk)
             size += len(chunk)
@@ -676,7 +680,8 @@ def _collect_manifests_and_blobs(
     manifests: list[tuple[str, str, bytes]],
     blobs: dict[str, ImageArchiveBlob],
 ) -> None:
-    digest, media_type = entry.digest, entry.media_type
+    digest = entry.digest
+    media_type = entry.media_type
     body = archive.read_metadata_file(_blob_path(digest))
     if media_type in _INDEX_MEDIA_TYPES:
         for descriptor in _read_json(archive, _blob_path(digest), _OciIndex).manifests or ():

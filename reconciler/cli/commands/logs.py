@@ -41,7 +41,8 @@ MAX_TAIL = 10_000
 """The most lines that the API returns per allocation, unless all lines since a time are requested.
 """
 EPOCH_TIMESTAMP = "1970-01-01T00:00:00Z"
-MAX_RECONNECTS, RECONNECT_DELAY_S = 60, 1.0
+MAX_RECONNECTS = 60
+RECONNECT_DELAY_S = 1.0
 RECONNECT_TAIL_LINES = 1_000
 """Lines per allocation to request after a reconnect, to cover those written during the gap."""
 STREAM_BREAK_STATUSES = (NotFound.status, Unavailable.status)
@@ -471,7 +472,8 @@ async def follow_logs(
     last: dict[str, str] = {}
     attempts = 0
     while attempts <= MAX_RECONNECTS:
-        before, has_new_rows = dict(last), False
+        before = dict(last)
+        has_new_rows = False
         try:
             async with aclosing(read(tail, since)) as blocks:
                 async for rows in blocks:
@@ -493,7 +495,8 @@ async def follow_logs(
             if error.status == NotFound.status:
                 return  # it was removed meanwhile
         attempts = 0 if has_new_rows else attempts + 1
-        tail, since = RECONNECT_TAIL_LINES, ""
+        tail = RECONNECT_TAIL_LINES
+        since = ""
         await asyncio.sleep(RECONNECT_DELAY_S)
 
 

@@ -96,8 +96,10 @@ def validate_manifests(
     from reconciler.language.spec import ServiceSpec, spec_hash
 
     named, nested, links = _read_files_to_validate((*given, *paths))
-    texts, values = named | nested, parse_manifest_variables(pairs)
-    file_count, cluster_files = len(texts), _read_cluster_files(texts)
+    texts = named | nested
+    values = parse_manifest_variables(pairs)
+    file_count = len(texts)
+    cluster_files = _read_cluster_files(texts)
     for name in cluster_files:
         (named if name in named else nested).pop(name)
 
@@ -375,7 +377,8 @@ def read_referenced_files(
     Returns the manifests together with those files and hashes, and the reason for each file that is
     unavailable.
     """
-    result, lacks = dict(files), dict[str, "MissingFileReason"]()
+    result = dict(files)
+    lacks = dict[str, "MissingFileReason"]()
     if not any(map(may_manifest_reference_other_files, files.values())):
         return result, lacks  # the common case, which avoids importing the parser
     from reconciler.language.top_level_blocks import find_referenced_files
@@ -450,7 +453,8 @@ def _scan_build_contexts(
     """
     from reconciler.language.env_file import MissingFileReason
 
-    result, lacks = dict[str, bytes](), dict[str, MissingFileReason]()
+    result = dict[str, bytes]()
+    lacks = dict[str, MissingFileReason]()
     builds_by_path: dict[str, list[ReferencedFile]] = {}
     for reference in references:
         if reference.dockerfile:

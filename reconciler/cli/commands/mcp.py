@@ -389,7 +389,9 @@ async def _run_tool(
     if tool.query is not None:
         return msgspec.json.decode(await tool.query(client, args), type=dict[str, object]), True
     assert tool.start_deploy is not None
-    transcript, result, succeeded = DeployProgressFormatter(), dict[str, object](), False
+    transcript = DeployProgressFormatter()
+    result = dict[str, object]()
+    succeeded = False
     async with aclosing(
         iter_deploy_events_with_formatted_text(client, tool.start_deploy(client, args), transcript)
     ) as events:
@@ -408,7 +410,8 @@ def encode_json_within_size_limit(response: Mapping[str, object]) -> str:
     The longest lists lose their oldest or last entries, which `left_out` counts. If the text is
     still too long, it is cut off with a note.
     """
-    trimmed, omitted = dict(response), dict[str, int]()
+    trimmed = dict(response)
+    omitted = dict[str, int]()
     while len(text := _encode_json(trimmed)) > MAX_RESPONSE_CHARS:
         lists = {
             name: rows for name, rows in trimmed.items() if isinstance(rows, list) and len(rows) > 1

@@ -60,10 +60,8 @@ def list_nodes(settings: CliSettings) -> None:
       mill nodes -o json
     """
     (response, raw), unresponsive = send_read_or_stale(settings, ListNodes())
-    headers, rows = (
-        [*NODE_HEADERS],
-        [[*format_node_table_row(row, unresponsive)] for row in response.nodes],
-    )
+    headers = [*NODE_HEADERS]
+    rows = [[*format_node_table_row(row, unresponsive)] for row in response.nodes]
     if any(node.in_use for node in response.nodes):
         column = headers.index("MEMORY") + 1
         headers[column:column] = "CPU USED", "MEMORY USED"
@@ -219,7 +217,8 @@ def format_drain_step(step: ProgressEventData) -> list[str]:
     """Format one progress event of a node drain as lines of text, in the same style as deploy
     progress.
     """
-    service, node = sanitize_line(step.service), sanitize_line(step.node)
+    service = sanitize_line(step.service)
+    node = sanitize_line(step.node)
     if step.volume:
         service = f"volume {sanitize_line(step.volume)}"
     match step.phase:

@@ -269,7 +269,8 @@ async def _relay(connection: socket.socket, session: ExecClientSession) -> bool:
             hint="check the nodes with mill nodes, then run the command again",
         )
 
-    uploading, downloading = asyncio.create_task(upload()), asyncio.create_task(download())
+    uploading = asyncio.create_task(upload())
+    downloading = asyncio.create_task(download())
     try:
         await asyncio.wait({uploading, downloading}, return_when=asyncio.FIRST_COMPLETED)
         if not downloading.done():

@@ -206,7 +206,8 @@ def _format_gates_report(source: SourceRow) -> list[str]:
 
 def format_gates(source: SourceRow) -> list[str]:
     """Format a source's gates, and the state of each for the waiting commit."""
-    gates, waiting = source.gates, source.gated
+    gates = source.gates
+    waiting = source.gated
     if not gates:
         return []
     settings = {
@@ -304,7 +305,8 @@ def _find_commit_to_review(settings: CliSettings, name: str, prefix: str) -> str
 
 
 def _describe_approval(source: GitSourceResponse, commit: str) -> str:
-    name, waiting = sanitize_line(source.name), source.gated
+    name = sanitize_line(source.name)
+    waiting = source.gated
     states = waiting.gates if waiting and waiting.commit.startswith(commit) else ()
     closed = "; ".join(state.detail for state in states if not state.open)
     if source.outcome:

@@ -59,7 +59,8 @@ def show_resource_usage(settings: CliSettings, count: int | None) -> None:
         # Rates need two samples, and only an interactive screen is redrawn with them later.
         is_redrawn = settings.is_interactive and remaining != 1
         if previous is None and response.hosts and not settings.json and not is_redrawn:
-            previous, previous_at = response, now
+            previous = response
+            previous_at = now
             time.sleep(TOP_REFRESH_INTERVAL_S)
             continue
         if settings.json:
@@ -68,7 +69,8 @@ def show_resource_usage(settings: CliSettings, count: int | None) -> None:
             if settings.is_interactive:
                 click.clear()
             print_lines(_format_top(response, previous, now - previous_at, settings.terminal_width))
-        previous, previous_at = response, now
+        previous = response
+        previous_at = now
         remaining = None if remaining is None else remaining - 1
         if remaining == 0:
             return
@@ -140,7 +142,8 @@ def _host_traffic_row(
 
     Rates are per second since the previous sample, and are "-" without one.
     """
-    name, latency = current.host or "(no route)", f"{current.slowest_tenth_ms} ms"
+    name = current.host or "(no route)"
+    latency = f"{current.slowest_tenth_ms} ms"
     if previous is None or current.requests < previous.requests:
         return name, "-", "-", latency
     failed = current.codes.get("5xx", 0) - previous.codes.get("5xx", 0)

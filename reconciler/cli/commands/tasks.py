@@ -290,7 +290,8 @@ def start_background_task(
     if not task and not image:
         raise click.UsageError("specify a task, or an image with --image")
     if image and task:  # with --image, the first argument is part of the command
-        command, task = (task, *command), None
+        command = (task, *command)
+        task = None
     body = StartTaskRunRequest(
         task=task or "",
         image=image,
@@ -468,7 +469,8 @@ async def _stop_run_if_interrupted(
     settings: CliSettings, client: Client, run_id: str
 ) -> AsyncIterator[None]:
     """Stop the run if Ctrl-C, SIGTERM or a closed output pipe ends the block."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     is_terminated = False
 

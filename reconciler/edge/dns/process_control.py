@@ -44,7 +44,8 @@ __all__ = [
 ]
 
 RESPONSE_TIMEOUT_S = 5.0
-RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.05, 2.0
+RETRY_DELAY_S = 0.05
+MAX_RETRY_DELAY_S = 2.0
 
 log = structlog.get_logger()
 _CONNECTION_ERRORS = (OSError, ValueError, asyncio.IncompleteReadError, msgspec.MsgspecError)
@@ -172,7 +173,8 @@ class DnsProcess:
             await self._stop_process(writer)
 
     async def _cancel_tasks(self) -> None:
-        tasks, self._tasks = self._tasks, ()
+        tasks = self._tasks
+        self._tasks = ()
         for task in tasks:
             task.cancel()
             await asyncio.wait([task])

@@ -330,7 +330,8 @@ def _parse_question(query: bytes) -> _ParsedQuestion | None:
     """Extract the question. Return None unless it is a QUERY with one uncompressed question."""
     if query[2] & _OPCODE_MASK or query[4:6] != b"\0\1":
         return None
-    labels, offset = [], _HEADER_BYTES
+    labels = []
+    offset = _HEADER_BYTES
     while offset < len(query) and query[offset]:
         length = query[offset]
         if length > 63 or offset - _HEADER_BYTES > 253:  # a pointer, or a name that is too long
@@ -345,7 +346,8 @@ def _parse_question(query: bytes) -> _ParsedQuestion | None:
 
 
 def _parse_edns_options(query: bytes, end: int) -> bytes | None:
-    counts, rest = query[6:_HEADER_BYTES], query[end:]
+    counts = query[6:_HEADER_BYTES]
+    rest = query[end:]
     if counts == bytes(6) and not rest:
         return b""
     if (

@@ -34,7 +34,8 @@ def _list_messages(output: str) -> list[str]:
     """Return the log's messages. After a backtrace, Envoy dumps the connection that it was serving
     in lines without a prefix. They are left out, because they can contain a visitor's headers.
     """
-    messages, is_after_backtrace = [], False
+    messages = []
+    is_after_backtrace = False
     for line in output.splitlines():
         if prefix := _LOG_PREFIX_RE.match(line):
             is_after_backtrace = "[backtrace]" in prefix[0]

@@ -23,7 +23,8 @@ PROTO_MODULES = (header_mutation_pb2, lua_pb2, upstream_codec_pb2)
 MAX_DELIVERIES = 3
 """One more than at other times: a process that is exiting may still accept the first retry."""
 
-_SENT_BYTES_FILTER, _DELIVERY_LIMIT_FILTER = "mill.sent_bytes", "mill.delivery_limit"
+_SENT_BYTES_FILTER = "mill.sent_bytes"
+_DELIVERY_LIMIT_FILTER = "mill.delivery_limit"
 _SENT_BYTES_HEADER = "x-mill-sent-bytes"
 """Passes the bytes that all earlier attempts sent to the script, which cannot read the counter."""
 _FILTER_TYPE_PREFIX = "type.googleapis.com/envoy.extensions.filters.http."

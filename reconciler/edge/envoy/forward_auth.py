@@ -27,11 +27,9 @@ from reconciler.language.spec import ForwardAuthTarget
 PROTO_MODULES = (ext_authz_pb2, header_mutation_pb2, lua_pb2)
 """Protobuf modules that must be imported for the `@type` URLs below to resolve."""
 
-STRIP_HEADERS_FILTER, CHECK_FILTER, FALLBACK_FILTER = (
-    "mill.strip_headers",
-    "mill.auth_check",
-    "mill.forward_auth",
-)
+STRIP_HEADERS_FILTER = "mill.strip_headers"
+CHECK_FILTER = "mill.auth_check"
+FALLBACK_FILTER = "mill.forward_auth"
 
 RESERVED_IDENTITY_HEADER = "x-mill-user"
 """A header that no client can send through a route with `forward_auth`."""

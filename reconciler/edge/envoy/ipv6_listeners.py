@@ -102,8 +102,11 @@ class Ipv6Listeners:
 
     def add_to(self, resources: XdsResources, ports: Iterable[PublishedTcpUdpPort]) -> XdsResources:
         """Return the resources with an IPv6 copy of each public listener whose port is free."""
-        listeners, before = dict(resources[LDS]), self.warnings
-        opened, closed, copies = {}, {}, {}
+        listeners = dict(resources[LDS])
+        before = self.warnings
+        opened = {}
+        closed = {}
+        copies = {}
         for name, key in self._list_public_listeners(ports).items():
             if (original := listeners.get(name)) is None:
                 continue
@@ -117,7 +120,9 @@ class Ipv6Listeners:
             listeners[opened[key]] = copies[original.version] = self._copies.get(
                 original.version
             ) or _copy_for_ipv6(original, opened[key])
-        self._open, self._closed, self._copies = opened, closed, copies
+        self._open = opened
+        self._closed = closed
+        self._copies = copies
         if closed:
             self._has_closed_ports.set()
         else:
@@ -151,7 +156,8 @@ class Ipv6Listeners:
                     self._on_change()
 
     async def _identify_owners(self) -> None:
-        before, names = self._owner_names, {}
+        before = self._owner_names
+        names = {}
         for (protocol, number), closed in list(self._closed.items()):
             if closed.holders in before:
                 names[closed.holders] = before[closed.holders]

@@ -666,7 +666,8 @@ def _sni_matcher(name: str, hosts: ChainAssignments) -> Any:
 def _build_matcher(match_input: Any, custom_match: Any) -> Any:
     matcher = matcher_pb2.Matcher()
     tree = matcher.matcher_tree
-    tree.input.name, tree.custom_match.name = "asked", "found"
+    tree.input.name = "asked"
+    tree.custom_match.name = "found"
     tree.input.typed_config.Pack(match_input)
     tree.custom_match.typed_config.Pack(custom_match)
     return matcher
@@ -722,7 +723,8 @@ class TemporaryCertificateSlots:
                 self._site_by_slot[slot] = ""
         self._just_filled = []
         waiting = self._fill_slots(certified, names)
-        self._desired_chains, self._promoting = frozenset(certified.keys() - waiting), False
+        self._desired_chains = frozenset(certified.keys() - waiting)
+        self._promoting = False
         return (
             tuple(site for site in sites if site.name not in waiting),
             {
@@ -773,7 +775,9 @@ class TemporaryCertificateSlots:
         free = [
             slot for slot, name in self._site_by_slot.items() if name in ("", _UNKNOWN_SITE)
         ] + [slot for slot, name in self._site_by_slot.items() if name in self._acked_chains]
-        in_slots, group, waiting = set(self._site_by_slot.values()), CertificateGroup(names), set()
+        in_slots = set(self._site_by_slot.values())
+        group = CertificateGroup(names)
+        waiting = set()
         # Sites already in a slot come first, so that new ones are checked for conflicts with them.
         for name in sorted(
             certified.keys() - self._acked_chains, key=lambda name: name not in in_slots

@@ -391,7 +391,8 @@ class EnvoyProcess:
         if self._netns_path is None or pid is None:
             return False
         try:
-            actual, expected = os.stat(f"/proc/{pid}/ns/net"), os.stat(self._netns_path)
+            actual = os.stat(f"/proc/{pid}/ns/net")
+            expected = os.stat(self._netns_path)
         except OSError:
             return False
         return not _is_starting(pid) and not os.path.samestat(actual, expected)

@@ -313,7 +313,8 @@ def _build_closed_route(path: str) -> Any:
     It uses no regular expression, which may be what Envoy rejected.
     """
     route = build_maintenance_route("Service Unavailable\n")
-    route.match.prefix, route.match.case_sensitive.value = path, False
+    route.match.prefix = path
+    route.match.case_sensitive.value = False
     return route
 
 
@@ -400,15 +401,14 @@ def _set_path_match(route: Any, path: PathRoute) -> None:
 
 HTTP_FILTER_TYPE_PREFIX = "type.googleapis.com/envoy.extensions.filters.http."
 
-ALLOW_FILTER, RATE_LIMIT_FILTER, AUTH_FILTER, MAX_BODY_FILTER, STICKY_FILTER, ERROR_PAGE_FILTER = (
-    "mill.allow",
-    "mill.rate",
-    "mill.auth",
-    "mill.max_body",
-    "mill.sticky",
-    "mill.page",
-)
-COUNT_BODY_FILTER, CROSS_SITE_COOKIE_FILTER = "mill.count_body", "mill.sticky_cross_site"
+ALLOW_FILTER = "mill.allow"
+RATE_LIMIT_FILTER = "mill.rate"
+AUTH_FILTER = "mill.auth"
+MAX_BODY_FILTER = "mill.max_body"
+STICKY_FILTER = "mill.sticky"
+ERROR_PAGE_FILTER = "mill.page"
+COUNT_BODY_FILTER = "mill.count_body"
+CROSS_SITE_COOKIE_FILTER = "mill.sticky_cross_site"
 COMPRESSION_FILTERS = {name: f"mill.compress.{name}" for name in ("gzip", "brotli")}
 """Filter names by algorithm, best last: the last wins among those that a client accepts equally."""
 
@@ -723,7 +723,8 @@ def build_per_route_filter_configs(path: PathRoute) -> dict[str, Any]:
 
 def apply_route_rules(route: Any, path: PathRoute) -> None:
     """Apply the manifest's filters, header changes and timeout to an Envoy route."""
-    settings, rules = build_per_route_filter_configs(path), path.rules
+    settings = build_per_route_filter_configs(path)
+    rules = path.rules
     if rules is None:
         return
     if settings:

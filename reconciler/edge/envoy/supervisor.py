@@ -50,7 +50,8 @@ from reconciler.util.asyncio_helpers import wait_for_first_completed
 
 log = structlog.get_logger()
 
-RESTART_DELAY_S, MAX_RESTART_DELAY_S = 0.1, 5.0
+RESTART_DELAY_S = 0.1
+MAX_RESTART_DELAY_S = 5.0
 UPGRADE_RETRY_DELAY_S = 600.0
 """The delay before retrying a failed replacement of an outdated Envoy."""
 HTTP3_DEBOUNCE_S, MAX_HTTP3_DELAY_S = 1.0, 30.0
@@ -80,11 +81,13 @@ class EnvoySupervisor:
         self._ads = ads
         self._on_change = on_change
         self._draining: DrainingEnvoy | None = None
-        self._http3, self._http3_pending = Http3ListenerState(), asyncio.Event()
+        self._http3 = Http3ListenerState()
+        self._http3_pending = asyncio.Event()
         self._newest: tuple[int, XdsResources] = (0, {})
         self._publishing = asyncio.Lock()
         self._published_at = 0.0
-        self._serving, self._replaced = asyncio.Event(), asyncio.Event()
+        self._serving = asyncio.Event()
+        self._replaced = asyncio.Event()
         self.error = self.outdated_reason = ""
         self.is_departing = False
         """If set, Envoy ends each connection after its next response. A TCP balancer would
@@ -486,10 +489,8 @@ async def recover_interrupted_envoy_upgrade(envoy: EnvoyProcess) -> DrainingEnvo
     """Clean up after an interrupted replacement of the Envoy process, and return the old Envoy if
     it is still draining connections.
     """
-    successor, predecessor = (
-        envoy.create_replacement_in_sibling_directory(SUCCESSOR_SUFFIX),
-        envoy.create_replacement_in_sibling_directory(PREDECESSOR_SUFFIX),
-    )
+    successor = envoy.create_replacement_in_sibling_directory(SUCCESSOR_SUFFIX)
+    predecessor = envoy.create_replacement_in_sibling_directory(PREDECESSOR_SUFFIX)
     if successor.directory.exists() and not envoy.directory.exists():
         successor.move_directory_to(envoy.directory)  # it already has the ports
     await successor.stop()
@@ -571,7 +572,8 @@ class Http3ListenerState:
 
     def is_stale(self, resources: XdsResources, name: str) -> bool:
         """Return True if a listener in `resources` differs from the one that Envoy has."""
-        desired, current = resources.get(LDS, {}).get(name), self.current.get(name)
+        desired = resources.get(LDS, {}).get(name)
+        current = self.current.get(name)
         return (desired and desired.version) != (current and current.version)
 
     def needs_update(self, resources: XdsResources) -> bool:

@@ -241,7 +241,8 @@ class TcpUdpPortTracker:
             if cluster.held or any(not endpoint.draining for endpoint in cluster.endpoints)
         }
         chosen: set[PortKey] = set()
-        without_backends, conflicts = {}, {}
+        without_backends = {}
+        conflicts = {}
         for port in table.ports:
             key = port.protocol, port.number
             if port.service in serving:
@@ -258,7 +259,9 @@ class TcpUdpPortTracker:
                 chosen.add(key)
             else:
                 conflicts[key] = port
-        self._open, self._without_backends, self._conflicts = chosen, without_backends, conflicts
+        self._open = chosen
+        self._without_backends = without_backends
+        self._conflicts = conflicts
         self._drained &= {(port.protocol, port.number) for port in table.ports}
         if without_backends or conflicts:
             self._pending.set()

@@ -81,7 +81,8 @@ MAX_EXTENDED_RETRIES = 100
 `RETRY_POLICY`.
 """
 
-_SOL_SOCKET, _SO_MARK = 1, 36
+_SOL_SOCKET = 1
+_SO_MARK = 36
 
 _SUBSET_NAMESPACE, _SERVING_SUBSET = "envoy.lb", {"serving": True}
 """The metadata of the endpoints that get new requests."""

@@ -216,7 +216,8 @@ class DeltaXdsStream:
         if first:
             # Clusters and listeners are wildcard subscriptions. An Envoy that has none yet waits
             # for a response, even an empty one.
-            wildcard, versions = kind in (CDS, LDS), dict(request.initial_resource_versions)
+            wildcard = kind in (CDS, LDS)
+            versions = dict(request.initial_resource_versions)
             self._subscriptions[kind] = _Subscription(wildcard, versions, wildcard and not versions)
         subscription = self._subscriptions[kind]
         if request.resource_names_subscribe or request.resource_names_unsubscribe:
@@ -232,7 +233,8 @@ class DeltaXdsStream:
     def pop_pending_responses(self) -> list[Any]:
         """Return the responses that may be sent now, in order, and mark them as sent."""
         responses = []
-        requested, self._requested = self._requested, []
+        requested = self._requested
+        self._requested = []
         for batch in requested:
             if batch.kind == RDS and self._is_pending_through(EDS):
                 self._requested.append(batch)
@@ -397,7 +399,8 @@ class DeltaXdsStream:
 
     def _build_response(self, kind: str, present: tuple[str, ...], absent: tuple[str, ...]) -> Any:
         subscription = self._subscriptions[kind]
-        subscription.needs_initial_response, subscription.stale = False, None
+        subscription.needs_initial_response = False
+        subscription.stale = None
         desired = self._desired.get(kind, {})
         nonce = str(next(self._nonces))
         response = discovery_pb2.DeltaDiscoveryResponse(type_url=kind, nonce=nonce)
@@ -482,7 +485,8 @@ class AdsServer:
         They are required up front, because an empty response would make Envoy drop every listener.
         Raises Conflict if another process serves this socket.
         """
-        self._desired, self._index = resources, index
+        self._desired = resources
+        self._index = index
         self._lock_directory(socket_path)
         server = grpc.aio.server(
             options=[
@@ -537,7 +541,8 @@ class AdsServer:
         Publishing the same resources again retries the rejected ones.
         """
         if index >= self._index:
-            self._desired, self._index = resources, index
+            self._desired = resources
+            self._index = index
             if self._stream is not None:
                 self._stream.set_desired_resources(resources)
                 self._flush_responses(self._stream)
@@ -558,8 +563,10 @@ class AdsServer:
     ) -> AsyncIterator[Any]:
         """Serve one xDS stream, and close any older stream, which Envoy has abandoned."""
         self._send(None)
-        stream, outbox = DeltaXdsStream(self._desired), asyncio.Queue[Any | None]()
-        self._stream, self._outbox = stream, outbox
+        stream = DeltaXdsStream(self._desired)
+        outbox = asyncio.Queue[Any | None]()
+        self._stream = stream
+        self._outbox = outbox
         reader = asyncio.create_task(self._read_requests(requests, stream, outbox))
         try:
             while (response := await outbox.get()) is not None:

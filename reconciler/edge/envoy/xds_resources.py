@@ -303,7 +303,8 @@ class XdsResourceBuilder:
         draining: dict[str, list[UpstreamEndpoint]] = {}
         moved = {}
         for old in (*self.moved_ports, *self._ports):
-            name, target = raw_port_resource_name(old), (old.service, old.target_port)
+            name = raw_port_resource_name(old)
+            target = (old.service, old.target_port)
             new = current.get(name)
             if not new or (new.service, new.target_port) == target or (name, target) in moved:
                 continue
@@ -325,15 +326,14 @@ class XdsResourceBuilder:
         if not self._ingress.https_port or self.certificate is None:
             return None
         cluster_pem = self.certificate.cert_pem
-        default_secret, pair = DEFAULT_CERTIFICATE, (cluster_pem, self.certificate.key_pem)
+        default_secret = DEFAULT_CERTIFICATE
+        pair = (cluster_pem, self.certificate.key_pem)
         names = self._memoize(("names", cluster_pem), certificate_dns_names, cluster_pem)
         secrets = {default_secret: self._packed_secret(default_secret, pair)}
         if (site := find_default_certificate(table.sites)) and site.certificate:
-            default_secret, pair, names = (
-                certificate_secret_name(site),
-                _chain_and_key(site),
-                site.certificate.names,
-            )
+            default_secret = certificate_secret_name(site)
+            pair = _chain_and_key(site)
+            names = site.certificate.names
         sites, slots = self.certificate_slots.assign_certificates_to_filter_chains(
             table.sites, names
         )

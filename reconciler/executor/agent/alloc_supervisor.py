@@ -260,7 +260,8 @@ class AllocSupervisor:
         """Set whether heartbeats need an acknowledgement even without a singleton. Return True if
         they did not until now.
         """
-        was_required, self._are_acks_required = self._are_acks_required, required
+        was_required = self._are_acks_required
+        self._are_acks_required = required
         return required and not was_required
 
     @property
@@ -542,12 +543,16 @@ class AllocRunner(msgspec.Struct):
         if request is not None and current is not None and request.restarts <= current.restarts:
             self.send_report(self.report)
             return
-        self.request, self.local_restart_reason, self.is_restart_due = request, "", False
+        self.request = request
+        self.local_restart_reason = ""
+        self.is_restart_due = False
         self._changed.set()
 
     def restart(self, request: StartRequest, reason: str) -> None:
         """Replace the container without a new incarnation, which only a leader may number."""
-        self.request, self.local_restart_reason, self.is_restart_due = request, reason, True
+        self.request = request
+        self.local_restart_reason = reason
+        self.is_restart_due = True
         self.report = self.with_local_restarts(
             AllocReport(alloc=self.alloc, phase="starting", restarts=request.restarts)
         )
@@ -840,9 +845,11 @@ class AllocRunner(msgspec.Struct):
             late.reset()
 
     async def _probe_repeatedly(self, request: StartRequest, late: LateProbeTracker) -> None:
-        probe, target = request.probe, self.runtime.get_health_probe_target(request)
+        probe = request.probe
+        target = self.runtime.get_health_probe_target(request)
         tracker = HealthTracker(probe)
-        detail, reported_ms = "", 0
+        detail = ""
+        reported_ms = 0
         awaits_port = target.can_poll_port and target.port is not None and probe.kind != "running"
         if probe.kind == "command" and self.dependencies is not None:
             await self.dependencies.wait_for_own_names(self.alloc)
@@ -863,7 +870,8 @@ class AllocRunner(msgspec.Struct):
                 if tracker.healthy:
                     # An adopted container was healthy by its deadline, or it would be gone.
                     target.on_healthy(max(0, since_ms - probe.deadline_ms) / 1000)
-                detail, reported_ms = result.detail, since_ms
+                detail = result.detail
+                reported_ms = since_ms
                 await self._report_health(request, tracker, result, since_ms, late)
             elif (
                 not tracker.healthy
@@ -888,7 +896,8 @@ class AllocRunner(msgspec.Struct):
 
         The probe does not count towards `unhealthy`, which would shorten the tolerated outage.
         """
-        request, pause_count = self.request, self.pause_counts[self.alloc]
+        request = self.request
+        pause_count = self.pause_counts[self.alloc]
         if request is None or self.report.phase != "running" or pause_count % 2:
             return None
         target = self.runtime.get_health_probe_target(request)

@@ -196,7 +196,8 @@ class NodeContainerRuntime:
         self._exec_sessions = exec_sessions
         self._oom_killed: set[str] = set()
         self._exited: set[str] = set()
-        self._unused_logs, self._unused_images = UnusedResourceTracker(), UnusedResourceTracker()
+        self._unused_logs = UnusedResourceTracker()
+        self._unused_images = UnusedResourceTracker()
 
     async def watch_oom_events(self) -> None:
         """Record which containers run out of memory. Run this as a background task."""
@@ -363,7 +364,8 @@ class NodeContainerRuntime:
         for step in setup:
             await step
         fifos = self._exec_sessions.create_fifos(request.alloc, terminal=request.terminal)
-        spec, flush = replace(spec, stdin=str(fifos.stdin)), None
+        spec = replace(spec, stdin=str(fifos.stdin))
+        flush = None
         try:
             if request.terminal:
                 spec = replace(spec, stdout=str(fifos.stdout), stderr="")
@@ -404,7 +406,8 @@ class NodeContainerRuntime:
             process_exit = await wait_for_container(self._client, alloc)
             code, time_left_s = process_exit.code, self._measure_time_left(alloc, process_exit)
         except RuntimeNotFoundError:
-            code, time_left_s = KILLED_EXIT_CODE, None
+            code = KILLED_EXIT_CODE
+            time_left_s = None
         self._exited.add(alloc)
         if code != KILLED_EXIT_CODE:
             # The main process may have exited because a child was OOM-killed.
@@ -583,7 +586,8 @@ class NodeContainerRuntime:
         self, request: PullRequest, send_report: Callable[[PullReport], None]
     ) -> None:
         """Ensure that the image is present, and report the progress and result."""
-        image, digest = request.image, request.digest
+        image = request.image
+        digest = request.digest
         loop = asyncio.get_running_loop()
         reported_at = loop.time() - PROGRESS_INTERVAL_S
 
@@ -647,10 +651,13 @@ class NodeContainerRuntime:
         """Yield the requested tail of an allocation's log in blocks, then new lines
         if following.
         """
-        alloc, since, until = request.alloc, request.since, request.until or "~"
+        alloc = request.alloc
+        since = request.since
+        until = request.until or "~"
         if request.previous:
             begin, end = await self._previous_run_range(request)
-            since, until = max(since, begin), min(until, end)
+            since = max(since, begin)
+            until = min(until, end)
         has_tail = not request.since or request.tail < MAX_TAIL_LINES
         if has_tail and request.grep:
             since = await self._logs.find_start_of_last_matching_lines(

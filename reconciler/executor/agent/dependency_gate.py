@@ -120,7 +120,8 @@ class DependencyGate(msgspec.Struct):
             return list(request.depends_on), []  # this node's state is behind the leader's
         if isinstance(dependent, Allocation) and dependent.standby_for:
             return [], []  # a failing dependency recovers only after this start, with the rollback
-        missing, replicas = [], []
+        missing = []
+        replicas = []
         for name in request.depends_on:
             if replica := await self._find_healthy_replica(state, name, dependent):
                 self._given_up.pop(name, None)

@@ -73,7 +73,8 @@ class DriftCorrector:
         if strays or paused:
             await asyncio.sleep(self._confirm_delay_s)
             second_check = await self._find_drift()
-            strays, paused = strays & second_check[0], paused & second_check[1]
+            strays = strays & second_check[0]
+            paused = paused & second_check[1]
         total = len(strays) + len(self._supervisor.managed_containers)
         self._update_warning(len(strays), total)
         if not self.warning:
@@ -99,7 +100,8 @@ class DriftCorrector:
         return strays, paused
 
     def _update_warning(self, strays: int, total: int) -> None:
-        before, self.warning = self.warning, ""
+        before = self.warning
+        self.warning = ""
         if strays > STRAY_REMOVAL_THRESHOLD and strays > total / 2:
             self.warning = (
                 f"{strays} of {total} containers belong to no known allocation, so "

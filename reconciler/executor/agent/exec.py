@@ -77,7 +77,8 @@ ATTACH_TIMEOUT_S = 30.0
 """How long a container waits for a client to attach."""
 EXIT_NOT_FOUND, EXIT_NOT_EXECUTABLE = 127, 126
 """The exit codes that shells use."""
-_MAX_EXIT_POLLS, _POLL_INTERVAL_S = 4, 0.1
+_MAX_EXIT_POLLS = 4
+_POLL_INTERVAL_S = 0.1
 DEFAULT_SHELL = ("sh",)
 END_OF_INPUT = b"\x04"
 """Ctrl-D, which ends the input of a terminal."""
@@ -342,7 +343,8 @@ def _build_exec_options(request: ExecRequest) -> ExecOptions:
 def _exit_for_start_error(request: ExecRequest, error: MillError) -> ExitFrame:
     """Convert a start error to an exit frame with a readable reason and a shell's exit code."""
     reason = error.what.rpartition("container process: ")[2].removesuffix(": unknown")
-    lowercase, program = reason.lower(), (request.command or DEFAULT_SHELL)[0]
+    lowercase = reason.lower()
+    program = (request.command or DEFAULT_SHELL)[0]
     if isinstance(error, Unprocessable):
         return ExitFrame(EXIT_NOT_EXECUTABLE, str(error))
     if (

@@ -478,7 +478,8 @@ class HealthTracker(msgspec.Struct):
         if result.is_node_fault or result.port_closed:
             return False
         if result.passed:
-            self.passes, self.failures = self.passes + 1, 0
+            self.passes = self.passes + 1
+            self.failures = 0
             if self.passes >= self.probe.healthy:
                 self.healthy = True
         else:

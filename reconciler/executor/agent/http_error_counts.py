@@ -131,7 +131,8 @@ class _AllocationResponses:
     def count_with_hangs(self, window: range) -> ResponseCounts:
         if self._hangs is None:
             return self.count(window)
-        responses, hangs = self.count(window), self._hangs.count(window)
+        responses = self.count(window)
+        hangs = self._hangs.count(window)
         return replace(
             merge_response_counts((responses, hangs)),
             total_errors=responses.total_errors + hangs.total_errors,
@@ -156,7 +157,9 @@ class _AllocationResponses:
     def add_request(self, at_s: int) -> None:
         slot = at_s % RING_S
         if self._seconds[slot] != at_s:
-            self._seconds[slot], self._requests[slot], self._errors[slot] = at_s, 0, 0
+            self._seconds[slot] = at_s
+            self._requests[slot] = 0
+            self._errors[slot] = 0
             self._dropped[slot] = 0
         self._requests[slot] += 1
         self._total_requests += 1
@@ -239,7 +242,8 @@ class RecentResponseCounter:
         names.
         """
         window = range(now_s - query.window_s + 1, now_s + 1)
-        new, old = self._find(query.new_allocs), self._find(query.old_allocs)
+        new = self._find(query.new_allocs)
+        old = self._find(query.old_allocs)
         new_counts = merge_response_counts(responses.count(window) for responses in new)
         old_window = range(window.start - query.switch_age_s, window.stop)
         old_counts = merge_response_counts(responses.count(old_window) for responses in old)

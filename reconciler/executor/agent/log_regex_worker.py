@@ -55,10 +55,12 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     styles = re.compile(sys.argv[1].encode())
-    requests, responses = sys.stdin.buffer, sys.stdout.buffer
+    requests = sys.stdin.buffer
+    responses = sys.stdout.buffer
     while header := requests.read(REQUEST_HEADER.size):
         limit_s, pattern_bytes, block_bytes = REQUEST_HEADER.unpack(header)
-        pattern, block = requests.read(pattern_bytes).decode(), requests.read(block_bytes)
+        pattern = requests.read(pattern_bytes).decode()
+        block = requests.read(block_bytes)
         started_s = time.thread_time()
         signal.setitimer(signal.ITIMER_PROF, limit_s)
         is_valid, body = _match(pattern, block, styles)

@@ -103,7 +103,8 @@ class LineSplitter:
 
     def flush(self) -> list[bytes]:
         """Return and clear the unfinished line, if there is one."""
-        rest, self.partial_line = self.partial_line, b""
+        rest = self.partial_line
+        self.partial_line = b""
         return [rest] if rest else []
 
 
@@ -164,7 +165,8 @@ class LogFile:
         blocks = []
         while lines:
             second, us = divmod(start_us, _SECOND_US)
-            batch, lines = lines[: _SECOND_US - us], lines[_SECOND_US - us :]
+            batch = lines[: _SECOND_US - us]
+            lines = lines[_SECOND_US - us :]
             to_second = time.strftime("%Y-%m-%dT%H:%M:%S.", time.gmtime(second)).encode()
             template = to_second + b"%06dZ " + stream + b" %b\n"
             part_template = to_second + b"%06dZ " + stream + b"+%b\n"
@@ -298,7 +300,9 @@ def find_start_of_last_lines(
     Returns `after` if there are no more lines than that. Only lines after `after`, up to `until`
     and with the text `containing` are counted. Blocking.
     """
-    lower_bound, upper_bound, text = after.encode(), until.encode(), containing.encode()
+    lower_bound = after.encode()
+    upper_bound = until.encode()
+    text = containing.encode()
     with ExitStack() as stack:
         for file in _open_all(directory, stack):
             for line in _lines_backwards(file):
@@ -391,7 +395,8 @@ def filter_log_lines(block: bytes, until: str, containing: str) -> bytes:
     """
     if (until == "~" or _last_timestamp(block) <= until.encode()) and not containing:
         return block
-    upper_bound, text = until.encode(), containing.encode()
+    upper_bound = until.encode()
+    text = containing.encode()
     return b"".join(
         line + b"\n"
         for line in block.split(b"\n")[:-1]
@@ -433,7 +438,8 @@ def correct_future_timestamps(directory: Path) -> TimestampShift | None:
             for stamp in reversed(extract_timestamps(block)):
                 if (stamp_us := _parse_timestamp_us(stamp)) < first_us - shift_us:
                     break
-                first, first_us = stamp, stamp_us
+                first = stamp
+                first_us = stamp_us
             else:
                 continue
             break

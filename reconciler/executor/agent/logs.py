@@ -327,8 +327,10 @@ class LogStore:
         """
         directory = self._directory / _validate_alloc_id(alloc)
         follower = LogFollower(directory, after)
-        matcher, context = LogLineFilter(grep), MatchContext(lines_before, lines_after)
-        caught_up, notice_threshold_s = False, LAG_NOTICE_THRESHOLD_S
+        matcher = LogLineFilter(grep)
+        context = MatchContext(lines_before, lines_after)
+        caught_up = False
+        notice_threshold_s = LAG_NOTICE_THRESHOLD_S
         try:
             while follower.last_read_timestamp <= until:
                 # Check before reading: once the FIFO is gone, the files are complete.
@@ -340,7 +342,8 @@ class LogStore:
                 if not block:
                     if ended or not follow:
                         return
-                    caught_up, notice_threshold_s = True, LAG_NOTICE_THRESHOLD_S
+                    caught_up = True
+                    notice_threshold_s = LAG_NOTICE_THRESHOLD_S
                     await asyncio.sleep(FOLLOW_POLL_INTERVAL_S)
                     continue
                 lag_s = (

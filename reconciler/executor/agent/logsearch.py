@@ -74,7 +74,8 @@ class _GrepProcess:
                 stderr=subprocess.DEVNULL,
             )
             mark_disposable(self._child.pid)
-        requests, responses = self._child.stdin, self._child.stdout
+        requests = self._child.stdin
+        responses = self._child.stdout
         assert requests is not None, "opened as a pipe"
         assert responses is not None, "opened as a pipe"
         with suppress(BrokenPipeError):  # then the response is missing too
@@ -96,7 +97,8 @@ class _GrepProcess:
         return body, used_s
 
     def _stop(self) -> None:
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None:
             with suppress(BrokenPipeError), child:  # closes the pipes and waits
                 child.kill()
@@ -163,7 +165,8 @@ class MatchContext:
     """
 
     def __init__(self, before: int, after: int) -> None:
-        self._before, self._after = before, after
+        self._before = before
+        self._after = after
         self._preceding: deque[bytes] = deque(maxlen=before)
         self._unselected_count = self._remaining_after = 0
         self._last_timestamp = b""
@@ -172,7 +175,8 @@ class MatchContext:
         """Return `matches`, which are lines of `block`, with their context. No line is repeated."""
         if not self._before and not self._after:
             return matches
-        matching, selected = set(matches.split(b"\n")), []
+        matching = set(matches.split(b"\n"))
+        selected = []
         for line in block.split(b"\n")[:-1]:
             if line and line in matching:
                 if self._last_timestamp and self._unselected_count > self._before:

@@ -393,7 +393,8 @@ class LogWriter:
         """Stop copying a stream to its attached client, and close that pipe once its buffer is
         written. Logging continues.
         """
-        tap, stream.tap = stream.tap, None
+        tap = stream.tap
+        stream.tap = None
         if tap is None:
             return
 

@@ -130,11 +130,13 @@ class _RequestCounter(msgspec.Struct):
 
 def estimate_p90_latency_ms(buckets: Sequence[int]) -> int:
     """Estimate the 90th percentile from a histogram over LATENCY_BUCKETS_MS."""
-    remaining, low = sum(buckets) * 9 / 10, 0
+    remaining = sum(buckets) * 9 / 10
+    low = 0
     for count, high in zip(buckets, (*LATENCY_BUCKETS_MS, 2 * LATENCY_BUCKETS_MS[-1]), strict=True):
         if count and remaining <= count:
             return round(low + (high - low) * remaining / count)
-        remaining, low = remaining - count, high
+        remaining = remaining - count
+        low = high
     return 0
 
 
@@ -186,8 +188,11 @@ class _SeriesRecorder:
     """Records the time series of all hosts and services in steps of `step_s`."""
 
     def __init__(self, clock: Clock, step_s: int) -> None:
-        self._clock, self.step_s, self.step = clock, step_s, 0
-        self.hosts, self.services = TimeSeriesRingBuffers(3), TimeSeriesRingBuffers(2)
+        self._clock = clock
+        self.step_s = step_s
+        self.step = 0
+        self.hosts = TimeSeriesRingBuffers(3)
+        self.services = TimeSeriesRingBuffers(2)
         self._step_counts: dict[str, _RequestCounter] = {}
         """The request counts of the current step, by host."""
 
@@ -244,7 +249,8 @@ class _SeriesRecorder:
         for new_step in range(max(low + 1, high - STEPS_PER_DAY + 1), high + 1):
             self.hosts.clear_time_step(new_step)
             self.services.clear_time_step(new_step)
-        self.step, self._step_counts = step, {}
+        self.step = step
+        self._step_counts = {}
 
 
 class MetricsCollector:
@@ -266,12 +272,12 @@ class MetricsCollector:
         was_unreachable: Callable[[str], bool] = lambda _address: False,
     ) -> None:
         self._was_unreachable = was_unreachable
-        self._file, self._clock, self._state = file, clock, state
-        self._access_log_dir, self._read_container_usage, self._read_machine_usage = (
-            access_log_dir,
-            read_container_usage,
-            read_usage,
-        )
+        self._file = file
+        self._clock = clock
+        self._state = state
+        self._access_log_dir = access_log_dir
+        self._read_container_usage = read_container_usage
+        self._read_machine_usage = read_usage
         self._counts: dict[tuple[str, str], _RequestCounter] = {}
         self._responses = RecentResponseCounter()
         self._day = _SeriesRecorder(clock, STEP_DURATION_S)
@@ -373,7 +379,8 @@ class MetricsCollector:
     def record_request(self, line: AccessLogEntry) -> None:
         """Add one HTTP request from Envoy's access log to the node's traffic metrics."""
         service = "" if ":" in line.service else line.service.partition("/")[0]
-        host, code = self._match_route_host(line.host), f"{line.status // 100}xx"
+        host = self._match_route_host(line.host)
+        code = f"{line.status // 100}xx"
         key = host, service
         if key in self._counts or len(self._counts) < MAX_SERIES:
             self._counts.setdefault(key, _RequestCounter()).add(code, line.duration_ms)
@@ -412,10 +419,13 @@ class MetricsCollector:
     async def sample_container_usage(self) -> None:
         """Sample the usage of all containers. New containers show no CPU usage yet."""
         async with self._sample_lock:
-            now, before_s, state = self._clock.monotonic(), self._sampled_at, self._state()
+            now = self._clock.monotonic()
+            before_s = self._sampled_at
+            state = self._state()
             readings = await self._read_container_usage()
             elapsed_s = max(now - before_s, 0.001)
-            used, sums = [], dict[str, list[int]]()
+            used = []
+            sums = dict[str, list[int]]()
             for alloc, (cpu_ns, memory_bytes) in sorted(readings.items()):
                 owner = state.find_alloc_or_run(alloc)
                 if owner is None:
@@ -429,7 +439,8 @@ class MetricsCollector:
             for series in (self._day, self._recent):
                 series.set_usage(sums)
             self._cpu_ns_by_alloc = {alloc: cpu_ns for alloc, (cpu_ns, _) in readings.items()}
-            self._container_usage, self._sampled_at = tuple(used), now
+            self._container_usage = tuple(used)
+            self._sampled_at = now
 
     # -- storage -------------------------------------------------------------------------------
 
@@ -488,7 +499,8 @@ def read_machine_usage(directory: Path) -> MachineUsage | None:
     try:
         disk = shutil.disk_usage(directory)
         meminfo = dict(_MEMINFO_RE.findall(read_kernel_file("/proc/meminfo")))
-        total, free = int(meminfo["Total"]) * 1024, int(meminfo["Available"]) * 1024
+        total = int(meminfo["Total"]) * 1024
+        free = int(meminfo["Available"]) * 1024
     except (OSError, KeyError, ValueError):
         return None
     return MachineUsage(

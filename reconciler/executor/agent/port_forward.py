@@ -180,7 +180,8 @@ async def _relay(
         await input_closed.wait()
         return ExitFrame(0)
 
-    uploading, downloading = asyncio.create_task(upload()), asyncio.create_task(download())
+    uploading = asyncio.create_task(upload())
+    downloading = asyncio.create_task(download())
     try:
         await asyncio.wait({uploading, downloading}, return_when=asyncio.FIRST_COMPLETED)
         if downloading.done():

@@ -82,7 +82,8 @@ class ReplacedLogs:
 
     def record_allocations(self) -> None:
         """Bring the records up to date with the state and with the logs that exist."""
-        names, allocs = self._logs.list_log_directories(), self._get_state().allocations
+        names = self._logs.list_log_directories()
+        allocs = self._get_state().allocations
         for name in self._records.keys() - names:
             self._forget(name)
         for alloc in filter(None, map(allocs.get, names)):

@@ -100,7 +100,8 @@ _CONTROL_SERVICE = "/moby.buildkit.v1.Control"
 _CONTENT_SERVICE = "/containerd.services.content.v1.Content"
 _FILES_SERVICE = "/moby.filesync.v1.FileSync"
 _HEALTH_SERVICE = "/grpc.health.v1.Health"
-_SECRETS_SERVICE, _SSH_SERVICE = "/moby.buildkit.secrets.v1.Secrets", "/moby.sshforward.v1.SSH"
+_SECRETS_SERVICE = "/moby.buildkit.secrets.v1.Secrets"
+_SSH_SERVICE = "/moby.sshforward.v1.SSH"
 _SESSION_METHODS = (
     f"{_FILES_SERVICE}/DiffCopy",
     f"{_HEALTH_SERVICE}/Check",
@@ -119,7 +120,8 @@ _GRPC_OPTIONS = [
 ]
 _SSH_AGENT_TIMEOUT_S = 10.0
 _HEALTH_SERVING_RESPONSE = b"\x08\x01"
-_POLICY_DENY, _POLICY_CONVERT = 1, 2
+_POLICY_DENY = 1
+_POLICY_CONVERT = 2
 _MATCH_EXACT = 1
 _DENIED_IMAGE_RE = re.compile(r'source "docker-image://(\S+)" (?:is )?denied by policy')
 _DOCKER_HUB_RE = re.compile(r"^docker\.io/(?:library/(?=[^/]+$)|(?=[^./]+/))")
@@ -226,7 +228,8 @@ def _used_commit(job: BuildJob) -> str:
 async def _solve(
     control: grpc.aio.Channel, session: str, job: BuildJob, watcher: _StatusWatcher
 ) -> str:
-    ref, spec = secrets.token_hex(12), job.build
+    ref = secrets.token_hex(12)
+    spec = job.build
     request = pb.SolveRequest(
         Ref=ref,
         Session=session,
@@ -360,7 +363,8 @@ def explain_build_error(
     """
     if any(_DISK_FULL_MESSAGE in text.lower() for text in (error, *output)):
         return BuildDiskFullError("the build ran out of disk space", is_over_limit=True)
-    step_name, error = _STAGE_PREFIX_RE.sub("", step), _ERROR_PREFIX_RE.sub("", error)
+    step_name = _STAGE_PREFIX_RE.sub("", step)
+    error = _ERROR_PREFIX_RE.sub("", error)
     if exit_match := _EXIT_CODE_RE.search(error):
         message = f"{step_name}: exit status {exit_match[1]}"
         if exit_match[1] == "137":
@@ -406,7 +410,8 @@ async def _open_session(
     control: grpc.aio.Channel, job: BuildJob, stack: contextlib.AsyncExitStack
 ) -> AsyncGenerator[str, None]:
     """Serve a BuildKit session for the duration of the block, and yield its ID."""
-    name, server = secrets.token_hex(12), grpc.aio.server(options=_GRPC_OPTIONS)
+    name = secrets.token_hex(12)
+    server = grpc.aio.server(options=_GRPC_OPTIONS)
     with tempfile.TemporaryDirectory(prefix="mill-build-", dir="/run") as directory:
         path = Path(directory) / "session"
         server.add_generic_rpc_handlers([_SessionHandler(job, stack, Path(directory))])
@@ -532,7 +537,8 @@ class _SessionHandler(grpc.GenericRpcHandler):
 
         Only base images can be read, and their blobs are pulled on the first read.
         """
-        bases, client = self._job.bases, self._job.client
+        bases = self._job.bases
+        client = self._job.client
         try:
             if method == "Info":
                 digest = content_pb2.InfoRequest.FromString(await anext(request)).digest

@@ -33,7 +33,8 @@ class BuildConcurrencyLimiter:
 
         `on_wait` is called first if the build has to wait.
         """
-        lock, slots = self._deploys.setdefault(deploy, asyncio.Lock()), self._slots[kind]
+        lock = self._deploys.setdefault(deploy, asyncio.Lock())
+        slots = self._slots[kind]
         if lock.locked() or slots.locked():
             on_wait()
         async with lock, slots:

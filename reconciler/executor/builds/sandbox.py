@@ -72,7 +72,8 @@ _ENTER_CGROUPS_SCRIPT = (
 )
 """Joins the build's cgroups, and makes the OOM killer prefer builds over any service."""
 _INSIDE_SCRIPT_PATH = Path(__file__).with_name("inside.sh")
-_SOCKET_FILE, _OUTPUT_FILE = "socket", "said"
+_SOCKET_FILE = "socket"
+_OUTPUT_FILE = "said"
 _CONFIG_TEMPLATE = """\
 root = "/build/mnt/buildkit"
 [grpc]
@@ -635,7 +636,8 @@ class BuildDisk:
 
         The kernel releases it with a delay. A new disk that is sized too early is too small.
         """
-        expected, self._expected_free_bytes = self._expected_free_bytes, 0
+        expected = self._expected_free_bytes
+        self._expected_free_bytes = 0
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RECLAIM_TIMEOUT_S):
                 while expected and expected > await asyncio.to_thread(  # noqa: ASYNC110  no event
@@ -661,7 +663,8 @@ DNS_SERVER = "192.0.0.3"
 
 The name server of slirp4netns would pass on a loopback address for the machine's own name.
 """
-LINK_LOCAL, LOOPBACK = "169.254.0.0/16", "127.0.0.0/8"
+LINK_LOCAL = "169.254.0.0/16"
+LOOPBACK = "127.0.0.0/8"
 ALWAYS_BLOCKED = (LINK_LOCAL, LOOPBACK, SLIRP_NETWORK)
 
 

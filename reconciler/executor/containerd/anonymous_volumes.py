@@ -40,7 +40,8 @@ from reconciler.util.files import sync_directory, write_private_file
 
 log = structlog.get_logger()
 
-METADATA_FILE, DATA_DIR = "about.json", "data"
+METADATA_FILE = "about.json"
+DATA_DIR = "data"
 SERVICE_LABEL = "mill.service"
 PathParts = tuple[str, ...]
 
@@ -113,7 +114,8 @@ def _preserve_volume(
     ):
         return
     write_private_file(orphan_dir / METADATA_FILE, msgspec.json.encode(metadata))
-    whiteouts, image_only = list[PathParts](), list[tuple[PathParts, OverlayFileEntry]]()
+    whiteouts = list[PathParts]()
+    image_only = list[tuple[PathParts, OverlayFileEntry]]()
     _diff_against_image(merged, (), whiteouts, image_only)
     move_directory(merged.layer_paths[0], orphan_dir / DATA_DIR)
     for parts in whiteouts:

@@ -102,7 +102,8 @@ class AppArmor:
                     log.warning("apparmor_profile_not_loaded", reason=reason)
                 self.error = reason
                 return ""
-            self._replaced, self.error = True, ""
+            self._replaced = True
+            self.error = ""
             return PROFILE_NAME
 
     def _is_loaded(self) -> bool:

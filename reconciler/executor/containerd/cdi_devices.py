@@ -195,7 +195,10 @@ def _apply_edits(oci: dict[str, Any], edits: _CdiEdits) -> None:
 
 def _add_device_node(oci: dict[str, Any], node: _CdiDeviceNode) -> None:
     """Add a device node and its cgroup rule, taking omitted details from the host's node."""
-    kind, major, minor, mode = node.type, node.major, node.minor, 0o666
+    kind = node.type
+    major = node.major
+    minor = node.minor
+    mode = 0o666
     host_path = node.host_path or node.path
     try:
         status = os.stat(host_path)
@@ -205,10 +208,12 @@ def _add_device_node(oci: dict[str, Any], node: _CdiDeviceNode) -> None:
         kind = kind or ("c" if stat.S_ISCHR(status.st_mode) else "b")
         mode = stat.S_IMODE(status.st_mode)
         if not major:
-            major, minor = os.major(status.st_rdev), os.minor(status.st_rdev)
+            major = os.major(status.st_rdev)
+            minor = os.minor(status.st_rdev)
     elif kind != "p" and not (kind and major):
         raise ValueError(f"{host_path} is not a device on this machine")
-    linux, user = oci["linux"], oci["process"]["user"]
+    linux = oci["linux"]
+    user = oci["process"]["user"]
     numbers = {"type": "c" if kind == "u" else kind, "major": major, "minor": minor}
     linux["devices"] = [entry for entry in linux["devices"] if entry["path"] != node.path]
     linux["devices"].append(

@@ -33,7 +33,8 @@ def read_container_usage(cgroup: str, root: Path = CGROUP_ROOT) -> ContainerUsag
 
     containerd reports the same values, but its shim reads some thirty files for them.
     """
-    v1_memory, unified = f"{root}/memory/{cgroup}", f"{root}/{cgroup}"
+    v1_memory = f"{root}/memory/{cgroup}"
+    unified = f"{root}/{cgroup}"
     with contextlib.suppress(OSError):
         return ContainerUsage(
             int(read_kernel_file(f"{root}/cpuacct/{cgroup}/cpuacct.usage")),
@@ -85,7 +86,8 @@ def diagnose_memory_controller(root: Path = Path("/")) -> tuple[str, str] | None
         return None  # cannot be determined
     if is_enabled:
         return None
-    grub, disable_option = root / "etc/default/grub", "cgroup_disable=memory"
+    grub = root / "etc/default/grub"
+    disable_option = "cgroup_disable=memory"
     fix_command = next(
         (
             f"sed -i '1 s/$/ cgroup_enable=memory/' /{file} && reboot"

@@ -216,7 +216,8 @@ def reapply_cpu_limit(state: ContainerState) -> None:
 
     Older mill versions used `cpu` as the limit. The limit of their containers is removed.
     """
-    cgroup, cpu_max = state.labels.get(CGROUP_LABEL), state.labels.get(CPU_MAX_LABEL, "")
+    cgroup = state.labels.get(CGROUP_LABEL)
+    cpu_max = state.labels.get(CPU_MAX_LABEL, "")
     if cgroup:
         limit_cpu(
             cgroup, cpu_quota_us(int(cpu_max)) if cpu_max.isdecimal() and int(cpu_max) else None
@@ -384,9 +385,11 @@ async def _create_task(
             get_container_record(client, container_id), get_snapshot_mounts(client, container_id)
         )
     else:
-        record, rootfs = prepared.record, prepared.rootfs
+        record = prepared.record
+        rootfs = prepared.rootfs
     check_volume_dirs_not_replaced(record, rootfs)
-    stdout, stderr = record.labels.get(STDOUT_LABEL, ""), record.labels.get(STDERR_LABEL, "")
+    stdout = record.labels.get(STDOUT_LABEL, "")
+    stderr = record.labels.get(STDERR_LABEL, "")
     stdin = record.labels.get(STDIN_LABEL, "")
     for fifo in filter(None, (stdin, stdout, stderr)):
         _ensure_fifo(fifo)
@@ -569,7 +572,8 @@ def parse_task_event(envelope: events_pb2.Envelope) -> TaskEvent | None:
 
     containerd 1.6 omits the host from the type URL, which `Any.Unpack` rejects.
     """
-    kind, value = envelope.event.type_url.rpartition("/")[2], envelope.event.value
+    kind = envelope.event.type_url.rpartition("/")[2]
+    value = envelope.event.value
     if kind == "containerd.events.TaskOOM":
         return OomKillEvent(task_events_pb2.TaskOOM.FromString(value).container_id)
     if kind != "containerd.events.TaskExit":

@@ -137,7 +137,8 @@ async def _write_and_commit(
     chunks: ChunkSource,
     foreign_hasher: DualAlgorithmDigestHasher | None,
 ) -> None:
-    digest, size = "" if foreign_hasher else blob.digest, blob.size
+    digest = "" if foreign_hasher else blob.digest
+    size = blob.size
     stat = pb.WriteContentRequest(action=pb.STAT, ref=ref, total=size, expected=digest)
     offset = (await send_write_request(call, stat)).offset
     # If offset == size, another namespace has already written the data, so only commit.
@@ -433,6 +434,7 @@ async def _batch_chunks(chunks: AsyncIterator[bytes]) -> AsyncIterator[Sequence[
         size += len(chunk)
         if size >= UPLOAD_BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if size:
         yield batch

@@ -170,7 +170,8 @@ def stop_daemon_if_outdated(directory: Path) -> str:
     pid = find_daemon_pid(directory)
     if pid is None:
         return ""
-    program, config = shutil.which("containerd"), _render_config(paths)
+    program = shutil.which("containerd")
+    config = _render_config(paths)
     if program is None:
         return "containerd is no longer installed"
     is_current = paths.config.read_text() == config and is_same_file(f"/proc/{pid}/exe", program)
@@ -274,7 +275,8 @@ def _remove_task_state(paths: DaemonPaths, namespace: str, container_id: str) ->
 
     The container's record and snapshot stay. A running daemon must not know the task.
     """
-    runc_root, bundle = paths.runc_root / namespace, paths.bundles_dir / namespace / container_id
+    runc_root = paths.runc_root / namespace
+    bundle = paths.bundles_dir / namespace / container_id
     command = ["runc", "--root", str(runc_root), "delete", "--force", container_id]
     with contextlib.suppress(subprocess.TimeoutExpired):
         subprocess.run(command, capture_output=True, check=False, timeout=STOP_TIMEOUT_S)
@@ -463,7 +465,8 @@ HEALTH_CHECK_INTERVAL_S, UNHEALTHY_CHECK_INTERVAL_S = 30.0, 10.0
 """How often to check that a running daemon still responds. An exit is noticed at once."""
 DATABASE_TIMEOUT_S = 5.0
 UPGRADE_CHECK_INTERVAL_S = 6.0
-RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
+RETRY_DELAY_S = 0.5
+MAX_RETRY_DELAY_S = 10.0
 
 
 class ContainerdSupervisor:

@@ -213,7 +213,8 @@ class ExecProcess:
         """Close stdin. The process reads the remaining input and then gets EOF."""
         if self._stdin_fd is None:
             self._stdin_fd = await _open_fifo_writer(self._fifos.stdin)
-        stdin_fd, self._stdin_fd = self._stdin_fd, -1
+        stdin_fd = self._stdin_fd
+        self._stdin_fd = -1
         if stdin_fd >= 0:
             os.close(stdin_fd)
         # The shim keeps its own write end open until CloseIO is called.

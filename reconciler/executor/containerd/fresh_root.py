@@ -21,7 +21,8 @@ def clear_writable_layer(layers: SnapshotLayers, mounts: Iterable[RecordedMount]
     """
     if len(layers.directories) < 2:
         return  # the only layer holds the image's own files
-    volumes, mount_points = set[PurePosixPath](), set[PurePosixPath]()
+    volumes = set[PurePosixPath]()
+    mount_points = set[PurePosixPath]()
     for mount in mounts:
         mount_points.add(PurePosixPath(layers.resolve_symlinks(mount.destination)))
         if mount.source.startswith(f"{ROOTFS_DIR}/"):

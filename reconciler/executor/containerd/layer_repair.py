@@ -69,7 +69,8 @@ def _rewrite_differing_files(intact: Path, unpacked: Path) -> int:
     for directory, _, names in os.walk(intact):
         for name in names:
             source = Path(directory, name)
-            target, status = unpacked / source.relative_to(intact), source.lstat()
+            target = unpacked / source.relative_to(intact)
+            status = source.lstat()
             if not stat.S_ISREG(status.st_mode):
                 continue
             if not target.exists() or not filecmp.cmp(source, target, shallow=False):

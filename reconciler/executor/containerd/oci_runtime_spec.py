@@ -436,7 +436,9 @@ def build_capability_sets(
     bounding set. Capabilities added by name are also granted to them directly, unlike in Docker,
     where adding them has no effect.
     """
-    added, dropped, available_set = set(add), set(drop), set(available)
+    added = set(add)
+    dropped = set(drop)
+    available_set = set(available)
     explicit = added & set(CAPABILITIES)
     defaults = (
         available_set

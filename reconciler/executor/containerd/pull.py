@@ -64,14 +64,13 @@ PullProgressCallback = Callable[[int, int | None], None]
 _BLOB_RETRY_DELAYS_S = (0.1, 0.5)
 _MAX_PARALLEL_BLOBS = 3
 """The number of concurrent downloads per image, the same as Docker's."""
-_MAX_CACHED_CONFIGS, _MAX_CACHED_CONFIG_BYTES = 16, 64 << 10
+_MAX_CACHED_CONFIGS = 16
+_MAX_CACHED_CONFIG_BYTES = 64 << 10
 
-_IMAGE_LABEL, _CHAIN_LABEL, _CONFIG_LABEL, _SIZE_LABEL = (
-    "mill.image",
-    "mill.chain",
-    "mill.config",
-    "mill.size",
-)
+_IMAGE_LABEL = "mill.image"
+_CHAIN_LABEL = "mill.chain"
+_CONFIG_LABEL = "mill.config"
+_SIZE_LABEL = "mill.size"
 _GC_CONTENT_LABEL = "containerd.io/gc.ref.content"
 _GC_SNAPSHOT_LABEL = "containerd.io/gc.ref.snapshot"
 
@@ -302,10 +301,8 @@ async def fetch_image_blobs(
     # A layer may occur twice.
     blobs_by_digest = {blob.digest: blob for blob in (body.config, *body.layers)}
     stored_digests: dict[str, str] = {}
-    total, fetched_bytes = (
-        sum(blob.size for blob in blobs_by_digest.values()),
-        dict.fromkeys(blobs_by_digest, 0),
-    )
+    total = sum(blob.size for blob in blobs_by_digest.values())
+    fetched_bytes = dict.fromkeys(blobs_by_digest, 0)
     slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
 
     def report(digest: str, fetched: int) -> None:

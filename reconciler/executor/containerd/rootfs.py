@@ -45,9 +45,12 @@ from reconciler.executor.containerd.oci_runtime_spec import (
 from reconciler.language.shared_limits_and_parsers import unmounted_image_volumes
 from reconciler.language.spec import cdi_device_names
 
-STDIN_LABEL, STDOUT_LABEL, STDERR_LABEL = "mill.stdin", "mill.stdout", "mill.stderr"
+STDIN_LABEL = "mill.stdin"
+STDOUT_LABEL = "mill.stdout"
+STDERR_LABEL = "mill.stderr"
 STOP_SIGNAL_LABEL = "mill.stop-signal"
-CGROUP_LABEL, CPU_MAX_LABEL = "mill.cgroup", "mill.cpu-max"
+CGROUP_LABEL = "mill.cgroup"
+CPU_MAX_LABEL = "mill.cpu-max"
 ANONYMOUS_VOLUMES_LABEL = "mill.leaves"
 GROUPS_LABEL = "mill.groups"
 """The IDs of the manifest's `groups`, which also apply to a command that runs as another user."""
@@ -497,7 +500,8 @@ def resolve_user(text: str, layers: SnapshotLayers) -> ContainerUser:
     Numeric ids need no entry in the image. Raises `Unprocessable` if a name is unknown.
     """
     user, _, group = text.strip().partition(":")
-    users, groups = _read_etc_rows(layers, "passwd", 4), _read_etc_rows(layers, "group", 3)
+    users = _read_etc_rows(layers, "passwd", 4)
+    groups = _read_etc_rows(layers, "group", 3)
     name, uid, gid = _look_up_user(user or "0", users)
     if group:
         gid = _look_up_group(group, groups)
@@ -669,7 +673,8 @@ def _create_ephemeral_in_place(
     Returns its path, or None if the volume needs a copy: because `user` cannot write there, or
     because mounts are nested. runc looks up a mount's source after it has mounted the outer ones.
     """
-    resolved, mounts = targets[target], ("/dev", *targets.values())
+    resolved = targets[target]
+    mounts = ("/dev", *targets.values())
     if mountpoints.find_enclosing_mount(resolved, mounts) or any(
         mountpoints.find_enclosing_mount(mount, [resolved]) for mount in mounts
     ):

@@ -240,7 +240,8 @@ class AgentConnection(msgspec.Struct):
                 self.images = set(report.images)
                 self.format, self.version = report.format, report.version
                 self.pulls.clear()
-                self.connected, self.connection_error = True, ""
+                self.connected = True
+                self.connection_error = ""
                 self.connected_at = self.seen_at
             case AllocReport():
                 subject = report.alloc
@@ -434,7 +435,8 @@ class AgentPool:
 
         Right after an election the agents connect one by one, and the first must not count as all.
         """
-        nodes, since = self._ledger.state.nodes, self._clock.monotonic() - seen_within_s
+        nodes = self._ledger.state.nodes
+        since = self._clock.monotonic() - seen_within_s
         return [
             agent
             for agent in self.all_connections()
@@ -569,7 +571,8 @@ class AgentPool:
                     )
 
     async def _maintain_connection(self, agent: AgentConnection, term: int) -> None:
-        channel, serial = None, -1
+        channel = None
+        serial = -1
         grace_timer = asyncio.get_running_loop().call_later(
             FIRST_CONNECTION_GRACE_S, self._stop_expecting, agent
         )

@@ -486,7 +486,8 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         """Record the registries that received the login, so that restricted callers may use them
         again.
         """
-        state, name = self.ledger.state, self.spec.registry_auth
+        state = self.ledger.state
+        name = self.spec.registry_auth
         secret = state.secrets.get(name)
         new = {*registries} - {*secret.registries} if secret else ()
         if new and all(node.format >= SECRET_REGISTRIES_FORMAT for node in state.nodes.values()):
@@ -687,7 +688,8 @@ class BuildOutputReader(msgspec.Struct, frozen=True):
             await asyncio.wait({reading})
 
     async def _read_all_builds(self, deploy_id: str, lines: BuildOutputQueue) -> None:
-        followed_count, state = 0, self.ledger.state
+        followed_count = 0
+        state = self.ledger.state
         async with asyncio.TaskGroup() as group:
             while True:
                 builds = [

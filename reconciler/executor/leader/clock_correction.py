@@ -28,7 +28,8 @@ UNEXPLAINED_WAIT_S = 3_600.0
 """How long a clock must stay behind the records before it is believed without evidence."""
 RESET_CLOCK_MS = 365 * 86_400_000
 """A clock that is this far before the cluster's first record was reset, and is never believed."""
-MIN_MAJORITY_CLOCKS, OUTVOTED_SKEW_MS = 3, 10_000
+MIN_MAJORITY_CLOCKS = 3
+OUTVOTED_SKEW_MS = 10_000
 
 
 class MajorityClock(RealClock):
@@ -39,7 +40,8 @@ class MajorityClock(RealClock):
 
     def wall_ms(self) -> int:
         """Return milliseconds since the Unix epoch."""
-        own_ms, agents = super().wall_ms(), self._get_agents()
+        own_ms = super().wall_ms()
+        agents = self._get_agents()
         majority_ms = agents.cluster_time_ms(MIN_MAJORITY_CLOCKS) if agents else None
         if majority_ms is None or abs(own_ms - majority_ms) < OUTVOTED_SKEW_MS:
             return own_ms
@@ -52,7 +54,8 @@ async def correct_future_times(ledger: Ledger, agents: AgentPool) -> None:
     behind_since: float | None = None
     while True:
         await sleep_until_next_tick(CHECK_INTERVAL_S)
-        state, cluster_ms = ledger.state, agents.cluster_time_ms()
+        state = ledger.state
+        cluster_ms = agents.cluster_time_ms()
         if cluster_ms is None or not state.all_nodes_support_format(CLOCK_CORRECTION_FORMAT):
             continue
         now_ms = max(cluster_ms, ledger.clock.wall_ms())
@@ -62,7 +65,9 @@ async def correct_future_times(ledger: Ledger, agents: AgentPool) -> None:
             if not is_correction_justified(find_future_times(state, now_ms), now_ms, waited_s):
                 continue
         else:
-            behind_since, previous, checked = None, checked, _list_imported_records(state)
+            behind_since = None
+            previous = checked
+            checked = _list_imported_records(state)
             if checked == previous or (
                 find_future_times(checked, now_ms).last_ms <= now_ms + CLOCK_TOLERANCE_MS
             ):

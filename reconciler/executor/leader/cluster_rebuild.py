@@ -30,7 +30,8 @@ from reconciler.plan.cluster_rebuild import (
 from reconciler.plan.diff import latest_secret_versions
 from reconciler.util.containment import contain
 
-POLL_INTERVAL_S, LATE_POLL_INTERVAL_S = 0.25, 1.0
+POLL_INTERVAL_S = 0.25
+LATE_POLL_INTERVAL_S = 1.0
 SETTLE_TIME_S = 3.0
 """An obstacle must last this long to end a rebuild: it may be the gap between two restores."""
 CHECK_START_TIMEOUT_S = 120.0

@@ -93,7 +93,9 @@ class LeaderLoops(msgspec.Struct):
 
     def _list_core_loops(self, term: int) -> list[SupervisedLoop]:
         """Return the loops that every leader runs. A restart gets a new controller."""
-        ledger, agents, new_id = self.ledger, self.agents, self.new_id
+        ledger = self.ledger
+        agents = self.agents
+        new_id = self.new_id
         return [
             SupervisedLoop("links", partial(agents.run, term), in_drill=True),
             SupervisedLoop("deploys", partial(self._run_deploys, term), in_drill=True),

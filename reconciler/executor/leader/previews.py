@@ -32,7 +32,8 @@ def preview_namespace(state: State, name: str) -> PreviewNamespace:
     secrets and share of capacity.
     """
     preview = state.preview_sources[name]
-    previews, parent = state.previews[preview.parent_source], state.sources[preview.parent_source]
+    previews = state.previews[preview.parent_source]
+    parent = state.sources[preview.parent_source]
     return PreviewNamespace(
         name=name,
         parent_source=preview.parent_source,
@@ -73,7 +74,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         """Seed the preview's volumes if configured, then deploy the commit and return the deploy's
         id.
         """
-        name, state = request.owner, self.ledger.state
+        name = request.owner
+        state = self.ledger.state
         namespace = preview_namespace(state, name)
         request = replace(
             request,
@@ -95,7 +97,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         """Restore each new preview volume from the backup of its production volume, if there is
         one.
         """
-        state, name = self.ledger.state, request.owner
+        state = self.ledger.state
+        name = request.owner
         new = {
             volume: original
             for volume, original in volumes.items()
@@ -140,10 +143,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
 
         Raises Unavailable on failure, so that the source retries with backoff.
         """
-        name, running_job = (
-            request.owner,
-            self.ledger.state.backups.get(volume, VolumeBackups()).job,
-        )
+        name = request.owner
+        running_job = self.ledger.state.backups.get(volume, VolumeBackups()).job
         source = self.ledger.state.backups[original]
         job = running_job.id if running_job else self.new_id()
         if running_job is None:

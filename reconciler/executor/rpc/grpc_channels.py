@@ -48,7 +48,9 @@ class PeerCredentials:
 
     def renew(self, ca: bytes, certificate: bytes, key: bytes) -> None:
         """Replace the credentials for channels created from now on."""
-        self.ca, self.certificate, self.key = ca, certificate, key
+        self.ca = ca
+        self.certificate = certificate
+        self.key = key
         self.serial += 1
 
     def create_channel(

@@ -11,24 +11,31 @@ FULL_DISK_DIVISOR, MAX_FULL_DISK_BYTES, MAX_FULL_DISK_INODES = 100, 16 << 20, 12
 HANGING_DISK_WARNING = "the file system of its data directory or its volumes does not respond"
 """The leader recognizes this text in heartbeats, so it must not change."""
 MEMORY_RESERVE_DIVISOR = 20
-LIMIT_WARNING_RATIO, LIMIT_REACHED_RATIO = 0.8, 0.98
+LIMIT_WARNING_RATIO = 0.8
+LIMIT_REACHED_RATIO = 0.98
 
 # What a file system holds. The values are transmitted, and are parts of alarm ids.
-HOLDS_NODE, HOLDS_RAFT_LOG, HOLDS_CONTAINERS, HOLDS_VOLUMES = "node", "log", "containers", "volumes"
-HOLDS_LOGS, HOLDS_BUILDS, HOLDS_RUNTIME_FILES = "logs", "builds", "run"
+HOLDS_NODE = "node"
+HOLDS_RAFT_LOG = "log"
+HOLDS_CONTAINERS = "containers"
+HOLDS_VOLUMES = "volumes"
+HOLDS_LOGS = "logs"
+HOLDS_BUILDS = "builds"
+HOLDS_RUNTIME_FILES = "run"
 HOLDS_VOLUME, HOLDS_FOLDER, HOLDS_BACKUPS, HOLDS_TMPFS = "volume", "folder", "backups", "tmpfs"
 """These are followed by a colon and the volume's directory, the folder's name, the location or the
 container."""
 
 # The kinds of `ResourceUser`.
-USER_CONTAINER, USER_VOLUME, USER_IMAGES, USER_BUILDS = "container", "volume", "images", "builds"
-USER_LOGS, USER_BACKUPS, USER_FOLDER, USER_NODE, USER_OTHER = (
-    "logs",
-    "backups",
-    "folder",
-    "node",
-    "other",
-)
+USER_CONTAINER = "container"
+USER_VOLUME = "volume"
+USER_IMAGES = "images"
+USER_BUILDS = "builds"
+USER_LOGS = "logs"
+USER_BACKUPS = "backups"
+USER_FOLDER = "folder"
+USER_NODE = "node"
+USER_OTHER = "other"
 
 
 class ResourceUser(VersionedStruct, frozen=True):

@@ -53,7 +53,8 @@ class MutualTlsListener:
         self._acceptor: ConnectionAcceptor | None = None
         self._peers: dict[str, TlsPeerRelayProtocol] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._rejected_count, self._last_rejection = 0, ""
+        self._rejected_count = 0
+        self._last_rejection = ""
 
     def peer_name(self, peer: str) -> str:
         """Return the node behind the connection that gRPC calls `peer`, or "" if it is unknown."""
@@ -220,7 +221,8 @@ class GrpcServerSideRelayProtocol(_RelayProtocol):
     """The backend side of one peer's relay. `on_close` is called once."""
 
     def __init__(self, connection: TlsPeerRelayProtocol, on_close: Callable[[], object]) -> None:
-        self._peer, self.destination = connection, connection.transport
+        self._peer = connection
+        self.destination = connection.transport
         self._on_close = on_close
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

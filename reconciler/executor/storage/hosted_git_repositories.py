@@ -153,7 +153,8 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         for name, repository in sorted(state.repositories.items()):
             if not repository.refs:
                 continue
-            pack, remaining_bytes = bytearray(), max_bytes - sum(map(len, packs.values()))
+            pack = bytearray()
+            remaining_bytes = max_bytes - sum(map(len, packs.values()))
             try:
                 await self.ensure_up_to_date(name)
                 async with aclosing(
@@ -208,7 +209,8 @@ class HostedRepositories(msgspec.Struct, frozen=True):
     async def _replicate(
         self, repository: HostedRepository, objects: Sequence[str]
     ) -> tuple[str, ...]:
-        state, all_tips = self.ledger.state, [*objects, *(ref.at for ref in repository.refs)]
+        state = self.ledger.state
+        all_tips = [*objects, *(ref.at for ref in repository.refs)]
         others = rank_nodes_for_repository_replica(state, (self.node_name, *repository.nodes))
         return await replicate_push(
             state,

@@ -138,7 +138,8 @@ async def replicate_push(
         if name != local_node and not state.nodes[name].draining
     ]
     source = [ReplicaLocation(local_node, state.nodes[local_node].agent)]
-    replica_nodes, failures = [local_node], []
+    replica_nodes = [local_node]
+    failures = []
     try:
         async with asyncio.timeout(PUSH_REPLICATION_TIMEOUT_S):
             for node in (*others, *candidates):
@@ -242,7 +243,8 @@ class ReplicationLoopBase(msgspec.Struct):
     async def run(self, _term: int) -> None:
         previous_names: Collection[str] | None = None
         while True:
-            state, started_at = self.ledger.state, asyncio.get_running_loop().time()
+            state = self.ledger.state
+            started_at = asyncio.get_running_loop().time()
             for deadlines in (self._retry_after, self._verified_until):
                 for key in [key for key, deadline in deadlines.items() if deadline <= started_at]:
                     del deadlines[key]
@@ -325,12 +327,14 @@ class ReplicationLoopBase(msgspec.Struct):
             for holder in live_replica_nodes(state, item.nodes)
             if holder != target
         ]
-        deadlines, wait_s = self._verified_until, VERIFY_INTERVAL_S
+        deadlines = self._verified_until
+        wait_s = VERIFY_INTERVAL_S
         try:
             async with asyncio.timeout(BACKGROUND_COPY_TIMEOUT_S):
                 await item.replicate(target, holders)
         except (MillError, TimeoutError) as error:
             log.warning("not_copied", what=name, node=target, reason=str(error))
-            deadlines, wait_s = self._retry_after, RETRY_DELAY_S
+            deadlines = self._retry_after
+            wait_s = RETRY_DELAY_S
         deadlines[name, target] = asyncio.get_running_loop().time() + wait_s
         return deadlines is self._verified_until

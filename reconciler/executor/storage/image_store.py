@@ -58,7 +58,9 @@ MIN_RECORD_AGE_S = 3_600.0
 DISK_CHECK_INTERVAL_BYTES = 64 << 20
 """Free disk space is checked each time an upload has received this many bytes."""
 
-_RECORD_PREFIX, _PUSHED_AT_LABEL, _LEASE_PREFIX = "pushed@", "mill.pushed", "push-"
+_RECORD_PREFIX = "pushed@"
+_PUSHED_AT_LABEL = "mill.pushed"
+_LEASE_PREFIX = "push-"
 _PUSHED_AT_EXACT_LABEL = "mill.pushed-exact"
 """The push time with fractional seconds, which older versions cannot parse in `_PUSHED_AT_LABEL`.
 """
@@ -247,7 +249,8 @@ class PushedImageStore:
     ) -> None:
         """Copy an image from other nodes, unless it is already complete here, and retain it."""
         async with self.client.get_named_lock(f"held {digest}"):
-            root_manifest, lease = await self._find_complete_image(digest), ""
+            root_manifest = await self._find_complete_image(digest)
+            lease = ""
             if root_manifest is None:
                 lease = await self._ensure_push_lease(repository)
                 root_manifest = await origin.fetch_manifest(digest)

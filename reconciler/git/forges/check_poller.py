@@ -74,7 +74,8 @@ class CheckPoller:
             return self._rate_limit
         settings = (source.gates.checks, find_followed_ref(source), token)
         if settings != self._settings:
-            self._settings, self._readings = settings, {}
+            self._settings = settings
+            self._readings = {}
         last = self._readings.get(commit)
         if last is not None and (
             commit in self._read_in_this_poll
@@ -94,7 +95,8 @@ class CheckPoller:
 
 
 def _is_due(reading: _CheckReading, now: float, *, is_newest: bool) -> bool:
-    result, age_s = reading.result, max(reading.last_at - reading.first_at, 0.0)
+    result = reading.result
+    age_s = max(reading.last_at - reading.first_at, 0.0)
     if is_newest or isinstance(result, ChecksUnavailable) or "pending" in result.outcomes.values():
         return now >= reading.last_at + min(age_s * INTERVAL_RATIO, MAX_INTERVAL_S)
     return now >= reading.last_at + min(age_s * IDLE_INTERVAL_RATIO, MAX_IDLE_INTERVAL_S)

@@ -50,7 +50,8 @@ _COMMAND_RE = re.compile(r" \((?:see: )?(mill [^;()]+)\)|; [\w ,]+: (mill [^;()]
 MAX_FORGE_ERROR_CHARS = 200
 OWN_STATUS_PREFIX = "mill/"
 """The start of the name of every commit status that mill reports."""
-RETRY_DELAY_S, MAX_RETRY_DELAY_S = 5.0, 600.0
+RETRY_DELAY_S = 5.0
+MAX_RETRY_DELAY_S = 600.0
 _FORGE_KIND_BY_HOST = {"github.com": "github", "gitlab.com": "gitlab", "codeberg.org": "gitea"}
 _HOST_ALIASES = {
     "ssh.github.com": "github.com",
@@ -273,7 +274,8 @@ def shorten_description(text: str) -> str:
         return text
     commands = [match[1] or match[2] for match in _COMMAND_RE.finditer(text)]
     suffix = f" ({commands[-1]})" if commands and len(commands[-1]) <= MAX_COMMAND_CHARS else ""
-    text, limit = _COMMAND_RE.sub("", text), MAX_DESCRIPTION_CHARS - len(suffix)
+    text = _COMMAND_RE.sub("", text)
+    limit = MAX_DESCRIPTION_CHARS - len(suffix)
     if len(text) > limit:
         text = text[: limit - 1]
         text = (text.rpartition(" ")[0] if suffix and " " in text else text) + "…"
@@ -386,7 +388,8 @@ class CommitStatusReporter:
         is harmless.
         """
         last_sent: CommitStatus | None = None
-        unfinished, retry_delay_s = self._unfinished[name], RETRY_DELAY_S
+        unfinished = self._unfinished[name]
+        retry_delay_s = RETRY_DELAY_S
         state = self._ledger.state
         # The commits whose last status is a success. The head may move on before their rollback.
         passed = deque(
@@ -518,7 +521,8 @@ class CommitStatusReporter:
             token.strip(),
             latest_receipt_chain_hash(self._ledger.state.receipts),
         )
-        commit, is_pending = commit_status.commit, _find_forge_states(commit_status)[0] == "pending"
+        commit = commit_status.commit
+        is_pending = _find_forge_states(commit_status)[0] == "pending"
         if is_pending:
             unfinished.setdefault(commit, "")  # the request may arrive even if it seems to fail
             if len(unfinished) > MAX_UNFINISHED_STATUSES:

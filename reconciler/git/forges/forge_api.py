@@ -19,7 +19,8 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 T = TypeVar("T")
 
-MAX_PAGES, MAX_PAGE_BYTES = 20, 8 << 20
+MAX_PAGES = 20
+MAX_PAGE_BYTES = 8 << 20
 MAX_CACHED_PAGES = 256
 """Enough for a few requests about each of the commits that a source may choose from."""
 

@@ -103,7 +103,8 @@ async def read_gitea_checks(
     statuses = await api.read_list(f"commits/{commit}/statuses", _Status)
     for status in sorted(statuses, key=lambda status: status.id):
         histories[status.context].append(status)
-    listed, refusal = [], None
+    listed = []
+    refusal = None
     try:
         listed = await api.read_list("actions/runs", _Run, "workflow_runs", head_sha=commit)
     except ForgeRequestError as error:
@@ -129,7 +130,8 @@ async def read_gitea_checks(
         if match is None:
             checks.append(ReportedCheck((context,), history[-1].outcome))
             continue
-        title, is_push = match["workflow"] or "", match["event"] == "push"
+        title = match["workflow"] or ""
+        is_push = match["event"] == "push"
         linked = sorted({files.get(_find_run_number(s.target_url), "") for s in history} - {""})
         # A user may replace the result of Actions by posting a status of the same name.
         is_replaced = bool(linked) and not _find_run_number(history[-1].target_url)

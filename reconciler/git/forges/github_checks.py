@@ -154,7 +154,8 @@ async def read_github_checks(
 
 
 def _build_job_check(job: _Result, rank: int | None, scopes: tuple[str, ...]) -> ReportedCheck:
-    names, groups = list_job_names(job.name or ""), list_calling_jobs(job.name or "")
+    names = list_job_names(job.name or "")
+    groups = list_calling_jobs(job.name or "")
     return ReportedCheck(names, job.outcome, rank, True, groups, scopes)
 
 
@@ -200,7 +201,8 @@ async def _read_jobs(
 ) -> None:
     """Add the jobs of a run to `report`. A job with `needs` is listed only once it can start."""
     jobs = await api.read_list(f"actions/runs/{run.id}/jobs", _Result, "jobs", filter="latest")
-    scopes, label = (run.file_name, title), run.file_name or title
+    scopes = (run.file_name, title)
+    label = run.file_name or title
     report.checks.extend(_build_job_check(job, rank, scopes) for job in jobs)
     was_restarted = any(job.run_attempt > run.run_attempt > 0 for job in jobs)
     if run.status != "completed" or was_restarted:

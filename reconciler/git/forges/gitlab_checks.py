@@ -96,7 +96,8 @@ class _PipelineReader:
 
     async def read(self, pipeline: _Pipeline, jobs: list[_Job], scopes: tuple[str, ...]) -> None:
         """Read a pipeline. `jobs` are those that the commit's statuses have listed already."""
-        path, needs_jobs = f"pipelines/{pipeline.id}", not jobs
+        path = f"pipelines/{pipeline.id}"
+        needs_jobs = not jobs
         if needs_jobs:
             jobs = await self._api.read_list(f"{path}/jobs", _Job)
             for job in jobs:
@@ -109,7 +110,8 @@ class _PipelineReader:
             )
         for bridge in bridges:
             self._add_result(bridge, bridge.status, scopes)
-            child, child_scopes = bridge.downstream_pipeline, (*scopes, *bridge.names)
+            child = bridge.downstream_pipeline
+            child_scopes = (*scopes, *bridge.names)
             if child is None:
                 self._add_missing_child(bridge, [*jobs, *bridges], child_scopes)
                 continue
@@ -141,7 +143,8 @@ class _PipelineReader:
 
     def _add_missing_child(self, bridge: _Job, jobs: list[_Job], scopes: tuple[str, ...]) -> None:
         """Record that a trigger job has created no pipeline, unless it was not meant to."""
-        outcome, states = parse_outcome(bridge.status), {job.status for job in jobs}
+        outcome = parse_outcome(bridge.status)
+        states = {job.status for job in jobs}
         if outcome == "pending":
             # A trigger behind a manual job, such as a later deploy stage, may wait for ever.
             is_blocked = "manual" in states and not any(

@@ -66,7 +66,8 @@ def parse_job_definitions(content: bytes) -> tuple[JobDefinition, ...] | None:
     for job_id, job in jobs.items():
         if not isinstance(job, dict) or "<<" in job or not isinstance(job.get("name", ""), str):
             return None
-        strategy, is_reusable = job.get("strategy", {}), "uses" in job
+        strategy = job.get("strategy", {})
+        is_reusable = "uses" in job
         is_staggered = is_reusable or not isinstance(strategy, dict) or "max-parallel" in strategy
         name = job.get("name", "").strip() or job_id
         definitions.append(JobDefinition(name, is_reusable, bool(strategy), is_staggered))

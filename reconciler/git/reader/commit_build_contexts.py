@@ -74,7 +74,9 @@ def add_referenced_files(
     with the position of the reference, if a file cannot be read.
     """
     references = _find_references(checkout, files, variables)
-    lookup, commit, limits = checkout.lookup, checkout.commit, checkout.cache.limits
+    lookup = checkout.lookup
+    commit = checkout.commit
+    limits = checkout.cache.limits
     for reference in references:
         path = posixpath.normpath(reference.path + (DOCKERIGNORE if reference.dockerfile else ""))
         if (entry := _find_tree_entry(lookup, commit.tree, path)) and stat.S_ISREG(entry[0]):
@@ -121,7 +123,8 @@ def _find_tree_entry(
     lookup: ObjectLookup, root: ObjectID, path: str
 ) -> tuple[int, ObjectID] | None:
     """Return the mode and object id at a path, or None if it is missing or a parent is a file."""
-    mode, sha = stat.S_IFDIR, root
+    mode = stat.S_IFDIR
+    sha = root
     for segment in filter(None, path.split("/")):
         if not stat.S_ISDIR(mode):
             return None
@@ -230,7 +233,8 @@ class CommitBuildContexts:
 
     def __init__(self, checkout: CommitCheckout) -> None:
         self._checkout = checkout
-        self._commit, self._limits = checkout.commit, checkout.cache.limits
+        self._commit = checkout.commit
+        self._limits = checkout.cache.limits
         location = checkout.target.location
         self._source_dir = Path(location.path) if location.kind == "folder" else None
         self._checkout_by_path: dict[str, CommitCheckout] = {}
@@ -387,7 +391,8 @@ class CommitBuildContexts:
         self, root: _TreeDirectory, ignored: CombinedDockerignore, context: str
     ) -> Iterator[BuildContextEntry]:
         """Yield the files, symlinks and directories below `root` that are not ignored."""
-        pending, seen = [(root, "")], 0
+        pending = [(root, "")]
+        seen = 0
         while pending:
             tree_dir, prefix = pending.pop()
             tree = tree_dir.checkout.read_tree(tree_dir.tree)
@@ -488,7 +493,9 @@ class LocalDirectoryAsGitCommit:
 
         Raises NotADirectoryError, FileNotFoundError or TreeRejectedError.
         """
-        digest, texts, others = hashlib.sha1(usedforsecurity=False), dict[str, bytes](), []
+        digest = hashlib.sha1(usedforsecurity=False)
+        texts = dict[str, bytes]()
+        others = []
         for entry, path in self._iter_files():
             if entry.name.endswith(MANIFEST_SUFFIX):
                 with open(entry.path, "rb") as file:
@@ -497,10 +504,8 @@ class LocalDirectoryAsGitCommit:
             else:
                 others.append((entry, path))
         manifest_text = b"\n".join(texts.values())
-        patterns, builds = (
-            _variable_filename_pattern(manifest_text),
-            _BUILD_BLOCK_RE.search(manifest_text) is not None,
-        )
+        patterns = _variable_filename_pattern(manifest_text)
+        builds = _BUILD_BLOCK_RE.search(manifest_text) is not None
         for entry, path in others:
             name = os.fsencode(entry.name)
             if builds or name in manifest_text or (patterns and patterns.fullmatch(name)):
@@ -518,7 +523,8 @@ class LocalDirectoryAsGitCommit:
         for path, builds in _group_builds_by_context(
             find_referenced_files(manifests, self._variables)
         ).items():
-            context, dockerfiles = Path(self._root, path), [build.dockerfile for build in builds]
+            context = Path(self._root, path)
+            dockerfiles = [build.dockerfile for build in builds]
             with suppress(Unprocessable, OSError):  # reading the commit reports these
                 check_context_inside_root(Path(self._root), context, dockerfiles)
                 yield from BuildContextListing(context, dockerfiles).file_change_fingerprints()
@@ -572,7 +578,8 @@ class LocalDirectoryAsGitCommit:
 
     def _iter_files(self) -> Iterator[tuple[os.DirEntry[str], str]]:
         """Yield each regular file with its relative path."""
-        pending, visited = [""], 0
+        pending = [""]
+        visited = 0
         while pending:
             directory = pending.pop()
             for entry in _list_directory(os.path.join(self._root, directory)):

@@ -36,7 +36,8 @@ def detect_history_rewrite(repository: GitRepository, head: str, since: str) -> 
         has_all_new_commits = depth > 0 and repository.fetch_history(
             [head], depth, since, is_exact=depth == MAX_HISTORY_COMMITS
         )
-        reached, loaded = {head.encode()}, set[bytes]()
+        reached = {head.encode()}
+        loaded = set[bytes]()
         for sha, commit in _walk(repository, head, (), MAX_HISTORY_COMMITS):
             loaded.add(sha)
             reached.update(commit.parents)
@@ -52,7 +53,8 @@ def detect_history_rewrite(repository: GitRepository, head: str, since: str) -> 
 def read_first_parents(repository: GitRepository, target: ListFirstParents) -> CommitHistory:
     """List the commits before `target.commit`, as far as they can be fetched."""
     commits: list[str] = []
-    sha, has_fetched = ObjectID(target.commit.encode()), False
+    sha = ObjectID(target.commit.encode())
+    has_fetched = False
     while len(commits) < target.limit:
         if not has_fetched and repository.find(sha) is None:
             repository.fetch_history([target.commit], target.limit)

@@ -74,7 +74,9 @@ def read_commit(
     target: ReadCommit, cache: GitObjectCache
 ) -> CommitManifests | BranchOrPathMissing | CommitRejected:
     """Read the newest commit of a branch and its manifests."""
-    sha, rules, limits = "", target.rules, cache.limits
+    sha = ""
+    rules = target.rules
+    limits = cache.limits
     try:
         if target.location.kind == "folder":
             directory = LocalDirectoryAsGitCommit(target.location.path, limits, rules.variables)

@@ -70,7 +70,9 @@ def _list_manifest_entries(
 ) -> list[tuple[bytes, int, ObjectID]]:
     """Return the path, mode and id of each `*.mill` entry below the directory `parts`."""
     base = "".join(f"{part}/" for part in parts)
-    entries, visited, suffix = [], 0, MANIFEST_SUFFIX.encode()
+    entries = []
+    visited = 0
+    suffix = MANIFEST_SUFFIX.encode()
     stack = [(_find_subtree(checkout.lookup, checkout.commit.tree, parts), base.encode())]
     while stack:
         tree_id, prefix = stack.pop()

@@ -158,7 +158,8 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
         lacks protocol v2 or redirects the URL, because a redirect may change at any time.
         """
         url = self._get_url(path)
-        self._is_listing_refs, self.dumb = True, False
+        self._is_listing_refs = True
+        self.dumb = False
         try:
             if capabilities:
                 refs, peeled = self._send_ls_refs(url, prefixes, capabilities)
@@ -220,14 +221,16 @@ class SshClient(_FilteringClient, SSHGitClient):
 
     def _connect(self, *args: Any, **kwargs: Any) -> Any:
         protocol, _, stderr = super()._connect(*args, **kwargs)
-        read, write = _detect_server_errors(protocol.read), protocol.write
+        read = _detect_server_errors(protocol.read)
+        write = protocol.write
 
         def write_request(data: bytes) -> Any:
             if b"want " in data:  # the list is over, and a pack has its own limit
                 protocol.read = read
             return write(self.filter_v0.add_filter_to_fetch_request(data))
 
-        protocol.read, protocol.write = _limit_ref_list(read), write_request
+        protocol.read = _limit_ref_list(read)
+        protocol.write = write_request
         # Read nothing before the request is complete: over v0, dulwich would mistake the list of
         # shallow commits for acknowledgements.
         return protocol, lambda: False, stderr

@@ -24,7 +24,8 @@ MAX_CONNECTION_AGE_S = 60.0
 """A changed DNS record or CA applies after this time. Firewalls keep idle connections longer."""
 MAX_RETRIED_FAILURE_S = 2.0
 """After a slower failure, a second attempt would probably exceed the poll's timeout."""
-MAX_IDLE_CLIENTS, MAX_KNOWN_REPOSITORIES = 128, 4_096
+MAX_IDLE_CLIENTS = 128
+MAX_KNOWN_REPOSITORIES = 4_096
 
 _ClientKey = tuple[str, GitCredentials | None]
 """An origin and its credentials. Some servers authenticate a connection, and not each request."""

@@ -35,7 +35,8 @@ from reconciler.git.reader.reader_messages import MIB, GitCacheSettings, GitRead
 from reconciler.git.reader.remote_fetch import ContentUnavailableError, FetchTooLargeError
 from reconciler.git.repository_url import GitLocation
 
-BLOCK_BYTES, CHUNK_BYTES = 4096, 64 * 1024
+BLOCK_BYTES = 4096
+CHUNK_BYTES = 64 * 1024
 KEPT_TIPS = 2
 """A gated source is often one commit behind another source of the same branch."""
 KEPT_HISTORY_COMMITS = 50
@@ -227,7 +228,8 @@ class GitObjectCache(ExitStack):
             for parent in self.directory.glob("objects/??/")
             for name in os.listdir(parent)
         }
-        unused_tip_files, kept_bytes = set(self.directory.glob("tips/*")), 0
+        unused_tip_files = set(self.directory.glob("tips/*"))
+        kept_bytes = 0
         previews = () if self._has_write_failed else self._settings.preview_branches
         for branch in (*self._settings.source_branches, "", *previews):
             for path in self.directory.glob(f"tips/{_hash_name(branch)}-*"):
@@ -250,7 +252,8 @@ class GitObjectCache(ExitStack):
         while len(history) <= KEPT_HISTORY_COMMITS and isinstance(commit := self.find(tip), Commit):
             history[tip] = commit
             tip = next(iter(commit.parents), ObjectID(b""))
-        reachable, pending = set(history), [commit.tree for commit in history.values()][:1]
+        reachable = set(history)
+        pending = [commit.tree for commit in history.values()][:1]
         while pending:
             sha = pending.pop()
             if sha in candidates and sha not in reachable:
@@ -302,7 +305,9 @@ class GitObjectCache(ExitStack):
 def _read_loose_object(path: str, sha: ObjectID) -> ShaFile:
     """Read an object. Raises OSError, ValueError or zlib.error unless it has this id."""
     object_format = SHA1 if len(sha) == SHA1.hex_length else SHA256
-    digest, decompressor, chunks = object_format.hash_func(), zlib.decompressobj(), []
+    digest = object_format.hash_func()
+    decompressor = zlib.decompressobj()
+    chunks = []
     with open(path, "rb", 0) as file:
         while not decompressor.eof and (data := file.read(CHUNK_BYTES)):
             chunks.append(decompressor.decompress(data))

@@ -84,7 +84,8 @@ def _read_entry_header(
 
 def _inflate(pack: IO[bytes], size: int) -> Iterator[bytes]:
     """Yield an entry's content, and leave the file at the next entry."""
-    decompressor, read_bytes = zlib.decompressobj(), min(size + 64, CHUNK_BYTES)
+    decompressor = zlib.decompressobj()
+    read_bytes = min(size + 64, CHUNK_BYTES)
     while not decompressor.eof:
         data = decompressor.unconsumed_tail or pack.read(read_bytes)
         chunk = decompressor.decompress(data, CHUNK_BYTES)

@@ -331,7 +331,8 @@ def _commit_locally(repo: Repo, target: WriteCommit, old: ObjectID) -> BranchHea
 def _push_commit(
     target: WriteCommit, old: ObjectID, new_objects: list[ShaFile]
 ) -> BranchHead | CommitRejected:
-    ref, new = full_ref_name(target), new_objects[-1].id
+    ref = full_ref_name(target)
+    new = new_objects[-1].id
 
     def update(refs: dict[Ref, ObjectID]) -> dict[Ref, ObjectID]:
         if refs.get(ref) != old:

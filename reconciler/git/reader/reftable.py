@@ -15,7 +15,9 @@ from dulwich.repo import Repo
 
 READ_ATTEMPTS = 3
 """git deletes tables when it compacts them, which may happen while they are read."""
-_DELETION, _PEELED, _SYMBOLIC = 0, 2, 3
+_DELETION = 0
+_PEELED = 2
+_SYMBOLIC = 3
 
 
 def uses_reftable(repo: Repo) -> bool:
@@ -70,7 +72,8 @@ def _read_table(data: bytes) -> Iterator[tuple[Ref, bytes]]:
 
 
 def _read_records(records: bytes, id_size: int) -> Iterator[tuple[Ref, bytes]]:
-    stream, name = io.BytesIO(records), b""
+    stream = io.BytesIO(records)
+    name = b""
     while stream.tell() < len(records):
         prefix_length = _read_varint(stream)
         suffix_length, value_type = divmod(_read_varint(stream), 8)

@@ -45,7 +45,8 @@ Gates usually need a near one, and bisect has at most 200."""
 _WHOLE_HISTORY = 2**31 - 1
 """The depth of `git fetch --unshallow`."""
 _SMALL_FILE_BYTES = GitReadLimits().file_bytes
-_NO_FILES, _ONLY_COMMITS = b"blob:none", b"tree:0"
+_NO_FILES = b"blob:none"
+_ONLY_COMMITS = b"tree:0"
 
 
 class LocalRepository:

@@ -142,10 +142,8 @@ class RepositoryPoller:
         self._poll_tasks: set[asyncio.Task[GitQueryResult]] = set()
         self._limits = limits or GitReadLimits()
         self._hosted = hosted
-        self._fork_server, self._shares_fork_server = (
-            fork_server or GitForkServer(),
-            fork_server is not None,
-        )
+        self._fork_server = fork_server or GitForkServer()
+        self._shares_fork_server = fork_server is not None
         self._head_reader = _HeadReader(self._limits, self._fork_server)
         self._fetch_slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
         self._preview_slots = asyncio.Semaphore(MAX_CONCURRENT_PREVIEW_FETCHES)
@@ -441,7 +439,8 @@ class RepositoryPoller:
         """Yield a function that reports progress. Raises TimeoutError after `idle_s` without a
         call, or if the download takes too long.
         """
-        loop, download_s = asyncio.get_running_loop(), self._limits.download_s
+        loop = asyncio.get_running_loop()
+        download_s = self._limits.download_s
         deadline = loop.time() + download_s
 
         def on_progress() -> None:
@@ -490,7 +489,8 @@ class RepositoryPoller:
         another poll made it exit.
         """
         loop = asyncio.get_running_loop()
-        started, deadline_s = loop.time(), min(deadline_s, self._limits.head_s)
+        started = loop.time()
+        deadline_s = min(deadline_s, self._limits.head_s)
         try:
             return await self._head_reader.query(target, deadline_s)
         except GitReaderExitedError:

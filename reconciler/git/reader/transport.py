@@ -72,7 +72,8 @@ class GitHttpPool(urllib3.PoolManager):
         Raises GitRateLimitedError or urllib3's exceptions.
         """
         send = partial(self._send_request, method, url, headers, settings)
-        credentials, self.error_text = self._credentials, ""
+        credentials = self._credentials
+        self.error_text = ""
         has_own_credentials = "authorization" in map(str.lower, headers)  # a Git LFS download
         if has_own_credentials or _parse_origin(url) != _parse_origin(self._origin):
             credentials = None

@@ -249,10 +249,8 @@ class ImageUpdateController:
         for spec in reading.specs_in_source_order():
             if not spec.follow:
                 continue
-            old, repository = (
-                image_tag(spec.image),
-                spec.image.removesuffix(f":{image_tag(spec.image)}"),
-            )
+            old = image_tag(spec.image)
+            repository = spec.image.removesuffix(f":{image_tag(spec.image)}")
             cache_key = repository, spec.registry_auth
             if cache_key not in tags_cache:
                 auth = (

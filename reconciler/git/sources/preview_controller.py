@@ -211,7 +211,8 @@ class PreviewController:
         """Poll one source's branches and schedule its next poll. Its errors do not affect other
         sources.
         """
-        poll_state, source = self._poll_states[name], self._ledger.state.sources.get(name)
+        poll_state = self._poll_states[name]
+        source = self._ledger.state.sources.get(name)
         retry_after_s = 0.0
         try:
             if release := plan_volume_release(self._ledger.state):
@@ -253,7 +254,8 @@ class PreviewController:
             return 0.0
         refs = filter_preview_refs(source, previews, result.commits)
         await self._fetch_commit_times(poll_state, refs, location, credentials)
-        state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
+        state = self._ledger.state
+        now_ms = self._ledger.clock.wall_ms()
         tips = [
             RefWithHeadCommit(
                 ref, commit, min(poll_state.commit_times_ms.get(commit, now_ms), now_ms)
@@ -261,11 +263,9 @@ class PreviewController:
             for ref, commit in refs.items()
         ]
         changes = plan_previews(source, previews, tips, state, settled_time_ms(now_ms))
-        poll_state.waiting_refs, poll_state.failed_polls, poll_state.last_error = (
-            changes.waiting,
-            0,
-            "",
-        )
+        poll_state.waiting_refs = changes.waiting
+        poll_state.failed_polls = 0
+        poll_state.last_error = ""
         for name in changes.to_remove:
             self._start_removal(group, name)
         for preview_source, preview in changes.to_create:
@@ -288,10 +288,8 @@ class PreviewController:
         poll_state.commit_times_ms = {
             sha: time_ms for sha, time_ms in poll_state.commit_times_ms.items() if sha in commits
         }
-        new, now_ms = (
-            sorted(commits - poll_state.commit_times_ms.keys()),
-            self._ledger.clock.wall_ms(),
-        )
+        new = sorted(commits - poll_state.commit_times_ms.keys())
+        now_ms = self._ledger.clock.wall_ms()
         for offset in range(0, len(new), MAX_COMMITS_PER_TIME_QUERY):
             batch = new[offset : offset + MAX_COMMITS_PER_TIME_QUERY]
             result = await self._poller.read_commit_times(location, batch, credentials=credentials)

@@ -122,7 +122,8 @@ def plan_previews(
         if preview.parent_source == source.name
     }
     ranked = sorted(recent, key=lambda tip: (tip.ref not in running, -tip.committed_ms, tip.ref))
-    chosen, waiting = ranked[: previews.max_previews], ranked[previews.max_previews :]
+    chosen = ranked[: previews.max_previews]
+    waiting = ranked[previews.max_previews :]
     chosen_refs = {tip.ref for tip in chosen}
     to_create: list[tuple[Source, Preview]] = []
     used_slugs = {

@@ -389,7 +389,8 @@ class ReleaseGateEvaluator:
 
         Raises MillError if the verdict cannot be recorded, as when the gates have just changed.
         """
-        gates, clock = source.gates, self._ledger.clock
+        gates = source.gates
+        clock = self._ledger.clock
         if (
             gates is None
             or commit.sha == source.applied
@@ -413,7 +414,8 @@ class ReleaseGateEvaluator:
     ) -> CheckResults | ChecksUnavailable:
         """Read a commit's checks, or return a recent result if that keeps the commit waiting."""
         checks = await self._checks.read(source, commit.sha)
-        state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
+        state = self._ledger.state
+        now_ms = self._ledger.clock.wall_ms()
         if evaluate_gates(state, source, commit, now_ms, promotion, checks).is_open:
             return await self._checks.read(source, commit.sha, must_be_current=True)
         return checks
@@ -426,7 +428,8 @@ class ReleaseGateEvaluator:
         """Return True if anything in the log that opens or closes a gate has changed since the last
         call.
         """
-        gates, progress = source.gates, source.gate_progress
+        gates = source.gates
+        progress = source.gate_progress
         inputs = gates and (
             gates,
             progress.approvals,
@@ -439,7 +442,8 @@ class ReleaseGateEvaluator:
             ),
             (gates.after or gates.checks) and (source.applied, source.quarantined),
         )
-        has_changed, self._inputs = inputs != self._inputs, inputs
+        has_changed = inputs != self._inputs
+        self._inputs = inputs
         return has_changed
 
     def _require_readers(self) -> ReleaseGateDependencies:

@@ -257,7 +257,8 @@ class WorkloadMoveCoordinator:
             case BranchOrPathMissing(_, commit):
                 names = frozenset()
             case _:
-                commit, names = result.head, None
+                commit = result.head
+                names = None
         self._declarations = {
             name: entry
             for name, entry in self._declarations.items()

@@ -18,8 +18,12 @@ import msgspec
 
 _ARMOR_RE = re.compile(r"BEGIN PGP PUBLIC KEY BLOCK-----.*?\n\s*\n([A-Za-z0-9+/\s]+)", re.DOTALL)
 _VALID_BEFORE_RE = re.compile(r'^([^#\s]\S*) .*?valid-before="?(\d{8,14})', re.I | re.MULTILINE)
-_SIGNATURE, _PRIMARY_KEY, _SUBKEY = 2, 6, 14
-_CREATED, _KEY_LIFETIME, _KEY_FLAGS = 2, 9, 27
+_SIGNATURE = 2
+_PRIMARY_KEY = 6
+_SUBKEY = 14
+_CREATED = 2
+_KEY_LIFETIME = 9
+_KEY_FLAGS = 27
 _CAN_SIGN = 0x02
 _NEVER_S = 1 << 40
 
@@ -60,7 +64,8 @@ def _read_openpgp_expiries(data: bytes) -> dict[str, int]:
             keys.append(_Key(int.from_bytes(body[1:5])))
         elif tag == _SIGNATURE and body[0] == 4 and keys:
             fields = dict(_iter_subpackets(body[6 : 6 + int.from_bytes(body[4:6])]))
-            key, signed_s = keys[-1], int.from_bytes(fields.get(_CREATED, b""))
+            key = keys[-1]
+            signed_s = int.from_bytes(fields.get(_CREATED, b""))
             # Only self-signatures have key flags.
             if _KEY_FLAGS in fields and signed_s >= key.signed_s:
                 lifetime_s = int.from_bytes(fields.get(_KEY_LIFETIME, b""))
@@ -80,10 +85,13 @@ def _iter_packets(data: bytes) -> Iterator[tuple[int, bytes]]:
     while offset < len(data):
         header = data[offset]
         if header & 0x40:
-            tag, (length, offset) = header & 0x3F, _read_length(data, offset + 1)
+            tag = header & 0x3F
+            (length, offset) = _read_length(data, offset + 1)
         else:
             end = offset + 1 + (1 << (header & 3))
-            tag, length, offset = header >> 2 & 0x0F, int.from_bytes(data[offset + 1 : end]), end
+            tag = header >> 2 & 0x0F
+            length = int.from_bytes(data[offset + 1 : end])
+            offset = end
         yield tag, data[offset : offset + length]
         offset += length
 

@@ -98,7 +98,8 @@ class SourceRequests:
 
     async def suspend(self, name: str, by: str = "", reason: str = "") -> None:
         """Stop polling a source until `resume`. A running deploy continues."""
-        source, sync = get_source(self._ledger.state, name), self._syncs.get(name)
+        source = get_source(self._ledger.state, name)
+        sync = self._syncs.get(name)
         if sync is not None:
             sync.recorder.is_suspending = True
         try:

@@ -501,9 +501,11 @@ class SourceSync:
 
     async def wait_for_next_poll(self) -> None:
         """Wait for the poll interval or the backoff, or until the source is woken."""
-        source, memory = self._ledger.state.sources.get(self._name), self.memory
+        source = self._ledger.state.sources.get(self._name)
+        memory = self.memory
         due_at = self._schedule.next_poll_at(source, memory.failed_polls, memory.retry_after_s)
-        wait_s, now_ms = due_at - asyncio.get_running_loop().time(), self._ledger.clock.wall_ms()
+        wait_s = due_at - asyncio.get_running_loop().time()
+        now_ms = self._ledger.clock.wall_ms()
         if source is not None and not memory.failed_polls:
             wait_s = min(wait_s, seconds_until_gates_may_open(source, now_ms))
             wait_s = min(wait_s, seconds_until_retry(self._ledger.state, source, now_ms) or wait_s)

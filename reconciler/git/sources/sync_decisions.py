@@ -226,7 +226,8 @@ def make_source_status_command(
     reason = _truncate(reason)
     # Recording a commit as applied again would end its quarantine.
     omits_applied = not applied and _is_applied_commit_outdated(source)
-    head, applied = head or source.head, applied or source.applied
+    head = head or source.head
+    applied = applied or source.applied
     recorded = (source.status, source.reason, source.head, source.applied, source.obstacles)
     is_recorded = (status, reason, head, applied, obstacles) == recorded
     no_new_quarantine = not quarantine or quarantine in source.quarantined

@@ -11,7 +11,8 @@ from reconciler.importers.manifest_writer import ImportedService, ManifestOutput
 from reconciler.importers.third_party_images import REGISTRY_PREFIX_RE
 from reconciler.language.dump_obstacles import find_dump_obstacle
 
-NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
+NIGHTLY_BACKUP_SCHEDULE = "0 3 * * *"
+BACKUP_RETENTION_COUNT = 14
 _PROVEN_IMAGES = {
     "postgres": "postgres",
     "postgis/postgis": "postgres",
@@ -90,7 +91,8 @@ def _is_cache(service: ImportedService, volume: ManifestOutputBlock) -> bool:
 
 
 def _holds_database(service: ImportedService, volume: ManifestOutputBlock) -> bool:
-    env, path = service.env, f"{volume.attributes['path']}/"
+    env = service.env
+    path = f"{volume.attributes['path']}/"
     if service.runs_image_server == "no":
         return False
     if env.get("PGDATA") and service.known.program == "postgres":

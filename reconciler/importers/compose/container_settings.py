@@ -156,7 +156,8 @@ _DATABASE_PASSWORD_RE = re.compile(r"(POSTGRES|MYSQL|MARIADB|MONGO_INITDB)(_ROOT
 
 def _read_environment(service: ImportedService) -> dict[str, _EnvValue]:
     """Read `env_file` (in order) and `environment`, which overrides it."""
-    dotenv, project_files = service.project.given, service.project.beside
+    dotenv = service.project.given
+    project_files = service.project.beside
     inline = {
         key.strip(): _EnvValue(dotenv.get(key.strip()), SecretOrigin(f".env: {key}"), key.strip())
         if value.text is None
@@ -219,7 +220,9 @@ def _parse_raw_env_file(text: str) -> dict[str, str]:
 
 
 def _convert_env_value(service: ImportedService, key: str, source: _EnvValue) -> str:
-    project, label, value = service.project, service.block.label, source.text
+    project = service.project
+    label = service.block.label
+    value = source.text
     if value and is_connection_string_variable(key):
         value = service.hostname_map.rewrite_hostnames(value, key)
     if (value is None or looks_like_secret_variable(key, value)) and not (
@@ -240,7 +243,8 @@ def convert_command(service: ImportedService) -> None:
     """Convert `command` and `entrypoint`. Like Compose, split a string into arguments without a
     shell. An empty value removes the image's default, and null keeps it.
     """
-    entrypoint, command = _read_argv(service, "entrypoint"), _read_argv(service, "command")
+    entrypoint = _read_argv(service, "entrypoint")
+    command = _read_argv(service, "command")
     if service.get_yaml_node("entrypoint") is not None and not any(entrypoint):
         entrypoint = []
         if command:
@@ -256,7 +260,8 @@ def convert_command(service: ImportedService) -> None:
         service.block.attributes["command"] = []
     if command and _has_secret(service, command):
         if entrypoint:  # the shell that expands the secret must run both
-            entrypoint, command = entrypoint + command, []
+            entrypoint = entrypoint + command
+            command = []
         elif command[0].startswith("-") and service.known.program:
             command = [service.known.program, *command]
     for name, argv in (("entrypoint", entrypoint), ("command", command)):
@@ -485,7 +490,8 @@ def _convert_resources(service: ImportedService) -> None:
 
 def _convert_memory(service: ImportedService) -> None:
     """Convert the memory reservation and limit. Without a limit, allow a generous `memory_max`."""
-    resources, block = ("deploy", "resources"), service.block
+    resources = ("deploy", "resources")
+    block = service.block
     limit, reserved = (
         convert_docker_size(
             service.get_setting_text(*resources, kind, "memory") or service.get_setting_text(key),
@@ -594,7 +600,8 @@ def _convert_ulimits_and_hosts(service: ImportedService) -> None:
                 for key, item in scalar_entries(value).items()
                 if re.fullmatch(r"-?\d+", item)
             }
-            soft, hard = numbers.get("soft"), numbers.get("hard")
+            soft = numbers.get("soft")
+            hard = numbers.get("hard")
             same = soft == hard or not soft or not hard
             limits.attributes[name] = (
                 _convert_ulimit(soft or hard or "-1")
@@ -859,7 +866,8 @@ class VariableInterpolator:
 
     def _interpolate_text(self, owner: str, key: str, text: str) -> str:
         """Interpolate a text below the service's top-level `key`."""
-        given, secrets = self.project.given, self.project.secrets
+        given = self.project.given
+        secrets = self.project.secrets
 
         def lookup(name: str) -> str | None:
             self.project.interpolated.setdefault(owner, set()).add(name)

@@ -74,7 +74,8 @@ def read_copied_files(service: ImportedService) -> dict[str, str]:
 
     Of a directory, only the files directly in it are read.
     """
-    files, texts = service.project.beside, {}
+    files = service.project.beside
+    texts = {}
     for source, target in _read_copies(service):
         path = posixpath.normpath(posixpath.join(build_context(service), source))
         for name in (files.list_directory(path) or ("",))[:_MAX_READ_FILES]:
@@ -144,7 +145,8 @@ def _read_copies(service: ImportedService) -> tuple[_Copy, ...]:
     text = re.sub(r"(?m)^[ \t]*#.*\n", "", read_dockerfile(service))
     stages: dict[str, _Stage] = {}
     names: list[str] = []
-    stage, count = _Stage("/", (), {}), 0
+    stage = _Stage("/", (), {})
+    count = 0
     for line in re.sub(r"\\[ \t]*\r?\n", " ", text).splitlines():
         keyword, _, rest = " ".join(line.split()).partition(" ")
         words = re.findall(r'[^\s",\[\]]+', _expand(rest, stage.variables))
@@ -154,7 +156,8 @@ def _read_copies(service: ImportedService) -> tuple[_Copy, ...]:
             case "FROM", [base, *alias]:
                 parent = stages.get(base.lower(), _Stage("/", (), stage.variables))
                 stage = parent._replace(variables=dict(parent.variables))
-                names, count = [str(count), *(name.lower() for name in alias[1:])], count + 1
+                names = [str(count), *(name.lower() for name in alias[1:])]
+                count = count + 1
             case "ENV", [name, value] if "=" not in name:
                 stage.variables[name] = value
             case "ENV" | "ARG", _:

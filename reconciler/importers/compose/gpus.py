@@ -18,7 +18,8 @@ def convert_gpus(service: ImportedService) -> list[str]:
 
     Return the Compose keys that were converted, or explained in a comment.
     """
-    block, handled = service.block, []
+    block = service.block
+    handled = []
     names: list[str] = []
     for key in GPU_KEYS:
         path = key.split(".")
@@ -62,7 +63,8 @@ def are_gpu_requests_convertible(service: ImportedService, key: str) -> bool:
 def _convert_request(request: YamlNode, *, is_gpu: bool) -> list[str]:
     """Return the CDI names for a device request, or [] if it has no equivalent."""
     entries = as_mapping(request).entries
-    driver, count = scalar_text(entries.get("driver")), scalar_text(entries.get("count"))
+    driver = scalar_text(entries.get("driver"))
+    count = scalar_text(entries.get("count"))
     ids = as_string_list(entries.get("device_ids"))
     is_gpu = is_gpu or "gpu" in as_string_list(entries.get("capabilities"))
     if driver == "cdi":

@@ -58,7 +58,8 @@ def _read_command(service: ImportedService) -> str:
     """Return the entrypoint and the command, from the Compose file or else from the Dockerfile."""
     entrypoint, command = read_default_command(service)
     if service.get_yaml_node("entrypoint") is not None:
-        entrypoint, command = " ".join(service.get_setting_strings("entrypoint")), ""
+        entrypoint = " ".join(service.get_setting_strings("entrypoint"))
+        command = ""
     return f"{entrypoint} {' '.join(service.get_setting_strings('command')) or command}".strip()
 
 

@@ -84,7 +84,8 @@ def _is_tool(service: ImportedService) -> bool:
 
 
 def _classify_by_hints(service: ImportedService, *, is_needed: bool, has_permanent: bool) -> None:
-    restart, command = _restart_policy(service), _last_command(service)
+    restart = _restart_policy(service)
+    command = _last_command(service)
     active = {name.strip() for name in service.project.given.get("COMPOSE_PROFILES", "").split(",")}
     profiles = set(service.get_setting_strings("profiles"))
     is_started_with_stack = not profiles or bool((profiles | {"*"}) & active)

@@ -110,7 +110,8 @@ def assign_volume_names(services: list[ImportedService]) -> None:
     Names are cluster-wide, so they start with the service's name.
     """
     for service in services:
-        names, label = service.project.volumes, service.block.label
+        names = service.project.volumes
+        label = service.block.label
         for mount in read_mounts(service):
             if mount.kind == "bind" and not mount.read_only:
                 service.project.written_directories.add(posixpath.normpath(mount.source))
@@ -231,7 +232,8 @@ def read_mounted_files_by_target(service: ImportedService) -> dict[str, str | No
     files = service.project.beside
     texts: dict[str, str | None] = {}
     for mount in read_mounts(service):
-        source, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+        source = posixpath.normpath(mount.source)
+        target = posixpath.normpath(mount.target)
         if mount.kind == "bind" and (names := list_mounted_files(service, mount)):
             texts |= {f"{target}/{name}": files.read_text(f"{source}/{name}") for name in names}
         elif mount.content or mount.kind in ("bind", "file"):
@@ -463,7 +465,8 @@ def _convert_bind_mount(
     """Convert a bind mount: a file is submitted with the manifest, and a data directory becomes a
     volume. `explicit` has the targets of all the service's mounts.
     """
-    block, source = service.block, mount.source
+    block = service.block
+    source = mount.source
     project_files = service.project.beside
     path = posixpath.normpath(source) if source.startswith(".") else source
     if _RUNTIME_SOCKET_RE.fullmatch(source):
@@ -564,7 +567,8 @@ def _list_source_files(service: ImportedService, mount: ComposeMount) -> list[st
     """Return the first files of a mounted project directory, or none if it holds data."""
     if not mount.source.startswith("."):
         return []
-    path, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+    path = posixpath.normpath(mount.source)
+    target = posixpath.normpath(mount.target)
     names = list(islice(_walk_directory(service, path), MAX_FILES_PER_DIRECTORY + 1))
     holds_data = not _is_project_root(service, path) and (
         _is_data_directory(service, path)
@@ -764,7 +768,8 @@ def _convert_directory_mount(
     explicit: set[str],
 ) -> None:
     """Convert the files of a mounted directory to `file` blocks."""
-    path, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+    path = posixpath.normpath(mount.source)
+    target = posixpath.normpath(mount.target)
     if not mount.read_only and not target.endswith(".d"):
         _add_note(
             service.block,
@@ -869,11 +874,9 @@ def _convert_config_or_secret(
     path = origin.get("file", "").removeprefix("./")
     block = ManifestOutputBlock("file", target)
     if kind == "secrets":
-        placeholders, secrets, label = (
-            service.project.declared,
-            service.project.secrets,
-            service.block.label,
-        )
+        placeholders = service.project.declared
+        secrets = service.project.secrets
+        label = service.block.label
         if name not in placeholders and path:
             placeholders[name] = secrets.placeholder_for_file(label, name, path)
         elif name not in placeholders and (variable := origin.get("environment")):

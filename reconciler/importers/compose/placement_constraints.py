@@ -80,7 +80,8 @@ def add_host_folder_block(
 
     The comment that explains the block is added later, once all services that use it are known.
     """
-    names, source = service.project.folders, posixpath.normpath(source)
+    names = service.project.folders
+    source = posixpath.normpath(source)
     if source not in names:
         names[source] = to_valid_mill_name(posixpath.basename(source), names.values())
     if any((b.kind, b.label) == ("folder", names[source]) for b in service.block.blocks):

@@ -243,11 +243,10 @@ def _parse_published_ports(service: ImportedService) -> list[PublishedPort]:
     for node in service.get_setting_list("ports"):
         if isinstance(node, YamlMapping):
             fields = scalar_entries(node)
-            container_port, host_port = fields.get("target", ""), fields.get("published", "")
-            protocol, is_loopback = (
-                fields.get("protocol", "tcp"),
-                _is_loopback(PLACEHOLDER_RE.sub("0", fields.get("host_ip", ""))),
-            )
+            container_port = fields.get("target", "")
+            host_port = fields.get("published", "")
+            protocol = fields.get("protocol", "tcp")
+            is_loopback = _is_loopback(PLACEHOLDER_RE.sub("0", fields.get("host_ip", "")))
         elif isinstance(node, YamlScalar) and node.text:
             mapping, _, protocol = PLACEHOLDER_RE.sub("0", node.text).partition("/")
             address, _, pair = mapping.rpartition("]:") if "]" in mapping else ("", "", mapping)
@@ -413,7 +412,8 @@ def _add_listen_block(service: ImportedService, published_port: PublishedPort) -
 
 def _comment_private_port(service: ImportedService, port: PublishedPort) -> None:
     """Explain who reaches a published port that does not become public, and how to open it."""
-    block, is_main = service.block, port.container_port in service.ports[:1]
+    block = service.block
+    is_main = port.container_port in service.ports[:1]
     published = (
         f"port {port.container_port} was "
         f"published{' on loopback only' if port.is_loopback else ''}."

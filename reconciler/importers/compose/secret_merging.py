@@ -173,7 +173,8 @@ class _SecretGroups:
 
     def _join(self, first: str, second: str) -> bool:
         """Replace `second` with `first`. Return False if they are different variables of `.env`."""
-        first, second = self.kept[first], self.kept[second]
+        first = self.kept[first]
+        second = self.kept[second]
         if len(self._dotenv_variables(first) | self._dotenv_variables(second)) > 1:
             return False
         self.kept.update({name: first for name, kept in self.kept.items() if kept == second})
@@ -200,7 +201,8 @@ def _rank_connection(client: _SecretUse, server: _SecretUse) -> tuple[bool, ...]
         or (client.variable == server.variable and _connects(client.service, server.service))
     ):
         return None
-    client_user, server_user = _find_user(client), _find_user(server)
+    client_user = _find_user(client)
+    server_user = _find_user(server)
     return (
         label in hosts or _connects(client.service, server.service),
         bool(client_user) and client_user == server_user,

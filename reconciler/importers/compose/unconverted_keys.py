@@ -176,7 +176,8 @@ def _service_rules(service: ImportedService) -> CoverageRule:
 
     Many keys are converted only in some cases, so the rules look at the block that was written.
     """
-    attributes, is_service = service.block.attributes, not service.is_task
+    attributes = service.block.attributes
+    is_service = not service.is_task
     inner = {block.kind: block for block in service.block.blocks}
 
     def keys_of(kind: str) -> dict[str, CoverageRule]:

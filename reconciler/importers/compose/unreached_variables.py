@@ -149,7 +149,8 @@ def _list_names(names: list[str]) -> str:
 
 def add_missing_value_todos(service: ImportedService) -> None:
     """Add TODOs for values that the original files expected the user to fill in."""
-    env, project = service.env, service.project
+    env = service.env
+    project = service.project
     password = {"postgres": "POSTGRES_PASSWORD", "mysqld": "MYSQL_ROOT_PASSWORD"}.get(
         service.known.program, ""
     )

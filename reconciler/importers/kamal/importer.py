@@ -136,7 +136,8 @@ def erb_to_interpolation(text: str) -> str:
         default = env[2] if env[2] is not None else env[3]
         return f"${{{env[1]}}}" if default is None else f"${{{env[1]}:-{default}}}"
 
-    converted_text, offset = "", 0
+    converted_text = ""
+    offset = 0
     for match in _ERB_TAG_RE.finditer(text):
         converted_text += text[offset : match.start()].replace("$", "$$") + convert_tag(match)
         offset = match.end()
@@ -162,7 +163,8 @@ def import_kamal(
         config, to_valid_mill_name(options.prefix + app)
     )
     converter = _KamalConverter(project, config, app)
-    roles, accessories = converter.convert_roles(), converter.convert_accessories()
+    roles = converter.convert_roles()
+    accessories = converter.convert_accessories()
     # `kamal setup` starts accessories first, and a database's address may be hidden in a secret.
     datastores = {
         service.name: YamlMapping()
@@ -314,7 +316,8 @@ class _KamalConverter:
             name = self.app if role == primary else f"{self.app}-{role}"
             service = self._create_service(name, entries, node)
             service.is_own_image = True
-            proxy, global_proxy = settings.get("proxy"), self.config.get("proxy")
+            proxy = settings.get("proxy")
+            global_proxy = self.config.get("proxy")
             if isinstance(proxy, YamlMapping) or not (
                 _is_disabled(proxy)
                 or (scalar_text(proxy) == "" and (role != primary or _is_disabled(global_proxy)))
@@ -346,10 +349,8 @@ class _KamalConverter:
 
     def _role_definition(self, settings: dict[str, YamlNode]) -> dict[str, YamlNode]:
         entries: dict[str, YamlNode] = {"image": YamlScalar(self.image)}
-        global_env, role_env = (
-            self._convert_env(self.config.get("env")),
-            self._convert_env(settings.get("env")),
-        )
+        global_env = self._convert_env(self.config.get("env"))
+        role_env = self._convert_env(settings.get("env"))
         entries |= {
             "environment": YamlMapping(global_env.entries | role_env.entries, global_env.line)
         }
@@ -478,7 +479,8 @@ class _KamalConverter:
         """Express Kamal's proxy settings as Traefik labels, which the Compose converter
         understands.
         """
-        block, proxy_settings = service.block, settings.entries
+        block = service.block
+        proxy_settings = settings.entries
         self.proxied[block.label] = settings
         hosts = [
             item.strip()

@@ -36,7 +36,8 @@ def detect_app_from_dockerfile(directory: ProjectDirectory, name: str = "") -> D
         return None
     text = _read_expanded(directory, name)
     instructions = _final_stage_instructions(text)
-    base, (secret, assumption, health) = _final_base_image(text), read_rails_settings(directory)
+    base = _final_base_image(text)
+    (secret, assumption, health) = read_rails_settings(directory)
     port, port_todo = _find_port(text, instructions)
     port = port or (80 if base in _PORT_80_IMAGES else 0)
     command = _read_start_command(instructions)

@@ -151,7 +151,9 @@ class _ScaffoldBuilder:
         options: ScaffoldOptions,
         neighbours: Mapping[str, ServiceSpec | None],
     ) -> None:
-        self._directory, self._app, self._neighbours = directory, app, neighbours
+        self._directory = directory
+        self._app = app
+        self._neighbours = neighbours
         self._name = to_valid_mill_name(directory_name, neighbours)
         self._names = {*neighbours, self._name}
         self._host = f"{self._name}.{options.domain}"
@@ -178,7 +180,8 @@ class _ScaffoldBuilder:
         ]
 
     def build(self) -> ProjectScaffold:
-        app, processes = self._app, read_procfile(self._directory)
+        app = self._app
+        processes = read_procfile(self._directory)
         storage = StoragePlan()
         if not app.is_static:
             self._add_framework_settings()
@@ -382,7 +385,8 @@ class _ScaffoldBuilder:
         )
 
     def _create_web_service(self, command: str) -> ManifestOutputBlock:
-        app, project = self._app, self._project
+        app = self._app
+        project = self._project
         port = app.port
         if not app.is_port_known and (fixed_port := find_fixed_port(project.sources)):
             port = fixed_port
@@ -505,7 +509,8 @@ class _ScaffoldBuilder:
 
         A framework that opens the port for it honours $PORT.
         """
-        app, sources = self._app, self._project.sources
+        app = self._app
+        sources = self._project.sources
         code = "\n".join(sources.values())
         commands = [app.dockerfile or self._project.dockerfile]
         commands += [read_code(self._directory, name) for name in ("Procfile", "package.json")]

@@ -204,7 +204,8 @@ def _find_sqlite_files(project: StorageProject) -> Iterator[tuple[str, str]]:
     """
     for source, code in project.sources.items():
         for match in _SQLITE_LITERAL_RE.finditer(code):
-            before, path = _line_before(code, match.start()), match["path"]
+            before = _line_before(code, match.start())
+            path = match["path"]
             is_unused = path not in ("test.db", "./test.db") and _NOT_A_DATABASE_RE.search(path)
             if is_unused or _IMPORT_RE.match(before.strip()) or before.endswith("require("):
                 continue

@@ -10,8 +10,10 @@ import re
 
 from reconciler.importers.project.directory import ProjectDirectory, get_section, read_code
 
-DEFAULT_NODEJS_MAJOR, DEFAULT_PYTHON_MINOR = 24, 13
-DEFAULT_RUBY_MINOR, DEFAULT_GO_VERSION = 4, "1.25"
+DEFAULT_NODEJS_MAJOR = 24
+DEFAULT_PYTHON_MINOR = 13
+DEFAULT_RUBY_MINOR = 4
+DEFAULT_GO_VERSION = "1.25"
 _NODEJS_MAJOR_BY_LTS_NAME = {
     "erbium": "12",
     "fermium": "14",
@@ -55,7 +57,8 @@ def _choose_release(constraint: str, default: int, level: int) -> int:
     """
     choices = []
     for alternative in constraint.split("||"):
-        low, high = 0, 999
+        low = 0
+        high = 999
         hyphen_range = re.sub(r"(\S+)\s+-\s+(\S+)", r">=\1 <=\2", alternative)
         for operator, version in _COMPARISON_RE.findall(hyphen_range):
             numbers = [int(number[:6]) for number in version.split(".")]

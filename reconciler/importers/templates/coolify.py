@@ -46,7 +46,8 @@ def assign_template_variables(
         for service, node in as_mapping(document.entries.get("services")).entries.items():
             environment = as_mapping(as_mapping(node).entries.get("environment"))
             for key, value in environment.entries.items():
-                match, path = _URL_VARIABLE_RE.fullmatch(key), scalar_text(value)
+                match = _URL_VARIABLE_RE.fullmatch(key)
+                path = scalar_text(value)
                 if not match or (path and not path.startswith(("/", "${SERVICE_", "$SERVICE_"))):
                     continue
                 label = to_valid_mill_name(project.wishes.prefix + match[2])

@@ -31,7 +31,9 @@ RAFT_LOG_PARTS = 64
 """The room for reopening the Raft log, which copies its journal."""
 SMALL_DISK_BYTES = 32 << 30
 """A larger disk gets its reserve only once it is low on space."""
-CHECK_INTERVAL_S, FULL_CHECK_INTERVAL_S, REFILL_INTERVAL_S = 4.0, 0.1, 15.0
+CHECK_INTERVAL_S = 4.0
+FULL_CHECK_INTERVAL_S = 0.1
+REFILL_INTERVAL_S = 15.0
 
 
 class DiskReserve:
@@ -43,7 +45,8 @@ class DiskReserve:
     def refill(self) -> None:
         """Create the missing parts, if the disk may need them and has room for them."""
         status = os.statvfs(self._directory.parent)
-        total, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+        total = status.f_blocks * status.f_frsize
+        free = status.f_bavail * status.f_frsize
         is_low_on_inodes = status.f_favail < status.f_files // 2
         if total > SMALL_DISK_BYTES and not (is_low_on_space(total, free) or is_low_on_inodes):
             return
@@ -117,7 +120,9 @@ class NodeDiskReserves:
         list_largest_containers: Callable[[], Sequence[str]],
     ) -> None:
         self._list_largest_containers = list_largest_containers
-        self._node, self._source, self._is_log_closed = node, source, is_log_closed
+        self._node = node
+        self._source = source
+        self._is_log_closed = is_log_closed
         self._directories = directories
         self._reserves: list[DiskReserve] = []
 
@@ -139,7 +144,8 @@ class NodeDiskReserves:
         self._reserves = [
             DiskReserve(path / f"reserve-{self._node}") for path in by_device.values()
         ]
-        loop, refill_at = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        refill_at = 0.0
         while True:
             state = self._source.state
             if not any(reserve.is_tight(RAFT_LOG_PARTS) for reserve in self._reserves):

@@ -91,8 +91,11 @@ class ResourceMonitor:
     ) -> None:
         self._is_building = is_building
         self._nearly_full: dict[int, _NearlyFullDisk] = {}
-        self._config, self._get_state, self._list_envoy_pids = config, get_state, list_envoy_pids
-        self._data, self._containerd = Path(config.data), daemon_paths(config.containerd_dir)
+        self._config = config
+        self._get_state = get_state
+        self._list_envoy_pids = list_envoy_pids
+        self._data = Path(config.data)
+        self._containerd = daemon_paths(config.containerd_dir)
         self._file_systems: tuple[FileSystemUsage, ...] = ()
         self._container_file_systems: tuple[FileSystemUsage, ...] = ()
         self._limits: tuple[KernelLimitUsage, ...] = ()
@@ -225,7 +228,8 @@ class ResourceMonitor:
 
     async def _read_external_directories(self, state: State) -> None:
         """Read each directory in a thread of its own, because a network file system can hang."""
-        reads, started = {}, []
+        reads = {}
+        started = []
         for kind, name, directory in self._list_external_directories(state):
             key = f"{kind}:{name}", directory
             if kind == names.USER_VOLUME and not os.path.ismount(directory):  # noqa: ASYNC240
@@ -315,9 +319,11 @@ class ResourceMonitor:
 
     def _find_low_tmpfs_mounts(self, state: State) -> Iterator[FileSystemUsage]:
         for alloc in state.active_allocs_on_node(self._config.name):
-            spec, pids = state.spec_of_alloc(alloc), pids_in_cgroup(self._cgroup_of(alloc.id))
+            spec = state.spec_of_alloc(alloc)
+            pids = pids_in_cgroup(self._cgroup_of(alloc.id))
             for path in (SHM_PATH, *spec.tmpfs) if spec and pids else ():
-                holds, directory = f"{names.HOLDS_TMPFS}:{alloc.id}", f"/proc/{pids[0]}/root{path}"
+                holds = f"{names.HOLDS_TMPFS}:{alloc.id}"
+                directory = f"/proc/{pids[0]}/root{path}"
                 for usage in read_file_systems([(holds, Path(directory))]).values():
                     if usage.is_low:
                         yield replace(usage, directory=path)

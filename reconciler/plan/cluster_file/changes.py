@@ -70,7 +70,8 @@ def is_removal(change: SettingChange, stated: ClusterSettings) -> bool:
     A value that the file sets back to its default in so many words, such as `branch = "main"`, is
     not removed, unless that default is empty or false.
     """
-    before, after = change.before, change.after
+    before = change.before
+    after = change.after
     if after is None:
         return not stated.get(change.path.key, {}).get(change.attribute)
     if not isinstance(before, tuple) or not isinstance(after, tuple):

@@ -180,7 +180,8 @@ def _read_name(cursor: ManifestReadCursor, block: Block) -> str:
 def _read_variables(
     cursor: ManifestReadCursor, block: Block
 ) -> tuple[dict[str, object], dict[str, int]]:
-    values, offsets = dict[str, object](), dict[str, int]()
+    values = dict[str, object]()
+    offsets = dict[str, int]()
     for attribute in iter_attributes(cursor, block, 'write NAME = "value"'):
         with cursor.catch_and_record_errors():
             name, start = attribute.name, attribute.start

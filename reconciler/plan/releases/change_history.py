@@ -358,7 +358,8 @@ def _change_from_deploy(
         origin, _format_names(names or secrets + exports), removal, preview
     )
     if is_roll_forward(deploy):
-        kind, summary = "deploy", f"Rolled {_format_names(names)} forward to its new version"
+        kind = "deploy"
+        summary = f"Rolled {_format_names(names)} forward to its new version"
     migrations = [] if has_taken_effect(deploy) else list_migrations_run_by(deploy)
     if migrations:
         summary += f" (failed, but ran {_format_names(migrations)})"
@@ -420,7 +421,8 @@ def _change_from_note(
     preview_end_times: dict[str, int],
 ) -> ClusterChange:
     kind, status, summary = _CHANGES_BY_NOTE_KIND[note.kind]
-    at_ms, preview = event.at_ms, ""
+    at_ms = event.at_ms
+    preview = ""
     services: Iterable[str] = users.get((kind, note.subject), ())
     if note.kind == "cluster_restored":
         services = sorted(state.services)

@@ -77,7 +77,8 @@ class FailureTracker:
             or deploy.waiting_since_ms  # its backup has failed, and none of its versions has run
         ):
             return
-        versions, culprit = list_versions(self._state, deploy), failure.service
+        versions = list_versions(self._state, deploy)
+        culprit = failure.service
         changed = self._list_changed_workloads(deploy) if deploy.secrets else ()
         if changed and culprit not in changed:
             # The failed service only restarted for a secret, so blame the changed workloads.

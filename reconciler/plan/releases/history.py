@@ -276,7 +276,8 @@ class _Replay:
     """Goes through a source's deploys in order, and tracks its releases, watches and failures."""
 
     def __init__(self, state: State, source: str) -> None:
-        self._state, self._source = state, source
+        self._state = state
+        self._source = source
         self._releases: dict[str, Release] = {}
         self._live = ""
         self._services: Mapping[str, WorkloadVersion] = {}
@@ -289,7 +290,8 @@ class _Replay:
         self._rolled_back_services: dict[str, ServiceChange] = {}
         self._rolled_forward: dict[str, ServiceChange] = {}
         self._decisive: set[str] = set()
-        self._watches, self._failures = WatchTracker(state, source), FailureTracker(state)
+        self._watches = WatchTracker(state, source)
+        self._failures = FailureTracker(state)
 
     def run(self, deploys: Iterable[Deploy]) -> ReleaseHistory:
         for deploy in deploys:
@@ -360,7 +362,8 @@ class _Replay:
             self._discard_hotfixes(deploy, self._list_discarded_workloads(release))
             for name in services:
                 self._rolled_back_services.pop(name, None)
-            self._live, self._undone_rollback = deploy.id, None
+            self._live = deploy.id
+            self._undone_rollback = None
             self._services, self._tasks = release.services, release.tasks
             self._unmark_versions(deploy)
         else:
@@ -424,7 +427,8 @@ class _Replay:
         Before format 13, only the result shows that: the version in git has not changed, and is
         back. The end of a hold has that result too, but says nothing against the hotfix.
         """
-        deploy, names = release.deploy, []
+        deploy = release.deploy
+        names = []
         live = self._releases.get(self._live)
         follows_rollback = live is not None and any(
             deploy_order(item.deploy) > deploy_number((live.base or live).id)
@@ -501,7 +505,8 @@ class _Replay:
             return versions
         result = dict(versions)
         for name, change in changes.items():
-            old, new = result.pop(name, None), get_version(self._state, change)
+            old = result.pop(name, None)
+            new = get_version(self._state, change)
             if change.action == "remove":
                 continue
             hotfixes = old.hotfixes if old else ()
@@ -541,7 +546,9 @@ class _Replay:
         return versions
 
     def _add_rollback(self, deploy: Deploy) -> None:
-        live, hold, target = self._releases[self._live], deploy.hold, None
+        live = self._releases[self._live]
+        hold = deploy.hold
+        target = None
         if hold is not None and hold.commit:
             target = self._releases.get(hold.release) or next(
                 (
@@ -572,7 +579,8 @@ class _Replay:
         ]
         revert = self._state.deploys.get(rollback.reverted_by)
         for change in rollback.changes:
-            name, target = change.service, get_version(self._state, change)
+            name = change.service
+            target = get_version(self._state, change)
             versions = [release.services[name] for release in releases if name in release.services]
             # If the target is in no recorded release, only the live version is known as bad.
             count = next((n for n, v in enumerate(versions) if v.is_same_at_any_scale(target)), 1)

@@ -36,7 +36,8 @@ class HotfixOverlapTracker:
         self.running: dict[str, HotfixPeriod] = {}
         self.endings: set[str] = set()
         self._by_watch: dict[str, list[HotfixPeriod]] = {}
-        self._state, self._source = state, source
+        self._state = state
+        self._source = source
 
     def add(self, deploy: Deploy, hotfixed: Container[str], watches: Iterable[Deploy]) -> None:
         """Record a deploy that has switched. `hotfixed` are the workloads with a hotfix in the
@@ -54,12 +55,14 @@ class HotfixOverlapTracker:
 
     def _update_periods(self, deploy: Deploy, hotfixed: Container[str]) -> list[HotfixPeriod]:
         """End the periods that a deploy ends, and return those that it starts."""
-        kind, started = deploy.origin.kind, []
+        kind = deploy.origin.kind
+        started = []
         for name, change in list_changes(deploy).items():
             is_diverged = change.diverged and change.action != "remove"
             if is_diverged and (change.action != "update" or kind in ("git", "scale", "restart")):
                 continue
-            version, old = get_version(self._state, change), self.running.pop(name, None)
+            version = get_version(self._state, change)
+            old = self.running.pop(name, None)
             if old is not None:
                 old.end = deploy
                 old.is_committed = kind == "git" and (

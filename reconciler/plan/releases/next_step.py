@@ -106,7 +106,8 @@ def is_head_rolled_back(state: State, source: Source) -> bool:
 
 def _undoes_only_hotfixes(state: State, rollback: ManualRollback) -> bool:
     """Return True if a rollback from a hotfix has not gone back past the hotfix's commit."""
-    base, target = rollback.release.base, rollback.target
+    base = rollback.release.base
+    target = rollback.target
     if base is None:
         return False
     if target is not None:
@@ -208,7 +209,8 @@ def _describe_hold_and_outcome(state: State, source: Source) -> str:
 
 def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     """Return what to do about a source's hold or about settings that failed, or None."""
-    name, history = source.name, find_release_history(state, source.name)
+    name = source.name
+    history = find_release_history(state, source.name)
     if source.hold is None and source.status == "held" and not source.is_suspended:
         return _find_step_of_holding_hotfix(state, source)
     if source.hold is None:
@@ -226,7 +228,8 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     end_now = describe_end_of_hold(source)
     end_later = describe_end_of_hold(source, after_fix=True)
     # A resume releases the head of the branch, whichever commit the gates have selected.
-    hold, source = source.hold, replace(source, head=find_branch_head(source))
+    hold = source.hold
+    source = replace(source, head=find_branch_head(source))
     is_new = source.head not in (source.applied, hold.replaced)
     if (undone := find_undone_hold(state, source)) and not is_new:
         cause = "a migration may be the cause; " if _has_migration(state, name) else ""
@@ -280,7 +283,8 @@ def _has_migration(state: State, source: str) -> bool:
 
 
 def _format_command_to_restore_variables(source: Source, good: dict[str, str] | None) -> str:
-    current, options = dict(source.variables), []
+    current = dict(source.variables)
+    options = []
     for name in sorted({*current, *good} if good is not None else ()):
         if good is not None and name not in good:
             options += ["--unset-var", name]
@@ -296,16 +300,15 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
 
     Returns None if it does not differ, or if the alarm of its source or its hotfix covers it.
     """
-    name, source = service.name, state.sources.get(service.owner)
+    name = service.name
+    source = state.sources.get(service.owner)
     if source and find_running_hotfix(state, name):
         return None
     difference = find_service_difference(state, service)
     if difference is None or (source and source.hold and difference.kind == "rollback"):
         return None
-    situation, show = (
-        f"{name} has drifted from source {service.owner}",
-        f"mill git show {service.owner}",
-    )
+    situation = f"{name} has drifted from source {service.owner}"
+    show = f"mill git show {service.owner}"
     if difference.kind == "commit":
         advice = _advise_after_roll_forward(state, source, name) if source else ""
         return NextStep(situation, advice, show) if advice else None

@@ -25,7 +25,8 @@ def find_promotable_commits(state: State, name: str, now_ms: int) -> Successfull
 
 def find_masking_hotfixes(state: State, source: Source, now_ms: int) -> list[str]:
     """Return the workloads whose hotfix keeps a source's running commit from being promoted."""
-    name, commit = source.name, source.applied
+    name = source.name
+    commit = source.applied
     if commit not in find_successfully_deployed_commits(state, name, now_ms).commits:
         return []
     if commit not in find_unmasked_commits(state, name, now_ms).commits:

@@ -35,7 +35,8 @@ def known_image_digest(spec: Workload, state: State, *, is_commit: bool = False)
     explicit = spec.image.partition("@")[2]
     if explicit or spec.pull == "always":
         return explicit
-    service, task = state.services.get(spec.name), state.tasks.get(spec.name)
+    service = state.services.get(spec.name)
+    task = state.tasks.get(spec.name)
     if task is not None and _has_same_containers(spec, state.task_specs.get(task.spec_hash)):
         return task.digest
     if service is None:

@@ -226,7 +226,8 @@ def find_service_rollback_target(
         if revision is None:
             raise NotFound(f"cannot roll back: {service.name} has no revision {to}", hint=hint)
         return revision, state.spec_of_revision(revision)
-    live, target = service.find_revision(service.live), find_previous_revision(state, service)
+    live = service.find_revision(service.live)
+    target = find_previous_revision(state, service)
     if live is None or numbers[0] >= service.live:
         raise Conflict(
             f"cannot roll back: {service.name} has no revision before {service.live}", hint=hint
@@ -267,7 +268,8 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
     rollback undoes the first.
     """
     seen: list[Revision] = []
-    is_rolled_back, reverted_from = False, math.inf
+    is_rolled_back = False
+    reverted_from = math.inf
     for revision in reversed(service.revisions):
         deploy = state.deploys.get(revision.deploy)
         # A revision from during a failed watch has kept the containers that failed.

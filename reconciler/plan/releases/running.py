@@ -58,7 +58,8 @@ def find_release_of_revision(state: State, service: Service, revision: Revision)
     A restart, a scaling and a rollback run the version of a commit too.
     """
     history = find_release_history(state, service.owner)
-    own, commits = history.releases.get(revision.deploy), history.commit_releases
+    own = history.releases.get(revision.deploy)
+    commits = history.commit_releases
     candidates = [
         history.live_commit_release if revision.number == service.live else None,
         own and (own.base or own),
@@ -104,10 +105,8 @@ def is_revision_of_release(
 
 
 def _has_other_secrets(revision: Revision, release: Release) -> bool:
-    declared, allowed = (
-        {pin.name for pin in release.secrets},
-        {*release.secrets, *release.kept_secrets},
-    )
+    declared = {pin.name for pin in release.secrets}
+    allowed = {*release.secrets, *release.kept_secrets}
     return any(pin.name in declared and pin not in allowed for pin in revision.secrets)
 
 
@@ -148,7 +147,8 @@ def _list_undone_changes(state: State, source: str) -> set[str]:
 
 def find_service_difference(state: State, service: Service) -> Difference | None:
     """Return how a service differs from its source's branch, or None if it does not."""
-    name, history = service.name, find_release_history(state, service.owner)
+    name = service.name
+    history = find_release_history(state, service.owner)
     live = service.find_revision(service.live)
     if not service.diverged:
         if name in history.rolled_forward:
@@ -212,7 +212,8 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
     history = find_release_history(state, source.name)
 
     def runs_release(service: Service) -> bool:
-        difference, live = find_service_difference(state, service), history.live_commit_release
+        difference = find_service_difference(state, service)
+        live = history.live_commit_release
         if difference is None or difference.kind == "scale":
             return True
         revision = service.find_revision(service.live)
@@ -221,7 +222,8 @@ def list_workloads_running_release(state: State, source: Source) -> list[str]:
         )
 
     def runs_task(name: str) -> bool:
-        task, version = state.tasks[name], history.live.tasks.get(name) if history.live else None
+        task = state.tasks[name]
+        version = history.live.tasks.get(name) if history.live else None
         version = version and version.committed
         if version is None:
             return not task.diverged and task.deploy not in history.releases

@@ -24,7 +24,8 @@ def find_pause_ended_by_removal(state: State, source: Source) -> str:
 
 def list_losses_of_removal(state: State, source: Source, after: State) -> list[str]:
     """Describe what a source takes with it. `after` is the state without it."""
-    name, losses = source.name, []
+    name = source.name
+    losses = []
     if pause := find_pause_ended_by_removal(state, source):
         losses.append(f"source {name} is {pause}; that ends with it")
     releases = find_release_history(state, name).releases.values()

@@ -56,7 +56,8 @@ class WatchTracker:
         self.results: dict[str, CommitWatch] = {}
         self.last_watches: dict[str, Deploy] = {}
         self._state = state
-        self._source, self._commit = source, ""
+        self._source = source
+        self._commit = ""
         self.hotfixes = HotfixOverlapTracker(state, source)
         self._watches_by_commit: dict[str, tuple[Deploy, dict[str, Deploy]]] = {}
 

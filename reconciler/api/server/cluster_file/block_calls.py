@@ -42,7 +42,8 @@ _PREVIEW_REQUEST_FIELDS = {"max": "most", "max_capacity": "room"}
 
 def build_block_calls(state: State, path: BlockPath, stated: ClusterSettings) -> list[BaseCall]:
     """Return the calls that give a block exactly the `stated` settings, or remove it."""
-    name, block = path.name, stated.get(path.key)
+    name = path.name
+    block = stated.get(path.key)
     values: _Values = add_defaults(path.kind, block or {})
     match path.kind:
         case "cluster" if values["store"]:
@@ -56,7 +57,8 @@ def build_block_calls(state: State, path: BlockPath, stated: ClusterSettings) ->
         case "ui":
             return [web_ui.SetUiSettings(_build_ui_request(values))]
         case "node":
-            current, labels = set(state.nodes[name].labels), set(values["labels"])
+            current = set(state.nodes[name].labels)
+            labels = set(values["labels"])
             return [
                 *(nodes.UnlabelNode(name, label) for label in sorted(current - labels)),
                 *(nodes.LabelNode(name, label) for label in sorted(labels - current)),

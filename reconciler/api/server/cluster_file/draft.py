@@ -170,7 +170,8 @@ class SettingsDraft:
         Only the handlers decide what is refused, but each handler reports only its first missing
         secret.
         """
-        state, file = self.ledger.state, self._file
+        state = self.ledger.state
+        file = self._file
         missing = list(iter_missing_secrets(state, file))
         needed = [item for item in missing if item.path in failed and not item.is_certificate]
         if not needed:

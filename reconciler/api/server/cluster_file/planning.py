@@ -214,7 +214,8 @@ def _find_refusal(
 def _warn_about_undeclared_variables(before: State, after: State) -> Iterator[str]:
     """Yield a warning for each source that gets a variable which its running commit rejects."""
     for name in sorted(before.sources.keys() & after.sources.keys()):
-        old, live = before.sources[name], find_release_history(before, name).live_commit_release
+        old = before.sources[name]
+        live = find_release_history(before, name).live_commit_release
         added = dict(after.sources[name].variables).keys() - dict(old.variables).keys()
         declared = live.deploy.inputs.declared_variables if live and live.deploy.inputs else None
         unknown = sorted(added - {*(declared or ()), *PREVIEW_VARIABLES, *GIT_PLACEHOLDERS})
@@ -235,7 +236,8 @@ def _warn_about_lost_nodes(before: State, after: State) -> Iterator[str]:
     for spec in sorted(
         (item.spec for item in iter_running_workloads(before)), key=lambda s: s.name
     ):
-        old, new = before.eligible_nodes(spec), after.eligible_nodes(spec)
+        old = before.eligible_nodes(spec)
+        new = after.eligible_nodes(spec)
         if old is not None and new is not None and old - new:
             yield f"{spec.name} may no longer run on {format_name_list(sorted(old - new))}" + (
                 "" if new else ", and has no other node"
@@ -256,7 +258,8 @@ def _warn_about_eab(changes: Sequence[SettingChange]) -> Iterator[str]:
 def _describe_effects(before: State, after: State) -> Iterator[str]:
     """Describe what the changes cause, from the states before and after them."""
     for name in sorted(before.sources.keys() | after.sources.keys()):
-        old, new = before.sources.get(name), after.sources.get(name)
+        old = before.sources.get(name)
+        new = after.sources.get(name)
         if name in before.preview_sources:
             if (
                 before.preview_sources[name].parent_source not in after.previews

@@ -68,7 +68,8 @@ async def list_alarm_history(ctx: RequestContext, _call: calls.ListAlarmHistory)
 
 async def silence_alarm(ctx: RequestContext, call: calls.SilenceAlarm) -> SilenceAlarmResponse:
     """Suppress an alarm's notifications for a period. The alarm remains listed."""
-    body, name = call.body, call.name
+    body = call.body
+    name = call.name
     silence_ms = parse_duration_ms(body.lasts) if body.lasts != "0" else 0
     if silence_ms is None or silence_ms > MAX_DURATION_MS:
         raise Unprocessable(

@@ -20,7 +20,8 @@ AUDIT_MIN_FORMAT = 5
 
 async def list_audit_records(ctx: RequestContext, call: calls.ListAuditRecords) -> AuditList:
     """List the newest audit records of all nodes, oldest first."""
-    backend, state = ctx.server_dependencies, ctx.local_cluster_state
+    backend = ctx.server_dependencies
+    state = ctx.local_cluster_state
     limit = call.limit or DEFAULT_ROWS
     query = AuditQuery(
         limit,

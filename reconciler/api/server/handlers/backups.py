@@ -80,7 +80,8 @@ async def show_backup_store(
 ) -> BackupStoreResponse:
     """Return the backup location and the time of the last cluster backup."""
     state = await ctx.read_cluster_state()
-    store, cluster_backups = state.store, state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
+    store = state.store
+    cluster_backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
     return BackupStoreResponse(
         index=state.index,
         location=store.location if store else "",

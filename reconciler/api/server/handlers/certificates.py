@@ -66,7 +66,8 @@ def _build_certificate_row(host: str, record: CertificateRecord) -> HostCertific
 
 
 def _build_certificates_response(ctx: RequestContext, state: State) -> CertificatesResponse:
-    account, ca_record = state.acme, state.certificates.get(ACME_SERVER_ENTRY)
+    account = state.acme
+    ca_record = state.certificates.get(ACME_SERVER_ENTRY)
     return CertificatesResponse(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),

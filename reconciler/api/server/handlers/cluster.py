@@ -55,10 +55,8 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
     if call.at:
         past = await backend.history.state_at(call.at)
         return _build_historical_status(past, backend, responses.stale_read_response_field(ctx))
-    watches, active_alarms = (
-        build_post_deploy_watch_rows(state),
-        compute_active_alarms(state, backend),
-    )
+    watches = build_post_deploy_watch_rows(state)
+    active_alarms = compute_active_alarms(state, backend)
     builds = [
         build for build in backend.deploys.builds.list_as_deploy_records() if not build.is_finished
     ]

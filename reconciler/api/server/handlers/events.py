@@ -42,10 +42,8 @@ async def list_cluster_events(ctx: RequestContext, call: calls.ListEvents) -> Ev
     """List cluster events with a consistent read or, with `follow`, stream them from this node's
     state.
     """
-    limit, deploy = (
-        call.limit or DEFAULT_EVENT_LIMIT,
-        call.deploy,
-    )
+    limit = call.limit or DEFAULT_EVENT_LIMIT
+    deploy = call.deploy
     after = -1 if call.after is None else call.after
     if call.follow:
         resumed = parse_last_event_id(ctx)
@@ -88,7 +86,8 @@ async def _read_events_with_history(
         except NotFound:
             break
         events += islice(past.events_after(after), limit - len(events))
-        after, replays = upto, replays + 1
+        after = upto
+        replays = replays + 1
         if events and replays >= MAX_REPLAYS_PER_PAGE:
             return events  # a short page; the client continues after its last event
     return events + list(islice(state.events_after(after), limit - len(events)))

@@ -46,7 +46,8 @@ from reconciler.versioned_structs import DataFormatRequirement, min_data_format_
 
 MAX_EVENT_COMMAND_CHARS = 300
 """The length to which a command is truncated in the exec event."""
-WS_CLOSE_GOING_AWAY, WS_CLOSE_POLICY_VIOLATION = 1001, 1008
+WS_CLOSE_GOING_AWAY = 1001
+WS_CLOSE_POLICY_VIOLATION = 1008
 
 
 class ExecTarget(msgspec.Struct, frozen=True):

@@ -165,7 +165,8 @@ class GitServer:
                 f"path {request.scope['path'][:200]} not found",
                 hint="use a URL that ends in /git/NAME.git",
             )
-        name, operation = path_match["name"], path_match["what"]
+        name = path_match["name"]
+        operation = path_match["what"]
         service = request.query_params.get("service", "") if operation == "info/refs" else operation
         kind = {"git-upload-pack": "upload", "git-receive-pack": "receive"}.get(service, "")
         if not kind:
@@ -724,7 +725,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
             if source.url == HOSTED_URL_SCHEME + self.repository.name
             and not is_preview(state, source.name)
         ]
-        reasons, now_ms = [], self.backend.clock.wall_ms()
+        reasons = []
+        now_ms = self.backend.clock.wall_ms()
         for source in repo_sources:
             previews = state.previews.get(source.name)
             if previews is not None and filter_preview_refs(source, previews, {move.ref: move.new}):
@@ -749,7 +751,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
         """Wait until the commit is deployed or fails. Return the failure reason, or "" if it was
         deployed or superseded.
         """
-        ledger, reported = self.backend.ledger, {""}
+        ledger = self.backend.ledger
+        reported = {""}
         commit = self._commits_by_ref.get(move.ref, move.new)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + COMMIT_PROGRESS_TIMEOUT_S

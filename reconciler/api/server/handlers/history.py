@@ -71,7 +71,8 @@ async def show_setting_history(
     volume.
     """
     state = await ctx.read_cluster_state()
-    name, field = call.name, call.field
+    name = call.name
+    field = call.field
     targets = _resolve_targets(state, name)
     rows = [
         row
@@ -109,9 +110,11 @@ def _earlier_changes(
     """Return the earlier changes of the settings whose latest changes are in `rows`,
     newest first.
     """
-    by_name, history = {target.name: target for target in targets}, []
+    by_name = {target.name: target for target in targets}
+    history = []
     for newest in rows:
-        target, row = by_name[newest.service], newest
+        target = by_name[newest.service]
+        row = newest
         from_receipts = _image_history(state, row) if row.field == "image" else []
         history += from_receipts
         while row.before is not None and not from_receipts:
@@ -134,10 +137,8 @@ def _image_history(state: State, newest: SettingHistoryRow) -> list[SettingHisto
         if receipt.deploy == newest.deploy:
             return rows[::-1]
         reference, _, digest = part.image.rpartition("@")
-        image, before = (
-            truncate_and_append_hash(format_pinned_image(reference, digest)),
-            rows[-1].value if rows else None,
-        )
+        image = truncate_and_append_hash(format_pinned_image(reference, digest))
+        before = rows[-1].value if rows else None
         # A rebuild has a new tag, even if it produces the same image.
         is_rebuild = digest == last_digest and bool(strip_cluster_registry_prefix(reference))
         last_digest = digest
@@ -174,7 +175,8 @@ def _resolve_targets(state: State, name: str) -> list[_HistoryTarget]:
     """Return the services and tasks that `name` refers to, or that use it. Raises NotFound if there
     are none.
     """
-    alloc, run = state.allocations.get(name), state.runs.get(name)
+    alloc = state.allocations.get(name)
+    run = state.runs.get(name)
     if name in state.services:
         return [_HistoryTarget(name, _service_revisions(state, name))]
     if name in state.tasks:
@@ -273,7 +275,8 @@ def _build_setting_rows(
     """Return rows for the settings that match all `fields` or, without fields, for those that were
     explicitly set.
     """
-    newest, rows = target.versions[0] if target.versions else None, []
+    newest = target.versions[0] if target.versions else None
+    rows = []
     names = dict.fromkeys(name for version in target.versions for name in version.settings)
     for name in names if newest else ():
         if not all(_is_under_field(name, field) for field in fields):
@@ -291,16 +294,15 @@ def _find_last_change(state: State, target: _HistoryTarget, name: str) -> Settin
     inexact, so that the wrong author is not blamed.
     """
     value = target.versions[0].settings.get(name, "")
-    introduced, before = target.versions[-1], None
+    introduced = target.versions[-1]
+    before = None
     exact = introduced.number == 1
     for newer, older in pairwise(target.versions):
         old_value = older.settings.get(name, "")
         if old_value != value:
-            introduced, before, exact = (
-                newer,
-                truncate_and_append_hash(old_value),
-                newer.number == older.number + 1,
-            )
+            introduced = newer
+            before = truncate_and_append_hash(old_value)
+            exact = newer.number == older.number + 1
             break
     deploy = state.deploys.get(introduced.deploy)
     return SettingHistoryRow(
@@ -392,7 +394,8 @@ async def show_changes(ctx: RequestContext, call: calls.ListChanges) -> ChangeLi
     """List the changes to the cluster, such as deploys and drains, and who made them,
     newest first.
     """
-    state, name = await ctx.read_cluster_state(), call.name
+    state = await ctx.read_cluster_state()
+    name = call.name
     changes = list_cluster_changes(
         state,
         previews=call.previews,

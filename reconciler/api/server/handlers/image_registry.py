@@ -236,7 +236,8 @@ class _RepositoryBlobIndex:
         cached = self._digests_by_image.get(image_digest)
         if cached is not None:
             return cached
-        digests, pending = {image_digest}, [image_digest]
+        digests = {image_digest}
+        pending = [image_digest]
         try:
             async with images.image_source_from_other_nodes(
                 f"{CLUSTER_REGISTRY_HOST}/{repository}@{image_digest}", image_digest
@@ -307,7 +308,8 @@ async def _list_referrers(ctx: _RegistryRequest) -> Response:
             "the image registry's OCI referrers API is unavailable while a node runs an older "
             "version of mill"
         )
-    subject, artifact_type = ctx.reference, ctx.query_param("artifactType")
+    subject = ctx.reference
+    artifact_type = ctx.query_param("artifactType")
     if not is_digest(subject):
         raise _invalid_digest_error(subject)
     images = ctx.images.ledger.state.images
@@ -487,7 +489,8 @@ async def _stream_blob_from_peers(
 
 
 async def _start_upload(ctx: _RegistryRequest) -> Response:
-    images, repository = ctx.images, ctx.repository
+    images = ctx.images
+    repository = ctx.repository
     mount_digest = ctx.query_param("mount")
     if (
         mount_digest
@@ -620,7 +623,8 @@ def _paginated_response(
     request: Request, names: list[str], build_body: Callable[[list[str]], object]
 ) -> Response:
     """Return up to `n` of the sorted names after `last`, with a link to the next page."""
-    last, n = request.query_params.get("last", ""), request.query_params.get("n", "")
+    last = request.query_params.get("last", "")
+    n = request.query_params.get("n", "")
     remaining = [name for name in names if name > last]
     page = remaining[: int(n)] if n.isdecimal() and len(n) < 10 else remaining
     next_query = (

@@ -547,7 +547,8 @@ async def _follow_with_resume(
     reported once. `status` returns "" if no more lines can come; any change in its value triggers
     an immediate retry.
     """
-    ledger, error_reported = backend.ledger, False
+    ledger = backend.ledger
+    error_reported = False
     while True:
         # Check first: a read that starts after the end is complete.
         initial_status = status(ledger.state)
@@ -556,7 +557,8 @@ async def _follow_with_resume(
                 async for lines in batches:
                     yield lines
                     if lines:
-                        query, error_reported = query.continuing_after(lines[-1].ts), False
+                        query = query.continuing_after(lines[-1].ts)
+                        error_reported = False
         except MillError as error:
             is_final = TOO_EXPENSIVE in error.what
             if is_final or not error_reported:
@@ -607,7 +609,8 @@ async def _request_container_log(
         # There may be many, and each would wait for the same connection timeout.
         raise Unavailable(f"{alloc.node} is down")
     is_old_agent = node is not None and node.format < SINCE_FILTER_MIN_FORMAT
-    is_hidden, is_search = alloc.id in query.hidden_runs, bool(query.until or query.grep)
+    is_hidden = alloc.id in query.hidden_runs
+    is_search = bool(query.until or query.grep)
     if is_hidden and not is_search:
         reader = _read_without_stdout(backend, alloc, query, follow=follow)
     elif not is_search:
@@ -709,7 +712,8 @@ async def stream_access_log(ctx: RequestContext, call: calls.StreamAccessLog) ->
     service = call.service
     if service and service not in state.services:
         raise NotFound(f"service {service} not found", hint="list them with: mill ps")
-    backend, query = ctx.server_dependencies, _parse_log_query(ctx, call)
+    backend = ctx.server_dependencies
+    query = _parse_log_query(ctx, call)
     if query.grep:
         check_all_nodes_support_format(
             DataFormatRequirement(SEARCH_MIN_FORMAT, "filtering the access log by status"), state

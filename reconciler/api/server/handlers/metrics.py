@@ -409,7 +409,8 @@ def _request_duration_samples(
     """Yield cumulative histogram samples. The label key "" holds the suffix of the metric name."""
     for node, report in node_metrics.items():
         for traffic in _traffic_with_zeros(report, routes):
-            labels, total = {"node": node, "host": traffic.host, "service": traffic.service}, 0
+            labels = {"node": node, "host": traffic.host, "service": traffic.service}
+            total = 0
             for bound, count in zip((*LATENCY_BUCKETS_MS, None), traffic.took, strict=True):
                 total += count
                 yield (

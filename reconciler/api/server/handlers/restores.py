@@ -95,7 +95,8 @@ async def rebuild_cluster(ctx: RequestContext, call: calls.RebuildCluster) -> Re
     If that has already happened, apply the request's options, retry the volumes that failed, and
     report the progress.
     """
-    body, backend = call.body, ctx.server_dependencies
+    body = call.body
+    backend = ctx.server_dependencies
     operations = require_leader_only_component(backend.backups())
     if not body.password:
         raise Unprocessable("the backup password is empty", hint="pass --password-file FILE")
@@ -160,7 +161,8 @@ async def _resume_rebuild(
     ctx: RequestContext, operations: BackupOperations, store: BackupStore, request: RebuildRequest
 ) -> RebuildResponse:
     """Apply the options of a repeated request, and retry the volumes that failed."""
-    ledger, state = ctx.server_dependencies.ledger, ctx.local_cluster_state
+    ledger = ctx.server_dependencies.ledger
+    state = ctx.local_cluster_state
     assert state.restore is not None
     assert state.store is not None
     is_moved = store.location != state.store.location

@@ -78,7 +78,8 @@ async def list_secrets(ctx: RequestContext, call: calls.ListSecrets) -> SecretLi
 
 
 def _secret_row(state: State, secret: Secret) -> SecretListEntry:
-    is_declared, current = is_declared_by_source(state, secret), secret.versions[-1]
+    is_declared = is_declared_by_source(state, secret)
+    current = secret.versions[-1]
     users = {
         *workloads_and_sources_using_secret(state, secret.name),
         *non_container_secret_users(state, secret.name),
@@ -121,7 +122,8 @@ async def set_secret(ctx: RequestContext, call: calls.SetSecret) -> SetSecretRes
             hint=f"use at most {MAX_SECRET_VALUE_BYTES // 1024} KiB",
         )
     backend = ctx.server_dependencies
-    nonce, request_id = backend.random_bytes(NONCE_BYTES), idempotent_request_id(ctx)
+    nonce = backend.random_bytes(NONCE_BYTES)
+    request_id = idempotent_request_id(ctx)
     previous = find_idempotent_request_result(ctx, request_id)
     index = (
         previous.index
@@ -193,7 +195,8 @@ async def get_secret(ctx: RequestContext, call: calls.ShowSecret) -> SecretValue
 
 async def delete_secret(ctx: RequestContext, call: calls.DeleteSecret) -> DeletedResourceResponse:
     """Delete all versions of a secret. Raises Conflict, naming its users, if it is still in use."""
-    name, request_id = call.name, idempotent_request_id(ctx)
+    name = call.name
+    request_id = idempotent_request_id(ctx)
     previous = find_idempotent_request_result(ctx, request_id)
     if previous is not None:
         return DeletedResourceResponse(index=previous.index, name=name)
@@ -235,7 +238,8 @@ async def get_source_age_key(
 ) -> SourceAgeKey:
     """Return a source's public age key. The key pair is created by the first request."""
     source = _require_decrypting_source(await ctx.read_cluster_state(), call.name)
-    backend, name = ctx.server_dependencies, age_key_secret_name(source.name)
+    backend = ctx.server_dependencies
+    name = age_key_secret_name(source.name)
     if name not in ctx.local_cluster_state.secrets:
         check_all_nodes_support_format(
             DataFormatRequirement(DECLARED_SECRETS_FORMAT, "an age key"), ctx.local_cluster_state

@@ -66,7 +66,8 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
         if alloc.service == name and alloc.status in ENDED_STATUSES
     ]
     ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
-    spec, previous = state.live_spec(name), find_previous_revision(state, service)
+    spec = state.live_spec(name)
+    previous = find_previous_revision(state, service)
     reasons = _unhealthy_reasons(state, ctx.server_dependencies)
     row = build_service_row(state, service, allocations.get(name, []), reasons)
     now_ms = ctx.server_dependencies.clock.wall_ms()
@@ -132,7 +133,8 @@ async def show_manifest(ctx: RequestContext, call: calls.ShowManifest) -> Effect
     name = call.name
     if name not in state.services:
         raise NotFound(f"service {name[:64]} not found", hint="list them with: mill services")
-    revision, settings = state.live_revision(name), {}
+    revision = state.live_revision(name)
+    settings = {}
     if revision is not None:
         spec = state.spec_of_revision(revision)
         # Long values are cut as in `mill plan` and `mill why`, which have the same audience.

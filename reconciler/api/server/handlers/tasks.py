@@ -89,7 +89,8 @@ async def set_schedule_pause(
     ctx: RequestContext, call: calls.PauseTaskSchedule | calls.ResumeTaskSchedule
 ) -> TaskResponse:
     """Pause or resume a task's schedule. Like a rollback, this needs no admin."""
-    state, is_paused = ctx.local_cluster_state, isinstance(call, calls.PauseTaskSchedule)
+    state = ctx.local_cluster_state
+    is_paused = isinstance(call, calls.PauseTaskSchedule)
     reason = call.reason if isinstance(call, calls.PauseTaskSchedule) else ""
     task = state.tasks.get(call.id)
     if task is None:
@@ -114,10 +115,8 @@ async def set_schedule_pause(
 async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun) -> TaskRunResponse:
     """Validate and start a run of a task or command."""
     body = call.body
-    key, request_id = (
-        read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
-        idempotent_request_id(ctx),
-    )
+    key = read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex()
+    request_id = idempotent_request_id(ctx)
     # Only rejects a reused key; the run is deduplicated by name.
     find_idempotent_request_result(ctx, request_id)
     deploys = ctx.server_dependencies.deploys
@@ -172,7 +171,8 @@ async def stop_task_run(ctx: RequestContext, call: task_run_calls.StopTaskRun) -
 
 def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
     """Build the API description of a task, with its schedule and last run."""
-    spec, pause = state.task_specs[task.spec_hash], task.pause
+    spec = state.task_specs[task.spec_hash]
+    pause = task.pause
     return TaskRow(
         name=task.name,
         image=spec.image,

@@ -67,8 +67,10 @@ from reconciler.util.containment import map_contained
 
 async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeList:
     """List all volumes by name, and the data that containers left outside volumes."""
-    state, operations = await ctx.read_cluster_state(), ctx.server_dependencies.volumes()
-    is_listed, holds = make_project_filter(state, call.project), describe_holds(state)
+    state = await ctx.read_cluster_state()
+    operations = ctx.server_dependencies.volumes()
+    is_listed = make_project_filter(state, call.project)
+    holds = describe_holds(state)
     return VolumeList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
@@ -104,13 +106,15 @@ def _iter_orphan_rows(operations: VolumeOperations | None) -> Iterator[OrphanedV
 
 async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResponse:
     """Return a volume with its backups, even if only the backups remain."""
-    state, name = await ctx.read_cluster_state(), call.name
+    state = await ctx.read_cluster_state()
+    name = call.name
     backups = state.backups.get(name)
     record = state.volumes.get(name) or (VolumeRecord(name=name) if backups and name else None)
     if record is None:
         raise volume_not_found_error(state, name)
     backups = backups or VolumeBackups()
-    job, node = backups.job or backups.last, state.nodes.get(record.node)
+    job = backups.job or backups.last
+    node = state.nodes.get(record.node)
     return VolumeResponse(
         **msgspec.structs.asdict(
             _build_volume_row(
@@ -167,7 +171,8 @@ def _describe_job(ctx: RequestContext, backups: VolumeBackups) -> str:
 
 async def delete_volume(ctx: RequestContext, call: calls.DeleteVolume) -> DeletedResourceResponse:
     """Permanently delete a volume's data. Raises Conflict, naming its users, if it is in use."""
-    name, request = call.name, idempotent_request_id(ctx)
+    name = call.name
+    request = idempotent_request_id(ctx)
     if find_idempotent_request_result(ctx, request) is None:
         operations = _volume_operations(ctx)
         rescues = RescueOperations(operations)

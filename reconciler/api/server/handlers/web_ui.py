@@ -41,7 +41,8 @@ async def show_ui_settings(
 
 async def set_ui_settings(ctx: RequestContext, call: calls.SetUiSettings) -> WebUiSettingsResponse:
     """Update the web UI's settings. Omitted fields stay unchanged."""
-    body, before = call.body, ctx.local_cluster_state.ui_settings
+    body = call.body
+    before = ctx.local_cluster_state.ui_settings
     pages = before
     if body.host is not UNSET:
         host = body.host.lower()
@@ -123,7 +124,8 @@ async def _validate_oidc_settings(
 def _build_ui_settings_response(
     state: State, backend: ApiServerDependencies
 ) -> WebUiSettingsResponse:
-    pages, port = state.ui_settings, "" if backend.https_port == 443 else f":{backend.https_port}"
+    pages = state.ui_settings
+    port = "" if backend.https_port == 443 else f":{backend.https_port}"
     public_urls = [f"https://{pages.host}{port}"] if pages.host else []
     url = public_urls[0] if public_urls else ""
     nodes = [address_to_base_url(state.nodes[name].api) for name in sorted(state.nodes)]

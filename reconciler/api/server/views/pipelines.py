@@ -64,10 +64,14 @@ class PipelineRowBuilder:
         *,
         is_stale: bool,
     ) -> None:
-        self._state, self._backend, self._logs, self._is_stale = state, backend, logs, is_stale
+        self._state = state
+        self._backend = backend
+        self._logs = logs
+        self._is_stale = is_stale
 
     def build(self, stages: Sequence[Source]) -> PipelineRow:
-        state, names = self._state, {source.name for source in stages}
+        state = self._state
+        names = {source.name for source in stages}
         head, is_current = find_pipeline_head(stages[0], stages)
         return PipelineRow(
             url=stages[-1].url,
@@ -82,10 +86,14 @@ class PipelineRowBuilder:
         )
 
     def _build_stage(self, source: Source, stages: Sequence[Source]) -> StageRow:
-        state, name = self._state, source.name
-        span, head = find_commit_range(state, source, stages), find_branch_head(source)
-        live, preview = find_release_history(state, name).live, state.preview_sources.get(name)
-        waiting, step = build_waiting_commit_row(source), find_next_step_for_stage(state, source)
+        state = self._state
+        name = source.name
+        span = find_commit_range(state, source, stages)
+        head = find_branch_head(source)
+        live = find_release_history(state, name).live
+        preview = state.preview_sources.get(name)
+        waiting = build_waiting_commit_row(source)
+        step = find_next_step_for_stage(state, source)
         watch = find_watches_of_commits(state, name).get(span.live)
         candidates = dict.fromkeys((head, waiting.commit if waiting else head))
         return StageRow(
@@ -163,7 +171,8 @@ class PipelineRowBuilder:
                 undone_by=undone.reverted_by if undone else "",
                 cancelled_deploy=hold.deploy,
             )
-        status, live = find_source_status(state, source), find_live_commit(state, source)
+        status = find_source_status(state, source)
+        live = find_live_commit(state, source)
         releases = find_release_history(state, source.name).commit_releases
         release = next((item for item in reversed(releases) if item.commit == source.head), None)
         if status.status != "failing" or release is None or not release.is_reverted:

@@ -25,7 +25,8 @@ def build_rebuild_response(
     ctx: RequestContext, state: State, job_progress: Callable[[str], str]
 ) -> RebuildResponse:
     """Describe the rebuild in `state`. `job_progress` returns the current step of a backup job."""
-    restore, now_ms = state.restore, ctx.server_dependencies.clock.wall_ms()
+    restore = state.restore
+    now_ms = ctx.server_dependencies.clock.wall_ms()
     assert restore is not None, "the caller checked"
     items = assess_rebuild(state, now_ms)
     is_done = bool(restore.finished_ms) and all(item.status != "pending" for item in items)

@@ -30,7 +30,8 @@ def build_release_review(
     history: CommitHistory | RepositoryUnreachable | None,
 ) -> ReleaseReview:
     """`live` is the source's live commit. `history` is None if that is this commit, or ""."""
-    links, is_new = find_forge_links(source), commit.sha != live
+    links = find_forge_links(source)
+    is_new = commit.sha != live
     summaries = history.summaries if isinstance(history, CommitHistory) else ()
     if isinstance(history, CommitHistory) and history.is_diverged:
         summaries = ()  # without a known common ancestor, the whole history would look new
@@ -113,7 +114,8 @@ def _list_plan_notices(plan: PlanView) -> Iterator[str]:
 
 def _list_gate_notices(source: Source, commit: str) -> Iterator[str]:
     if source.gates and source.gates.after:
-        stage, traffic = source.gates.after, find_stage_traffic(source, commit)
+        stage = source.gates.after
+        traffic = find_stage_traffic(source, commit)
         if traffic is None:
             yield f"no requests were counted on {stage} for this commit"
         else:

@@ -10,7 +10,8 @@ from reconciler.plan.releases.history import Release
 
 
 def build_release_row(release: Release) -> ReleaseRow:
-    origin, variables = release.deploy.origin, release.variables
+    origin = release.deploy.origin
+    variables = release.variables
     hotfix = tuple(
         name for name in release.hotfixed if release.workloads[name].release == release.id
     )

@@ -19,7 +19,8 @@ from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.util.containment import contain
 
-HTTP_PORT, HTTPS_PORT = 80, 443
+HTTP_PORT = 80
+HTTPS_PORT = 443
 
 
 def live_route_rows(

@@ -55,7 +55,8 @@ def build_service_row(
     change = deploy.find_service_change(service.name) if deploy else None
     digest = revision.digest if revision else ""
     if spec is None and change is not None:
-        spec, digest = state.specs.get(change.spec_hash), change.digest
+        spec = state.specs.get(change.spec_hash)
+        digest = change.digest
     live = [alloc for alloc in allocations if alloc.live] if revision else allocations
     release = find_release_of_revision(state, service, revision) if revision else None
     origin = release.deploy.origin if release else None

@@ -79,13 +79,13 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     """Build the API description of a git source, with its settings and sync status."""
     hosted_repository = state.repositories.get(hosted_repository_name(source.url))
     next_ms = None if source.is_suspended else backend.sources.next_poll_ms(source.name)
-    conditions, live = list_source_conditions(state, source), find_live_commit(state, source)
-    tag, applied_tag = find_followed_tag(source), find_deployed_tag(replace(source, applied=live))
+    conditions = list_source_conditions(state, source)
+    live = find_live_commit(state, source)
+    tag = find_followed_tag(source)
+    applied_tag = find_deployed_tag(replace(source, applied=live))
     is_environment = bool(source.environment) and source.name not in state.preview_sources
-    history, step = (
-        find_release_history(state, source.name),
-        find_next_step_for_source(state, source),
-    )
+    history = find_release_history(state, source.name)
+    step = find_next_step_for_source(state, source)
     previous = next(list_earlier_good_releases(history), None)
     watch = find_watches_of_commits(state, source.name).get(live)
     obstacles = build_obstacle_rows(list_source_obstacles(state, source))

@@ -22,7 +22,8 @@ from reconciler.fsm.secret_encryption import decrypt_secret_value
 
 MAX_PASSWORD_BYTES = 1024
 """A longer value is a script or a certificate, and is slow to compare with a password hash."""
-_VALUES_TAG_PREFIX, _BUILT_IN_TAG = "values-", "built-in"
+_VALUES_TAG_PREFIX = "values-"
+_BUILT_IN_TAG = "built-in"
 
 
 @dataclass(frozen=True, repr=False)

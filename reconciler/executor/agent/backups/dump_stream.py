@@ -23,7 +23,8 @@ class DumpStream:
     """A dump that can be read once. `head` is its start, decompressed if it is gzip."""
 
     def __init__(self, start: bytes, rest: AsyncIterator[bytes]) -> None:
-        self._start, self._rest = start, rest
+        self._start = start
+        self._rest = rest
         self.is_compressed = start.startswith(_GZIP_MAGIC)
         self.head = start[:HEAD_BYTES]
         if self.is_compressed:

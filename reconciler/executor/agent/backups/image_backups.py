@@ -120,7 +120,8 @@ class ImageBackups:
     ) -> BackupJobReport:
         """Back up new images and prune unused ones. One failing image does not stop the others."""
         await restic.ensure_repository(repository)
-        snapshots, errors = await restic.list_snapshots(repository), []
+        snapshots = await restic.list_snapshots(repository)
+        errors = []
         existing_tags = {tag for snapshot in snapshots for tag in snapshot.tags}
         new = [
             digest

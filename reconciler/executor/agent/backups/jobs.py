@@ -616,7 +616,8 @@ def _format_error(error: MillError) -> str:
     return f"{error.what}; {error.hint}" if error.hint else error.what
 
 
-START_WAIT_S, START_POLL_INTERVAL_S = 60.0, 0.1
+START_WAIT_S = 60.0
+START_POLL_INTERVAL_S = 0.1
 
 
 class BackupContainerController:
@@ -680,10 +681,8 @@ class VolumeRestorer:
         """Move unfinished restores aside and delete them in the background, since they may be
         large.
         """
-        staging_dir, trash_dir = (
-            self._volumes_dir / STAGING_DIR,
-            self._volumes_dir / STAGING_TRASH_DIR,
-        )
+        staging_dir = self._volumes_dir / STAGING_DIR
+        trash_dir = self._volumes_dir / STAGING_TRASH_DIR
         if staging_dir.is_dir():
             trash_dir.mkdir(mode=0o700, exist_ok=True)
             staging_dir.rename(trash_dir / secrets.token_hex(4))

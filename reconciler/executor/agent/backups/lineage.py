@@ -74,7 +74,8 @@ def find_expired_snapshots(
 
     The backup with the short ID `spared` stays.
     """
-    tag, complete = snapshot_lineage_tag(lineage), filter_complete_snapshots(snapshots)
+    tag = snapshot_lineage_tag(lineage)
+    complete = filter_complete_snapshots(snapshots)
     own = [snapshot for snapshot in complete if tag in snapshot.tags]
     first_passes = [
         snapshot
@@ -126,7 +127,8 @@ def exclude_snapshots_of_running_clusters(
         for backup in cluster_backups
         if backup.started_at_ms >= now_ms - OTHER_LINEAGE_RETENTION_MS
     } - {owner}
-    running_names, predecessors = set(map(get_cluster_name, running)), _cluster_names(lines)
+    running_names = set(map(get_cluster_name, running))
+    predecessors = _cluster_names(lines)
 
     def may_be_in_use(snapshot: ResticSnapshot) -> bool:
         if writer := get_snapshot_owner(snapshot):

@@ -18,7 +18,8 @@ ARCHIVE_MAGIC = bytes.fromhex("6de29981")
 MAX_DOCUMENT_BYTES = 32 << 20
 """Twice MongoDB's limit for a document."""
 _TERMINATOR = b"\xff\xff\xff\xff"
-_CRC64_POLYNOMIAL, _CRC64_MASK = 0xC96C5795D7870F42, (1 << 64) - 1
+_CRC64_POLYNOMIAL = 0xC96C5795D7870F42
+_CRC64_MASK = (1 << 64) - 1
 _FIXED_VALUE_BYTES = {0x01: 8, 0x07: 12, 0x08: 1, 0x09: 8, 0x0A: 0, 0x10: 4, 0x11: 8, 0x12: 8}
 _BYTES_BEYOND_LENGTH = {0x02: 4, 0x03: 0, 0x04: 0, 0x05: 5}
 """By BSON type: the part of a value that its length prefix does not count."""
@@ -92,7 +93,8 @@ class MongoArchive:
 
 
 def split_documents(data: bytes) -> list[BsonFields]:
-    documents, start = [], 0
+    documents = []
+    start = 0
     while start < len(data):
         end = start + max(_read_length(data, start), 5)
         documents.append(split_fields(data[start:end]))
@@ -121,9 +123,11 @@ def _names_users_collection(fields: BsonFields) -> bool:
 
 
 def split_fields(document: bytes) -> BsonFields:
-    fields, start = {}, 4
+    fields = {}
+    start = 4
     while start < len(document) - 1:
-        kind, value_start = document[start], document.find(0, start + 1) + 1
+        kind = document[start]
+        value_start = document.find(0, start + 1) + 1
         if value_start and kind in _FIXED_VALUE_BYTES:
             end = value_start + _FIXED_VALUE_BYTES[kind]
         elif value_start and kind in _BYTES_BEYOND_LENGTH:

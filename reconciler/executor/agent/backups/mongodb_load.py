@@ -36,7 +36,8 @@ db.getCollection('system.roles').find().toArray().forEach(function (row) {
 async def load_mongodb_archive(load: DatabaseLoad) -> None:
     """Load the archive. Raises BackupCommandError if a document or an index fails."""
     name, _, documents = (load.login_output or b"").partition(b"\0")
-    admin, own = Account(name, b"admin"), _index_users(split_documents(documents))
+    admin = Account(name, b"admin")
+    own = _index_users(split_documents(documents))
     exemptions: dict[Account, AccountExemption] = {}
     own_hashes = saved_hashes = _list_hashes(own)
 

@@ -52,7 +52,8 @@ _PASSWORD_ASSIGNMENTS = {
 
 async def load_mysql_dump(load: DatabaseLoad) -> None:
     """Load the dump. Raises BackupCommandError if a statement fails."""
-    head, port = load.dump.head, load.instance.port
+    head = load.dump.head
+    port = load.instance.port
     is_whole = load.is_built_in or bool(_ALL_DATABASES_RE.search(head))
     async with load.open_sql_session() as query:
         await _require_log_in_volume(load, query)
@@ -100,7 +101,8 @@ class _GrantTables:
     """The grant tables of an instance, and a session's temporary copies of them."""
 
     def __init__(self, query: SqlSession, tables: list[bytes]) -> None:
-        self._query, self._tables = query, tables
+        self._query = query
+        self._tables = tables
         self.accounts_table = b"global_priv" if b"global_priv" in tables else b"user"
 
     async def list_accounts(self) -> dict[Account, bytes]:
@@ -144,7 +146,8 @@ class _GrantTables:
 
 def _match_account(table: bytes, account: Account) -> bytes:
     prefix = "TO_" if table == b"role_edges" else ""
-    user, host = account.user.hex().upper(), account.scope.hex().upper()
+    user = account.user.hex().upper()
+    host = account.scope.hex().upper()
     return f"(hex({prefix}User), hex({prefix}Host)) = ('{user}', '{host}')".encode()
 
 

@@ -46,7 +46,8 @@ def _hash_sha256_crypt(password: bytes, salt: bytes, rounds: int) -> bytes:
     size, mixed = len(password), password + salt + password
     bits = (stretch(mixed) if size >> bit & 1 else password for bit in range(size.bit_length()))
     result = stretch(password + salt + stretch(mixed, size) + b"".join(bits))
-    key, salt = stretch(password * size, size), stretch(salt * (16 + result[0]), len(salt))
+    key = stretch(password * size, size)
+    salt = stretch(salt * (16 + result[0]), len(salt))
     for step in range(rounds):
         middle = (salt if step % 3 else b"") + (key if step % 7 else b"")
         result = stretch(key + middle + result if step % 2 else result + middle + key)

@@ -110,7 +110,8 @@ async def load_postgres_dump(load: DatabaseLoad) -> None:
 async def _read_preamble(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], bytes]:
     """Return the statements and comments before the first database, and the data read beyond."""
     statements: list[bytes] = []
-    data, start = b"", 0
+    data = b""
+    start = 0
     async for chunk in chunks:
         data += chunk
         while match := _STATEMENT_RE.match(data, start):

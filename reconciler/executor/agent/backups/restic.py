@@ -753,7 +753,8 @@ def _parse_summary(stdout: bytes) -> ResticSummary:
 
 def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> BackupStoreError:
     """Convert restic's error output to the matching exception."""
-    text, location = " ".join(stderr_lines), redact_repository_location(repository.location)
+    text = " ".join(stderr_lines)
+    location = redact_repository_location(repository.location)
     reason = _select_error_line(stderr_lines)
     if error := _classify_lack_of_space(repository, stderr_lines):
         return error

@@ -66,21 +66,25 @@ class ResticActivity:
         """Pass the status to `on_status` now and then. Return once the process has stalled."""
         clock = asyncio.get_running_loop().time
         started_at = progressed_at = reported_at = clock()
-        last_io_bytes, last_status = 0, ""
+        last_io_bytes = 0
+        last_status = ""
         while clock() - progressed_at < STALL_TIMEOUT_S:
             await asyncio.sleep(POLL_INTERVAL_S)
-            now, counters = clock(), _read_io_counters(pid)
+            now = clock()
+            counters = _read_io_counters(pid)
             if self._writes_files and counters and counters[1] >= MIN_PROGRESS_BYTES:
                 self.transferred_bytes = counters[1]
             is_active = not counters or sum(counters) - last_io_bytes >= MIN_PROGRESS_BYTES
             if is_active or self._is_waiting_for_peer:
-                progressed_at, last_io_bytes = now, sum(counters)
+                progressed_at = now
+                last_io_bytes = sum(counters)
             interval_s = min(
                 max(MIN_REPORT_INTERVAL_S, (now - started_at) / 10), MAX_REPORT_INTERVAL_S
             )
             status = self._describe(now - progressed_at)
             if status != last_status and now - reported_at >= interval_s:
-                reported_at, last_status = now, status
+                reported_at = now
+                last_status = status
                 on_status(status)
 
     def _describe(self, stalled_s: float) -> str:

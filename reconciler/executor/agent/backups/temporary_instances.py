@@ -121,10 +121,8 @@ async def _wait_until_healthy(runtime: ContainerRuntime, request: StartRequest) 
 async def _probe_until_decided(runtime: ContainerRuntime, request: StartRequest) -> str:
     """Probe until the instance's health is decided. Return "" if healthy, otherwise the reason."""
     loop = asyncio.get_running_loop()
-    tracker, target = (
-        HealthTracker(request.probe, port_open_wait_ms=request.probe.deadline_ms),
-        runtime.get_health_probe_target(request),
-    )
+    tracker = HealthTracker(request.probe, port_open_wait_ms=request.probe.deadline_ms)
+    target = runtime.get_health_probe_target(request)
     started_at = loop.time()
     while True:
         since_ms = round((loop.time() - started_at) * 1000)

@@ -57,7 +57,8 @@ class VolumeMirror:
     """
 
     def __init__(self, source: Path, target: Path) -> None:
-        self._source, self._target = str(source), str(target)
+        self._source = str(source)
+        self._target = str(target)
         self._signatures: dict[str, int] = {}
         self._placeholders: set[str] = set()
         self._directories: dict[str, _Directory] = {}
@@ -103,7 +104,8 @@ class VolumeMirror:
             _write_metadata(self._target + path, directory.metadata)
 
     def _update(self, *, with_content: bool) -> None:
-        self._started_at, self.checked_count = time.monotonic(), 0
+        self._started_at = time.monotonic()
+        self.checked_count = 0
         pending = [""]
         hard_links: dict[tuple[int, int], tuple[list[str], os.stat_result]] = {}
         while pending:
@@ -131,7 +133,8 @@ class VolumeMirror:
 
     def _update_directory(self, path: str, status: os.stat_result) -> list[str]:
         """Mirror a directory without its entries, and return their paths."""
-        known, signature = self._directories.get(path), _compute_signature(status)
+        known = self._directories.get(path)
+        signature = _compute_signature(status)
         if known is not None and known.signature == signature:
             return known.children
         if _is_recent(status):
@@ -158,7 +161,8 @@ class VolumeMirror:
             self._signatures[path] = _UNKNOWN
         if not with_content and _is_recent(status):
             return
-        source, target = self._source + paths[0], self._target + paths[0]
+        source = self._source + paths[0]
+        target = self._target + paths[0]
         mtime_ns = status.st_mtime_ns
         if stat.S_ISLNK(status.st_mode):
             os.symlink(os.readlink(source), target)
@@ -201,7 +205,8 @@ class VolumeMirror:
             writer.truncate()
 
     def _remove(self, path: str) -> None:
-        pending, directories = [path], []
+        pending = [path]
+        directories = []
         while pending:
             self._check_cancelled()
             path = pending.pop()

@@ -82,9 +82,11 @@ def authorize_changes(planned: PlannedDeploy, before: State, *, is_dry_run: bool
     """Raise a MillError (4xx) unless the caller may make the planned changes. Return the deploy
     with a record of the release gates that it bypasses.
     """
-    plan, state = planned.plan, planned.state
+    plan = planned.plan
+    state = planned.state
     if manifest := planned.intent.manifest:
-        request, reading = manifest.request, manifest.reading
+        request = manifest.request
+        reading = manifest.reading
         check_log_export_secrets(reading, state, request)
         if not request.privileged:
             check_privileged_host_access_allowed(reading, plan, request.owner)
@@ -108,7 +110,9 @@ def _describe_earlier_rollbacks(intent: DeployIntent, state: State, now_ms: int)
 
 
 def _authorize_manifest(manifest: SubmittedManifest, state: State) -> tuple[str, ...]:
-    request, reading, stack = manifest.request, manifest.reading, manifest.stack
+    request = manifest.request
+    reading = manifest.reading
+    stack = manifest.stack
     removed = (
         services_to_prune({*stack.workloads}, state, request.owner, reading.project.name)
         if request.prune

@@ -40,7 +40,8 @@ def plan_request(request: DataRollbackRequest, state: State) -> DataRollbackPlan
 
 def read_data_rollback(request: DataRollbackRequest, state: State) -> DeployIntent:
     """Return the versions and backups to go back to. Raises a MillError (4xx) to refuse."""
-    name, plan = request.name, plan_request(request, state)
+    name = request.name
+    plan = plan_request(request, state)
     subject = f"{name} back to {plan.upgrade.old_image}, with its data"
     origin = replace(request.origin, subject=subject)
     if plan.rollback is None:

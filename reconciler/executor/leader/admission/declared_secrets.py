@@ -271,11 +271,13 @@ class _DeclaredSecretsPlanner:
             name for spec in self._reading.manifest.services for name in tls_secret_names(spec)
         }
         for declaration in self._reading.secrets:
-            name, suffix = declaration.name, ""
+            name = declaration.name
+            suffix = ""
             if name.endswith(_CERTIFICATE_SUFFIXES):
                 stem, dot, extension = name.rpartition(".")
                 if stored_name(stem) in certificates:
-                    name, suffix = stem, dot + extension
+                    name = stem
+                    suffix = dot + extension
             if not matches_any_pattern(name, environment.shared_secrets):
                 yield stored_name(name) + suffix, declaration
 
@@ -304,7 +306,8 @@ class _DeclaredSecretsPlanner:
         return stem if is_in_use else ""
 
     def _plan_generated(self, name: str, declaration: SecretDeclaration) -> None:
-        secret, request = self._state.secrets.get(name), self._request
+        secret = self._state.secrets.get(name)
+        request = self._request
         if secret is None:
             if not (self._source or request.privileged or request.is_untrusted):
                 problem = declaration.to_problem(
@@ -338,19 +341,22 @@ class _DeclaredSecretsPlanner:
             self._keep_value(secret, file=declaration.file, generated=True)
 
     def _generate_value(self, name: str, declaration: SecretDeclaration) -> EncryptedText:
-        size, format = declaration.generated_chars, declaration.generated_format
+        size = declaration.generated_chars
+        format = declaration.generated_format
         return self._sealer.encrypt(
             name, generate_secret_value(self._sealer.random_bytes, size, format)
         )
 
     def _warn_if_format_differs(self, name: str, declaration: SecretDeclaration) -> None:
         """Warn if a block asks for another format than its secret has. The value is kept."""
-        secret, request = self._state.secrets.get(name), self._request
+        secret = self._state.secrets.get(name)
+        request = self._request
         if secret is None or request.is_untrusted:
             return
         # The warning reveals the value's length, which must not apply to a stranger's secret.
         may_inspect = secret.source == self._source if self._source else request.privileged
-        size, format = declaration.generated_chars, declaration.generated_format
+        size = declaration.generated_chars
+        format = declaration.generated_format
         if (may_inspect or secret.generated) and not is_in_generated_format(
             self._unseal(secret), size, format
         ):
@@ -360,7 +366,8 @@ class _DeclaredSecretsPlanner:
             )
 
     def _warn_if_normalized(self, declaration: SecretDeclaration) -> None:
-        path, entry = declaration.sops_file, declaration.sops_entry
+        path = declaration.sops_file
+        entry = declaration.sops_entry
         value = next(v for v in self._reading.sops_files[path].values if v.name == entry)
         if kind := _NORMALIZED_TYPES.get(value.type):
             self._warnings.append(
@@ -387,7 +394,8 @@ class _DeclaredSecretsPlanner:
         """Warn if an entry that is not decrypted differs from the one that is deployed, or if that
         one is unknown.
         """
-        secret, path = self._state.secrets.get(name), declaration.sops_file
+        secret = self._state.secrets.get(name)
+        path = declaration.sops_file
         if secret is None:
             return
         live = find_release_history(self._state, secret.source).live_commit_release
@@ -414,7 +422,8 @@ class _DeclaredSecretsPlanner:
             )
 
     def _plan_from_file(self, name: str, declaration: SecretDeclaration) -> None:
-        secret, path = self._state.secrets.get(name), declaration.sops_file
+        secret = self._state.secrets.get(name)
+        path = declaration.sops_file
         if secret is not None and secret.source != self._source and not self._moves_here(secret):
             self._report_foreign_secret(secret, declaration)
             return
@@ -426,9 +435,11 @@ class _DeclaredSecretsPlanner:
         elif (value := self._read_entry(declaration)) is None:
             return
         elif secret is not None and self._has_value(name, secret.versions[-1], value):
-            version, sealed = previous, None
+            version = previous
+            sealed = None
         else:
-            version, sealed = self._number_for_value(name, value), self._sealer.encrypt(name, value)
+            version = self._number_for_value(name, value)
+            sealed = self._sealer.encrypt(name, value)
         self._versions.append(PinnedSecretVersion(name, version))
         if secret is not None and sealed is None:
             self._keep_value(secret, file=path, generated=False)
@@ -535,7 +546,8 @@ class _DeclaredSecretsPlanner:
         entries = self._entries_by_file[path]
         if entries is None:
             return None
-        data, entry = entries[declaration.sops_entry], f"entry `{declaration.sops_entry}` of {path}"
+        data = entries[declaration.sops_entry]
+        entry = f"entry `{declaration.sops_entry}` of {path}"
         if declaration.sops_entry != declaration.name and _has_key(data, declaration.name):
             self._report(declaration, *describe_file_encrypted_as_whole(path))
             return None
@@ -561,10 +573,8 @@ class _DeclaredSecretsPlanner:
             return None
 
     def _decrypt_file(self, declaration: SecretDeclaration) -> dict[str, bytes] | None:
-        path, key = (
-            declaration.sops_file,
-            self._state.secrets.get(age_key_secret_name(self._source)),
-        )
+        path = declaration.sops_file
+        key = self._state.secrets.get(age_key_secret_name(self._source))
         if key is None:
             self._report(
                 declaration,

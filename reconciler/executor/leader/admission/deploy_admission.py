@@ -59,7 +59,8 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         is_dry_run = purpose != "deploy"
         # Previews are evicted only for a deploy that passes every stage without them.
         previews = await find_previews_to_evict(request, state, self)
-        before, state = state, state_without_previews(state, previews)
+        before = state
+        state = state_without_previews(state, previews)
         if isinstance(request, DeployRequest):
             request = await add_resolved_hotfixes(spare_later_changes(request, state), state, self)
         intent = await read(request, state, self)

@@ -76,7 +76,9 @@ class AdmittedDeploy(msgspec.Struct, frozen=True):
 
 def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeploy:
     """Return a deploy's commands. Raises Unprocessable if they are too large for the log."""
-    plan, origin, manifest = planned.plan, planned.intent.origin, planned.intent.manifest
+    plan = planned.plan
+    origin = planned.intent.origin
+    manifest = planned.intent.manifest
     specs = {diff.service: diff.spec for diff in plan.diffs}
     diffs: tuple[ServiceDiff | TaskDiff, ...] = (*plan.diffs, *plan.task_diffs)
     specs_by_hash: dict[str, Workload] = {

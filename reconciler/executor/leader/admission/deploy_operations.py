@@ -231,7 +231,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         admitted = await self.admission.admit_dry_run(state, request)
         check_no_conflicting_deploy(state, admitted.claims)
         async with self.rehearsal_lock:
-            agents, clock = self.agents(), self.ledger.clock
+            agents = self.agents()
+            clock = self.ledger.clock
             if agents is None or self.ledger.leader is None:
                 raise Unavailable(
                     "cannot rehearse (simulate) the deploy: this node is no longer the leader",

@@ -40,7 +40,8 @@ def check_adopted_resources(
         elif not stored.preview_alias:  # a preview borrows the secrets of its source
             earlier_users |= dict.fromkeys(resources, stored.name)
     is_admin = request.origin.kind == "manual" and request.privileged
-    problems, warnings = [], []
+    problems = []
+    warnings = []
     for spec in reading.specs_in_source_order():
         for kind, name, reference, field in _iter_volumes_and_secrets(spec):
             is_shared = kind == "secret" and matches_any_pattern(

@@ -49,7 +49,8 @@ def resolve_git_references(
     explicit = request.variables if is_manual else {}
     actual = git_reference_values(commit, _find_tag(source, commit))
     if not is_manual and not commit:  # a push is checked before its source has read it
-        request, actual = replace(request, is_untrusted=True), GIT_PLACEHOLDERS
+        request = replace(request, is_untrusted=True)
+        actual = GIT_PLACEHOLDERS
     given = _complete_values(explicit, actual)
     commit_values = actual | given
     values = _complete_values(defaults, commit_values) | commit_values

@@ -227,7 +227,8 @@ def _describe_checkout(
     deployed = list_deployed_commits(state, source)
     if not deployed:
         return
-    ids, live = [commit.id for commit in deployed], deployed[0].id[:7]
+    ids = [commit.id for commit in deployed]
+    live = deployed[0].id[:7]
     unknown = (
         f"cannot tell whether these files are based on {live}, which source {source.name} runs"
     )

@@ -50,7 +50,8 @@ def find_hotfix_variables(
     warnings = []
     for source in list_hotfix_sources(reading, state, request):
         inputs = _find_live_inputs(state, source)
-        configured, live = dict(source.variables), dict(inputs.variables)
+        configured = dict(source.variables)
+        live = dict(inputs.variables)
         declared = {*live, *(inputs.declared_variables or ())}
         needed = {*reading.variable_names} & {*declared, *configured}
         for name in sorted(needed - request.variables.keys()):

@@ -41,7 +41,8 @@ def find_promoted_images(
         return PromotedImages({}, (warning,) if specs else ())
     by_name = {image.workload: image for image in record.images}
     by_image = {image.image: image for image in record.images}
-    digests, warnings = {}, []
+    digests = {}
+    warnings = []
     for spec in specs:
         staged = by_name.get(name_in_manifest(spec))
         if staged is None or staged.image != spec.image:

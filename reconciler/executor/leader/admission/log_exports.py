@@ -99,7 +99,8 @@ def qualify_log_export_name(name: str, state: State) -> str:
 def check_log_export_removable(qualified_name: str, state: State, origin: DeployTrigger) -> None:
     """Raise NotFound, LogExportForbiddenError or Conflict unless the caller may delete it."""
     name = qualified_name.removeprefix(LOG_EXPORT_PREFIX)
-    export, token = state.log_exports.get(name), state.tokens.get(origin.token)
+    export = state.log_exports.get(name)
+    token = state.tokens.get(origin.token)
     if export is None:
         raise NotFound(f"log export {name} not found", hint="list them with: mill status")
     if token is not None and (token.services or token.project):

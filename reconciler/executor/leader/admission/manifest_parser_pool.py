@@ -382,7 +382,8 @@ class ParserProcess:
 
     async def stop(self) -> int | None:
         """Stop the child and return its exit code, or None if there is no child."""
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is None:
             return None
         if child.stdin is not None:
@@ -396,12 +397,14 @@ class ParserProcess:
 
     def close_stdin_to_exit(self) -> None:
         """Close the child's stdin so that it exits. The next request starts a new child."""
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None and child.stdin is not None:
             child.stdin.close()
 
     def _kill(self) -> None:
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None:
             with contextlib.suppress(ProcessLookupError):
                 child.kill()  # asyncio's child watcher reaps it

@@ -42,7 +42,8 @@ def follow_moved_tags(deploy: ResolvedDeploy, plan: DeployPlan) -> ResolvedDeplo
     chosen = deploy.looked_up | deploy.promoted
     announced = moving.keys() & chosen
     settled = chosen | deploy.kept
-    tasks, warnings = [], list(deploy.warnings)
+    tasks = []
+    warnings = list(deploy.warnings)
     for task in deploy.tasks:
         if task.spec.run != "before" or task.spec.build or task.spec.name in settled:
             tasks.append(task)
@@ -67,7 +68,8 @@ def _return_with_workloads(
 
     Its spec cannot show that, so it keeps its mark for as long as the other workloads keep theirs.
     """
-    state, running = deploy.state, deploy.state.tasks.get(task.spec.name)
+    state = deploy.state
+    running = deploy.state.tasks.get(task.spec.name)
     if deploy.intent.origin.kind != "git" or running is None:
         return task
     others: list[DesiredService | DesiredTask] = [*deploy.services]

@@ -93,7 +93,8 @@ def _list_nodes_of_failed_attempt(state: State, origin: DeployTrigger) -> list[s
 def _plan_manifest(
     deploy: ResolvedDeploy, manifest: SubmittedManifest, suspects: Collection[str]
 ) -> DeployPlan:
-    request, reading = manifest.request, manifest.reading
+    request = manifest.request
+    reading = manifest.reading
     planned = make_deploy_plan(
         deploy.services,
         deploy.state,
@@ -119,7 +120,9 @@ def _plan_manifest(
 def _plan_change(
     deploy: ResolvedDeploy, strategy: Strategy | None, suspects: Collection[str]
 ) -> DeployPlan:
-    state, remove, warnings = deploy.state, deploy.intent.remove, deploy.warnings
+    state = deploy.state
+    remove = deploy.intent.remove
+    warnings = deploy.warnings
     replaced = {desired.spec.name for desired in deploy.services}
     for name, needed in dependents_of_removed_services(set(remove), state) if remove else ():
         if name not in replaced:

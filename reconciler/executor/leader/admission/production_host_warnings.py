@@ -93,7 +93,8 @@ def _build_detector(
 def _secret_warnings(
     specs: Iterable[Workload], state: State, detector: ProductionHostDetector, unseal: UnsealSecret
 ) -> list[str]:
-    warnings, unscanned = [], []
+    warnings = []
+    unscanned = []
     for name in sorted({name for spec in specs for name in container_secret_names(spec)}):
         secret = state.secrets.get(name)
         try:

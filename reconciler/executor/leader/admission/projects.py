@@ -65,8 +65,11 @@ class _ProjectChecker:
         state: State,
         request: DeployRequest,
     ) -> None:
-        self._original, self._reading, self._stack = original, reading, stack
-        self._state, self._request = state, request
+        self._original = original
+        self._reading = reading
+        self._stack = stack
+        self._state = state
+        self._request = request
         self._project = original.project
         self._environment = environment_of_request(state, request)
         self._running = {
@@ -114,7 +117,8 @@ class _ProjectChecker:
 
     def _find_predecessors(self) -> dict[str, Workload]:
         """Return this stack's workloads in another project that would outlive the deploy."""
-        request, predecessors = self._request, {}
+        request = self._request
+        predecessors = {}
         for other in self._earlier_versions:
             if other.project == self._project.name:
                 continue

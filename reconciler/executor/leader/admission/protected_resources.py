@@ -42,7 +42,8 @@ def check_protected_resources(
     """
     if not any(map(is_protected, state.sources.values())):
         return ()
-    origin, warnings = intent.origin, []
+    origin = intent.origin
+    warnings = []
     uses: dict[tuple[str, str], list[_Use]] = {}
     for use in _iter_current_uses(state):
         uses.setdefault((use.resource.kind, use.resource.name), []).append(use)
@@ -59,7 +60,8 @@ def check_protected_resources(
             ]
             if not holders or _is_host_allowed(resource, holders[0].resource, owner, intent, state):
                 continue
-            source, label = holders[0].owner, f"{resource.kind} {resource.name}"
+            source = holders[0].owner
+            label = f"{resource.kind} {resource.name}"
             if is_started_by_admin(state, origin) or any(
                 use.resource == resource
                 and (use.workload == spec.name or use.owner == owner != MANUAL_OWNER)
@@ -150,7 +152,8 @@ def _is_host_allowed(
 
 
 def _build_hint(use: _Use, protected: str, state: State) -> str:
-    kind, source = use.resource.kind, state.sources.get(use.owner)
+    kind = use.resource.kind
+    source = state.sources.get(use.owner)
     if preview := state.preview_sources.get(use.owner):
         return "rename the branch" + (
             ", or ask an admin to give previews their own domain: "

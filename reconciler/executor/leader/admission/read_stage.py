@@ -270,7 +270,8 @@ def _read_removal(request: RemovalRequest, state: State) -> DeployIntent:
 def _check_removable(workload: Service | Task, state: State) -> None:
     if workload.owner == MANUAL_OWNER:
         return
-    name, hint = workload.name, "remove it from the repository"
+    name = workload.name
+    hint = "remove it from the repository"
     if isinstance(workload, Service):
         user = "an admin can run" if is_protected(state.sources.get(workload.owner)) else "run"
         hint += f"; to stop it until then, {user}: mill scale {name}=0"

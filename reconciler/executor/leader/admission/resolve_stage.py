@@ -74,14 +74,17 @@ async def resolve(
 
     With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
     """
-    intent, state, warnings = deploy.intent, deploy.state, list(deploy.warnings)
+    intent = deploy.intent
+    state = deploy.state
+    warnings = list(deploy.warnings)
     if intent.manifest is None:
         restarted = [desired.spec for desired in intent.services if desired.restart]
         warnings += await moved_tag_warnings(
             restarted, state, dependencies.resolve, dependencies.unseal, is_restart=True
         )
         return ResolvedDeploy(intent, state, tuple(warnings), intent.services, intent.tasks)
-    manifest, declared = intent.manifest, intent.manifest.reading.manifest
+    manifest = intent.manifest
+    declared = intent.manifest.reading.manifest
     unseal = None if manifest.request.is_untrusted else dependencies.unseal
     ingress_warnings = _check_ingress(manifest, deploy, dependencies)
     kept = find_kept_digests(intent.specs, state)
@@ -128,8 +131,10 @@ def _check_ingress(
     manifest: SubmittedManifest, deploy: AuthorizedDeploy, dependencies: AdmissionDependencies
 ) -> list[str]:
     """Raise for a port in use, or an unusable certificate or password list. Return warnings."""
-    reading, state = manifest.reading, deploy.state
-    unseal, now_ms = dependencies.unseal, dependencies.now_ms()
+    reading = manifest.reading
+    state = deploy.state
+    unseal = dependencies.unseal
+    now_ms = dependencies.now_ms()
     warnings = list(dependencies.port_checker.check(reading.manifest.services, state))
     warnings += missing_certificate_warnings(reading, state)
     warnings += list_shared_cache_warnings(reading.manifest.services)
@@ -161,8 +166,12 @@ async def _choose_images(
     kept_digests: Mapping[str, str],
 ) -> _ChosenImages:
     """Return the image digest of each workload, and warnings."""
-    specs, state, request = deploy.intent.specs, deploy.state, manifest.request
-    lookup, unseal, origin = dependencies.resolve, dependencies.unseal, request.origin
+    specs = deploy.intent.specs
+    state = deploy.state
+    request = manifest.request
+    lookup = dependencies.resolve
+    unseal = dependencies.unseal
+    origin = request.origin
     promoted = find_promoted_images(specs, state, origin)
     unpromoted = [spec for spec in specs if spec.name not in promoted.digests]
     resolved = await resolve_images(
@@ -220,7 +229,9 @@ def _list_rewriting_warnings(
     manifest: SubmittedManifest, state: State, unseal: UnsealSecret
 ) -> list[str]:
     """Return what the rewrite for a preview or an environment has omitted or left as it was."""
-    request, original, rewritten = manifest.request, manifest.production, manifest.reading.manifest
+    request = manifest.request
+    original = manifest.production
+    rewritten = manifest.reading.manifest
     warnings = production_host_warnings(original, rewritten, state, request, unseal)
     if environment := environment_of_request(state, request):
         warnings += omitted_from_environment_warnings(original, state, environment)

@@ -63,7 +63,10 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
     not the expected one.
     """
     check_rollback_is_unambiguous(request, state)
-    name, to, expected_to, hold = request.name, request.to, request.expected_to, request.hold
+    name = request.name
+    to = request.to
+    expected_to = request.expected_to
+    hold = request.hold
     if expected_to is not None:
         target, _ = find_service_rollback_target(state, require_live_service(state, name)[0], to)
         if target.number != expected_to:
@@ -315,7 +318,8 @@ def describe_rollback(state: State, live: Revision, target: Revision) -> str:
     old = _tag_or_short_digest(state.spec_of_revision(live).image, live.digest)
     new = _tag_or_short_digest(state.spec_of_revision(target).image, target.digest)
     if old == new:
-        old, new = _short_digest(live.digest), _short_digest(target.digest)
+        old = _short_digest(live.digest)
+        new = _short_digest(target.digest)
     numbers = f"revision {live.number} → {target.number}"
     return f"{old} → {new} ({numbers})" if old != new else f"{numbers}, the same image"
 

@@ -66,7 +66,8 @@ def check_source_protection(state: State, planned: PlannedDeploy) -> None:
     """Raise SourceProtectedError if a deploy changes a protected source in a way that needs an
     admin.
     """
-    plan, origin = planned.plan, planned.intent.origin
+    plan = planned.plan
+    origin = planned.intent.origin
     protected = {name for name, source in state.sources.items() if is_protected(source)}
     if not protected or is_started_by_admin(state, origin):
         return
@@ -282,7 +283,8 @@ def _list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) -
 
 def record_bypass(state: State, planned: PlannedDeploy) -> PlannedDeploy:
     """Return a deploy with its warnings about gates and holds, and the user who bypassed them."""
-    plan, origin = planned.plan, planned.intent.origin
+    plan = planned.plan
+    origin = planned.intent.origin
     bypasses = _list_bypass_warnings(state, origin, plan.view)
     if bypasses and state.all_nodes_support_format(GATES_FORMAT):
         origin = replace(origin, gates_bypassed_by=origin.author or origin.token)

@@ -88,7 +88,8 @@ def is_different_stack(new: StackRecord, old: StackRecord) -> bool:
     """Return True if two manifests are evidently not versions of one stack."""
     if new.source and old.source:
         return new.source != old.source
-    new_images, old_images = dict(new.images), dict(old.images)
+    new_images = dict(new.images)
+    old_images = dict(old.images)
     has_other_names = bool(new_images.keys() - old_images and old_images.keys() - new_images)
     has_other_images = any(old_images.get(name, image) != image for name, image in new.images)
     has_other_hosts = bool(new.hosts and old.hosts and {*new.hosts}.isdisjoint(old.hosts))

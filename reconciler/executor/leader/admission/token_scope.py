@@ -36,7 +36,8 @@ class TokenScope:
     """The limits of a request's token. `state` still has the previews that the deploy evicts."""
 
     def __init__(self, request: AnyDeployRequest, state: State, *, is_dry_run: bool) -> None:
-        self._services, self._project = request.allowed_services, request.allowed_project
+        self._services = request.allowed_services
+        self._project = request.allowed_project
         self._state = state
         self._is_limited = bool(self._services or self._project)
         # A token for some services may read the plan of their whole manifest.
@@ -95,7 +96,8 @@ class TokenScope:
         outside = sorted({spec.name for spec in specs if not self._covers(spec)})
         if not outside or self._may_list_others:
             return
-        names, omitted = ", ".join(outside[:MAX_NAMES_IN_ERROR]), outside[MAX_NAMES_IN_ERROR:]
+        names = ", ".join(outside[:MAX_NAMES_IN_ERROR])
+        omitted = outside[MAX_NAMES_IN_ERROR:]
         more = f" and {len(omitted)} more" if omitted else ""
         raise OutsideTokenScopeError(
             f"this token has no access to {names}{more}",

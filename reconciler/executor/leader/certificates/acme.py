@@ -55,7 +55,8 @@ from reconciler.net.external_http import (
     system_ssl_context,
 )
 
-HTTP_01, DNS_01 = "http-01", "dns-01"
+HTTP_01 = "http-01"
+DNS_01 = "dns-01"
 PREFERRED_PROFILES = ("classic", "tlsserver")
 """Certificate profiles in order of preference. A longer lifetime survives a longer outage of the
 ACME server. Without a profile, some servers issue six-day certificates.
@@ -262,10 +263,8 @@ class AcmeClient:
     def _post_new_order(self, host: str, body: AcmePayload) -> NewAcmeOrder:
         with translate_acme_errors(self._url, self._network):
             response = self._post(self.get_acme_directory().new_order, body)
-            order, url = (
-                _decode_json(response.content, _AcmeOrder),
-                str(response.headers["Location"]),
-            )
+            order = _decode_json(response.content, _AcmeOrder)
+            url = str(response.headers["Location"])
             challenges = self._fetch_challenges(order, "pending", host)
         http_responses = tuple(
             HttpChallengeResponse(challenge.token, f"{challenge.token}.{_thumbprint(self._key)}")

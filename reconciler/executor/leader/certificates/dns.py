@@ -193,7 +193,8 @@ class DnsChallengeSolver(msgspec.Struct, frozen=True):
 
         The task runs are keyed by the order, so a leader that resumes it repeats none of them.
         """
-        name, is_finished = "_acme-challenge." + host.removeprefix("*."), True
+        name = "_acme-challenge." + host.removeprefix("*.")
+        is_finished = True
         try:
             for value in order.txt:
                 await self._run_dns_task(task, name, value, "present", order.url)

@@ -91,7 +91,8 @@ async def run_in_daemon_thread(call: Callable[[], T]) -> T:
             future.set_result(value)  # type: ignore[arg-type]  # it is a T if there is no error
 
     def work() -> None:
-        value, failure = None, None
+        value = None
+        failure = None
         try:
             value = call()
         except BaseException as error:  # noqa: BLE001  # re-raised in the awaiting task

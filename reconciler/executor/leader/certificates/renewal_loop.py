@@ -56,7 +56,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+MINUTE_MS = 60_000
+HOUR_MS = 3_600_000
 
 DAY_MS = 24 * 3600 * 1000
 
@@ -120,7 +121,8 @@ class CertificateRenewalLoop(msgspec.Struct):
             account = self.ledger.state.acme
             while True:
                 await self.agents.wait_until(lambda: self.agents.cluster_time_ms() is not None)
-                state, now_ms = self.ledger.state, self.agents.cluster_time_ms()
+                state = self.ledger.state
+                now_ms = self.agents.cluster_time_ms()
                 if state.acme is not account:
                     account = state.acme
                     for task in self._order_tasks.values():
@@ -243,7 +245,8 @@ class CertificateRenewalLoop(msgspec.Struct):
 
     async def _run_order(self, host: str) -> None:
         state = self.ledger.state
-        account, record = state.acme, state.certificates.get(host, CertificateRecord())
+        account = state.acme
+        record = state.certificates.get(host, CertificateRecord())
         if account is None:
             return
         client = await self._create_client(account)
@@ -356,7 +359,8 @@ class CertificateRenewalLoop(msgspec.Struct):
         """Raise if the cluster's clock differs so much from the server's that renewal times would
         be wrong.
         """
-        now_ms, server_ms = self.agents.cluster_time_ms(), client.server_time_ms
+        now_ms = self.agents.cluster_time_ms()
+        server_ms = client.server_time_ms
         if now_ms is None or not server_ms or abs(now_ms - server_ms) < MAX_CLOCK_SKEW_MS:
             return
         direction = "ahead of" if now_ms > server_ms else "behind"
@@ -381,7 +385,8 @@ class CertificateRenewalLoop(msgspec.Struct):
         If the server has served other hosts since it last failed for this one, record a failure of
         this host instead.
         """
-        outage, now_ms = self._record_for(ACME_SERVER_ENTRY), self.agents.cluster_time_ms()
+        outage = self._record_for(ACME_SERVER_ENTRY)
+        now_ms = self.agents.cluster_time_ms()
         if host in self._outage_hosts and not outage.error:
             await self._record_host_failure(host, error)
         elif now_ms is not None and not is_order_backing_off(outage, now_ms):

@@ -125,7 +125,8 @@ def current_forward_auth_warnings(state: State, source: str) -> tuple[str, ...]:
     )
     warnings: list[str] = []
     for deploy in newest_first:
-        deployed, unprobed = {change.service for change in deploy.changes}, []
+        deployed = {change.service for change in deploy.changes}
+        unprobed = []
         for guarded in routes:
             if not guarded.is_affected_by(deployed):
                 unprobed.append(guarded)
@@ -204,7 +205,8 @@ def _build_check(guarded: _GuardedRoute, path: str) -> h11.Request:
 
 async def _send(netns_path: str, alloc: Allocation, request: h11.Request) -> int:
     """Send a request to an allocation, and return the status of its response."""
-    loop, connection = asyncio.get_running_loop(), h11.Connection(h11.CLIENT)
+    loop = asyncio.get_running_loop()
+    connection = h11.Connection(h11.CLIENT)
     with (
         await asyncio.to_thread(
             create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM

@@ -113,10 +113,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     def _timeout_failure(self) -> DeployFailure:
         """Return the failure for a timed-out deploy. Slow pulls are not blamed on the version."""
-        deploy, hint = (
-            self.ctx.current_deploy_record,
-            "allow more time with `mill deploy --timeout 15m`",
-        )
+        deploy = self.ctx.current_deploy_record
+        hint = "allow more time with `mill deploy --timeout 15m`"
         unpulled = [
             alloc
             for alloc in self.ctx.ledger.state.allocs_of_deploy(deploy.id)
@@ -195,7 +193,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """Wait for the dumps and restores in a migration's way, before any container stops or
         starts. The deploy's `timeout` stands still meanwhile.
         """
-        ledger, deploy = self.ctx.ledger, self.ctx.current_deploy_record
+        ledger = self.ctx.ledger
+        deploy = self.ctx.current_deploy_record
         if notice := describe_wait_of_deploy(ledger.state, deploy.id):
             now = asyncio.get_running_loop().time
             remaining_s = (timeout.when() or 0.0) - now()
@@ -212,7 +211,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """Back up the volumes of an upgrade, or restore those of a rollback with data. The deploy's
         `timeout` stands still meanwhile.
         """
-        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        state = self.ctx.ledger.state
+        deploy = self.ctx.current_deploy_record
         if self.ctx.prepare_data and (
             deploy.data_rollback or list_unrecorded_upgrades(state, deploy)
         ):
@@ -227,7 +227,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _warn_about_lasting_effects(self) -> None:
         """Name the tasks and workers that a failed deploy has run, and its unfinished volumes."""
-        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        state = self.ctx.ledger.state
+        deploy = self.ctx.current_deploy_record
         # A run that has failed or is being stopped may have done part of its work.
         ran = {
             run.name
@@ -249,7 +250,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _announce_and_schedule(self) -> None:
         """Record the start of the pulls and the admission warnings, and place the new replicas."""
-        deploy, slots = self.ctx.current_deploy_record, self.ctx.replica_slots_to_start()
+        deploy = self.ctx.current_deploy_record
+        slots = self.ctx.replica_slots_to_start()
         announcements: list[c.AnyCommand] = (
             [c.BeginPulls(deploy.id)] if slots and not deploy.pulls_begun else []
         )
@@ -383,7 +385,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """Probe the authentication services. This follows the commit, because they may be part of
         the deploy.
         """
-        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        state = self.ctx.ledger.state
+        deploy = self.ctx.current_deploy_record
         await self.ctx.try_propose_commands(
             *(
                 c.WarnDeploy(
@@ -559,7 +562,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _end_failed_rollback(self) -> None:
         """End the deploy. Keep the specs for rolling forward, and advise on services left down."""
-        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        state = self.ctx.ledger.state
+        deploy = self.ctx.current_deploy_record
         pending = self._list_services_to_roll_forward(state)
         keep = state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
         for name in list_services_not_back(state, deploy):

@@ -18,7 +18,8 @@ START_ALLOWANCE_S = 60.0
 
 async def wait_for_restored_services(ctx: DeployContext) -> None:
     """End the deploy as failed unless its services, which may start in turn, become healthy."""
-    ledger, deploy_id = ctx.ledger, ctx.deploy_id
+    ledger = ctx.ledger
+    deploy_id = ctx.deploy_id
     waiting = list_unhealthy_services(ledger.state, deploy_id)
     limit_ms = sum(spec.health.deadline_ms + spec.stop_timeout_ms for spec in waiting)
     activity = StartActivity(ctx, waiting)

@@ -416,7 +416,8 @@ class ContainerStartStage(msgspec.Struct):
         """Warn once per deploy about a wait for a dependency, a slow or repeated first start, and
         data outside any volume, which planning misses if the image was just built.
         """
-        state, spec = self.ctx.ledger.state, self.ctx.get_service_spec(change)
+        state = self.ctx.ledger.state
+        spec = self.ctx.get_service_spec(change)
         texts = [
             *unpersisted_data_warnings(spec, report.volumes, state),
             *list_warnings_about_reuse(state, [spec]),

@@ -95,7 +95,8 @@ class DeployErrorRateMonitor:
     def __init__(
         self, ledger: Ledger, agents: AgentPool, query_node: QueryNode, deploy: Deploy
     ) -> None:
-        self._ledger, self._query_node = ledger, query_node
+        self._ledger = ledger
+        self._query_node = query_node
         self._agents = agents
         self._deploy = deploy
         self._switch_ms = _find_switch_time_ms(ledger.state, deploy)

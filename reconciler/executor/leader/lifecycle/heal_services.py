@@ -140,10 +140,8 @@ class AllocHealingController(msgspec.Struct):
 
     async def run(self) -> None:
         while True:
-            next_report, started_at = (
-                self.agents.event_for_next_report,
-                self.ledger.clock.monotonic(),
-            )
+            next_report = self.agents.event_for_next_report
+            started_at = self.ledger.clock.monotonic()
             try:
                 await self._reconcile()
             except ProposalRejectedError as rejection:
@@ -386,7 +384,8 @@ class AllocHealingController(msgspec.Struct):
 
     def _is_backoff_over(self, alloc: Allocation) -> bool:
         """Return whether a failed allocation may start again. The first call starts the wait."""
-        now, now_ms = self.ledger.clock.monotonic(), self.ledger.clock.wall_ms()
+        now = self.ledger.clock.monotonic()
+        now_ms = self.ledger.clock.wall_ms()
         if was_excused_since_start(self.ledger.state, alloc):
             # With its old backoff, a broken worker could not fail three times in the new period.
             self._restart_baseline[alloc.id] = alloc.restarts + 1
@@ -432,7 +431,8 @@ class AllocHealingController(msgspec.Struct):
 
     async def _fill_vacant_slots(self) -> None:
         """Schedule replacements for the replicas whose allocations were lost with their node."""
-        state, names = self.ledger.state, self._worklist.services
+        state = self.ledger.state
+        names = self._worklist.services
         occupied_by_service: dict[str, dict[int, str]] = {}
         for alloc in find_allocs_of_services(state.allocations, names):
             if alloc.live and alloc.status not in ENDED_STATUSES:
@@ -456,7 +456,8 @@ class AllocHealingController(msgspec.Struct):
         """
         state = self.ledger.state
         ready = _ready_nodes(state)
-        spec, revision = state.live_spec(name), state.live_revision(name)
+        spec = state.live_spec(name)
+        revision = state.live_revision(name)
         if spec is None or revision is None:
             self._worklist.services.discard(name)
             return True  # a command earlier in this pass may have removed it

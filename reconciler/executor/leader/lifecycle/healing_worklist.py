@@ -42,10 +42,12 @@ class HealingWorklist:
             self.services |= find_changed_services(self._state, state)
         reports = {a.node: dict(a.allocs) for a in agents.all_connections() if a.connected}
         for node in reports.keys() | self._reports.keys():
-            before, after = self._reports.get(node, {}), reports.get(node, {})
+            before = self._reports.get(node, {})
+            after = reports.get(node, {})
             for differing in find_changed_and_removed(before, after):
                 self.allocs.update(report.alloc for report in differing)
-        self._state, self._reports = state, reports
+        self._state = state
+        self._reports = reports
 
     def remove_alloc_if_healthy(self, alloc: Allocation) -> None:
         """Remove an allocation that is healthy by both its record and its report, unless it has

@@ -34,7 +34,8 @@ from reconciler.util.containment import contain
 log = structlog.get_logger()
 
 POLL_INTERVAL_S = 10.0
-HTTP_ERRORS_FORMAT, HANGS_FORMAT = 8, 12
+HTTP_ERRORS_FORMAT = 8
+HANGS_FORMAT = 12
 _QUERY = ResponseCountsQuery(new_allocs=(), old_allocs=(), switch_age_s=0, by_alloc=True)
 
 
@@ -58,7 +59,8 @@ class HttpErrorRecorder:
         self._shut_down_allocs: set[str] = set()
         self.traffic = {} if traffic is None else traffic
         self.failed_ms = {} if failed_ms is None else failed_ms
-        self._ledger, self._query_node = ledger, query_node
+        self._ledger = ledger
+        self._query_node = query_node
         self._reports: dict[str, dict[str, ResponseCounts]] = {}
         """Each node's previous report, by allocation."""
         self._histories: dict[str, ResponseHistory] = {}
@@ -85,7 +87,8 @@ class HttpErrorRecorder:
         for report in reports:
             for alloc in report.keys() & (rebooted | self._shut_down_allocs):
                 del report[alloc]
-        state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
+        state = self._ledger.state
+        now_ms = self._ledger.clock.wall_ms()
         specs = _find_monitored_services(state)
         self._histories = {name: old for name, old in self._histories.items() if name in specs}
         for name in self.failed_ms.keys() - specs.keys():
@@ -94,7 +97,8 @@ class HttpErrorRecorder:
             del self.traffic[name]
         for name in sorted(specs.keys() | state.http_errors.keys()):
             with contain("service", name):
-                before, after = state.http_errors.get(name), None
+                before = state.http_errors.get(name)
+                after = None
                 if name in specs:
                     self._histories[name] = self._extend_history(state, name, reports, now_ms)
                     limit_percent = get_error_limit_percent(specs[name])
@@ -134,7 +138,8 @@ class HttpErrorRecorder:
         except MillError as error:
             log.debug("response_counts_unavailable", node=node, reason=error.what)
             return {}
-        previous, self._reports[node] = self._reports.get(node, {}), report
+        previous = self._reports.get(node, {})
+        self._reports[node] = report
         return {alloc: _subtract(counts, previous.get(alloc)) for alloc, counts in report.items()}
 
 

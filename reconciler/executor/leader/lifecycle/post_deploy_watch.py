@@ -264,7 +264,8 @@ class PostDeployWatchController(msgspec.Struct):
 
         After a power cut, the state still shows the containers that ran before it.
         """
-        since_ms, agent = get_healthy_since_ms(alloc), self.agents.get_if_connected(alloc.node)
+        since_ms = get_healthy_since_ms(alloc)
+        agent = self.agents.get_if_connected(alloc.node)
         if since_ms is None or agent is None:
             return None
         if alloc.is_restarting_after_planned_exit:

@@ -51,7 +51,8 @@ class ReleaseTrafficCounter:
 
         `own_allocs` have run no other release, so their earlier requests count too.
         """
-        requests, errors = self.traffic.requests, self.traffic.errors
+        requests = self.traffic.requests
+        errors = self.traffic.errors
         for key, (total, failed) in counts.items():
             last_total, last_failed = self._last.get(key, (total, failed))
             requests += max(0, total - last_total)
@@ -71,7 +72,8 @@ class StageTrafficRecorder:
     """The leader's loop that counts requests for every source with the gate `after`."""
 
     def __init__(self, ledger: Ledger, query_node: QueryNode) -> None:
-        self._ledger, self._query_node = ledger, query_node
+        self._ledger = ledger
+        self._query_node = query_node
         self._counters: dict[str, ReleaseTrafficCounter] = {}
 
     async def run(self) -> None:

@@ -39,7 +39,8 @@ class NodeDeviceRecorder(msgspec.Struct, frozen=True):
     def _list_commands(self) -> Iterator[SetNodeDevices]:
         state = self.ledger.state
         for agent in self.agents.all_connections():
-            node, heartbeat = state.nodes.get(agent.node), agent.heartbeat
+            node = state.nodes.get(agent.node)
+            heartbeat = agent.heartbeat
             if (
                 node is not None
                 and agent.connected

@@ -162,7 +162,8 @@ def validate_join_request(request: JoinRequest) -> None:
 
 
 def _parse_advertised_host(endpoint: str, address: str) -> str:
-    host, port = host_of_address(address), address.rpartition(":")[2]
+    host = host_of_address(address)
+    port = address.rpartition(":")[2]
     try:
         ip = ipaddress.ip_address(host)
         usable = not (ip.is_unspecified or ip.is_multicast)

@@ -34,7 +34,8 @@ class _Target(msgspec.Struct):
         A node that keeps up with a busy log thus never lags, although it is always a little behind.
         """
         if reached >= self.index:
-            self.index, self.since = newest, now
+            self.index = newest
+            self.since = now
         return now - self.since
 
 
@@ -57,7 +58,8 @@ class NodeLagMonitor(msgspec.Struct):
         while True:
             before = self.ledger.clock.monotonic()
             await sleep_until_next_tick(TICK_S)
-            now, progress = self.ledger.clock.monotonic(), self.follower_progress()
+            now = self.ledger.clock.monotonic()
+            progress = self.follower_progress()
             if now - before > STALL_THRESHOLD_S:
                 continue
             for agent in self.agents.all_connections():
@@ -72,7 +74,9 @@ class NodeLagMonitor(msgspec.Struct):
 
         Otherwise a load balancer would drop every node.
         """
-        newest, current_index, stale = self.ledger.state.index, 0, []
+        newest = self.ledger.state.index
+        current_index = 0
+        stale = []
         for agent in self.agents.all_connections():
             if targets := self._targets.get(agent.node):
                 served = agent.heartbeat.edge_index
@@ -90,7 +94,8 @@ class NodeLagMonitor(msgspec.Struct):
         if not agent.connected:
             self._targets.pop(agent.node, None)
             return None
-        newest, heartbeat = self.ledger.state.index, agent.heartbeat
+        newest = self.ledger.state.index
+        heartbeat = agent.heartbeat
         targets = self._targets.setdefault(
             agent.node,
             _NodeTargets(_Target(newest, now), _Target(newest, now), _Target(newest, now), now),

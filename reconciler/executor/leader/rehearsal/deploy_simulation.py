@@ -62,7 +62,8 @@ DISCONNECT_DETECTION_S, ELECTION_DURATION_S = 7.5, 1.3
 MAX_REQUEST_HOLD_S = 12.0
 """How long the edge holds a request between old and new containers (see `edge/envoy/upstreams.py`).
 """
-WARM_UP_S, MAX_DEPLOY_DURATION_S = 2.0, 1_800.0
+WARM_UP_S = 2.0
+MAX_DEPLOY_DURATION_S = 1_800.0
 OBSERVE_STUCK_START_S = 60.0
 """How long an unhealthy container is simulated if its deadline exceeds `MAX_DEPLOY_DURATION_S`."""
 CRASH_DELAY_S = 5.0
@@ -116,8 +117,11 @@ class SimulatedRaftLog:
     """A fake Raft replica for the ledger, which commits every command while it is the leader."""
 
     def __init__(self, scenario: DeployRehearsalScenario, machine: StateMachine) -> None:
-        self._scenario, self._machine = scenario, machine
-        self.term, self.leader, self.is_leader = 0, "", False
+        self._scenario = scenario
+        self._machine = machine
+        self.term = 0
+        self.leader = ""
+        self.is_leader = False
         self.commit_times_s: list[float] = []
 
     async def propose(self, command: bytes, _timeout_s: float) -> tuple[int, object]:
@@ -142,7 +146,8 @@ class SimulatedNode(SimulatedContainerRuntime):
 
     def __init__(self, scenario: DeployRehearsalScenario, name: str) -> None:
         super().__init__(scenario.clock.monotonic)
-        self._scenario, self.name = scenario, name
+        self._scenario = scenario
+        self.name = name
         self.images |= set(scenario.inputs.images.get(name, ()))
         self.agent: SimulatedAgentServer | None = None
         self.tasks: list[asyncio.Task[None]] = []
@@ -151,7 +156,8 @@ class SimulatedNode(SimulatedContainerRuntime):
         """Run the node's agent until the power is cut, adopting the containers that already run
         there.
         """
-        scenario, state = self._scenario, self._scenario.inputs.state
+        scenario = self._scenario
+        state = self._scenario.inputs.state
         work_dir = scenario.work_dir / self.name
         work_dir.mkdir()
         for holder in state.active_allocs_and_runs(self.name):
@@ -199,7 +205,8 @@ class SimulatedNode(SimulatedContainerRuntime):
         timeout_s: float = 1e9,
     ) -> None:
         """Sleep as long as the operation took recently, and fail it if the node's disk is full."""
-        inputs, fault = self._scenario.inputs, self._scenario.fault
+        inputs = self._scenario.inputs
+        fault = self._scenario.fault
         has_image = request is None or (request.image, request.digest) in self.images
         if isinstance(request, PullRequest):
             duration_s = (
@@ -251,7 +258,9 @@ class DeployRehearsalScenario:
     """
 
     def __init__(self, inputs: DeployRehearsalInput, fault: InjectedFault, work_dir: Path) -> None:
-        self.inputs, self.fault, self.work_dir = inputs, fault, work_dir
+        self.inputs = inputs
+        self.fault = fault
+        self.work_dir = work_dir
         self.clock = FakeClock(inputs.now_ms)
         self.loop = VirtualTimeEventLoop(self.clock.monotonic, lambda _: None)
         machine = StateMachine()
@@ -259,7 +268,8 @@ class DeployRehearsalScenario:
         self.log = SimulatedRaftLog(self, machine)
         self.ledger = Ledger(self.log, machine, self.clock)  # type: ignore[arg-type]  # a fake
         self.machines = {name: SimulatedNode(self, name) for name in inputs.state.nodes}
-        self.deploy_id, self.deploy_started_s = "", 0.0
+        self.deploy_id = ""
+        self.deploy_started_s = 0.0
         self._end_s = float("inf")
         self._ids = count(inputs.state.index)  # avoids ids that exist in the state
         self._last_sample: tuple[int, frozenset[str]] = (0, frozenset())
@@ -347,7 +357,9 @@ class DeployRehearsalScenario:
             self._sample_availability()
 
     def _start_leader(self, leader: str) -> None:
-        self.log.term, self.log.leader, self.log.is_leader = self.log.term + 1, leader, True
+        self.log.term = self.log.term + 1
+        self.log.leader = leader
+        self.log.is_leader = True
         agents = AgentPool(
             self.ledger,
             leader,
@@ -413,10 +425,8 @@ class DeployRehearsalScenario:
             return
         self._last_sample = (state.index, serving)
         for cluster in build_edge_routing_table(state).clusters:
-            spec, transitions = (
-                state.live_spec(cluster.service),
-                self._availability[cluster.service],
-            )
+            spec = state.live_spec(cluster.service)
+            transitions = self._availability[cluster.service]
             if spec is None or not state.desired_replicas(spec):
                 continue
             availability = (
@@ -455,7 +465,8 @@ class DeployRehearsalScenario:
         return impact
 
     def _build_result(self) -> RehearsalScenarioResult:
-        state, deploy = self.ledger.state, self.simulated_deploy_record
+        state = self.ledger.state
+        deploy = self.simulated_deploy_record
         missing = {}
         for name in state.services:
             spec = state.live_spec(name)

@@ -382,7 +382,8 @@ class SimulatedGrpcCall:
     def __init__(
         self, send: Callable[[AgentRequest], None], on_cancel: Callable[[], object]
     ) -> None:
-        self._send, self._on_cancel = send, on_cancel
+        self._send = send
+        self._on_cancel = on_cancel
         self._reports: asyncio.Queue[AgentReport | BaseException] = asyncio.Queue()
         self._is_closed = False
 

@@ -71,7 +71,8 @@ def estimate_container_and_pull_times(
     state: State,
 ) -> tuple[dict[str, ContainerTimings], dict[str, float]]:
     """Return the recent container timings by service, and the pull times by repository."""
-    stops, pulls = defaultdict[str, list[float]](list), defaultdict[str, list[float]](list)
+    stops = defaultdict[str, list[float]](list)
+    pulls = defaultdict[str, list[float]](list)
     for events in state.deploy_events.values():
         since_ms = 0
         for event in events:
@@ -181,11 +182,9 @@ def run_scenarios(
     inputs: DeployRehearsalInput, full_disk_nodes: tuple[str, ...], work_dir: Path
 ) -> Iterator[RehearsalReport]:
     """Run the scenarios and yield a summary after each. The last summary includes all results."""
-    start, started_at, cpu_at_start_s = (
-        inputs.wait_for_commands[-1],
-        time.monotonic(),
-        time.process_time(),
-    )
+    start = inputs.wait_for_commands[-1]
+    started_at = time.monotonic()
+    cpu_at_start_s = time.process_time()
     assert isinstance(start, StartDeploy)
 
     def play(
@@ -263,7 +262,8 @@ def run_scenarios(
     ]
     longest = sorted(waits, reverse=True)[:MAX_NODE_FAILURE_TIMES]
     faults = list_faults_to_inject(inputs, start, [at_s for _, at_s in longest], full_disk_nodes)
-    results, without_deploy = [baseline], {"": RehearsalScenarioResult(outcome="", elapsed=0.0)}
+    results = [baseline]
+    without_deploy = {"": RehearsalScenarioResult(outcome="", elapsed=0.0)}
     yield summarize()
     for fault in faults:
         if (

@@ -132,10 +132,8 @@ def summarize_rehearsal(
     baseline, *others = results
     duration = f"{'an estimated' if is_estimate else 'about'} {_format_seconds(baseline.elapsed)}"
     if baseline.outcome != "deployed":
-        verdict, headline = (
-            "fails",
-            f"{baseline.outcome.replace('_', ' ')} after {duration}: {baseline.reason}",
-        )
+        verdict = "fails"
+        headline = f"{baseline.outcome.replace('_', ' ')} after {duration}: {baseline.reason}"
     else:
         verdict = (
             "gap"

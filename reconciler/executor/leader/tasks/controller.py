@@ -99,7 +99,8 @@ class TaskRunController(msgspec.Struct):
         # An earlier leader, or this loop before it failed, may have started the existing runs.
         seen_runs = self.ledger.state.runs
         while True:
-            next_report, state = self.agents.event_for_next_report, self.ledger.state
+            next_report = self.agents.event_for_next_report
+            state = self.ledger.state
             self._starts = {
                 run.id: self._starts.get(run.id)
                 or _RunStart(run.id not in seen_runs, self.ledger.clock.monotonic())
@@ -268,7 +269,8 @@ class TaskRunController(msgspec.Struct):
             )
 
     async def _record_exit(self, run: TaskRun, report: AllocReport) -> None:
-        reason, spec = "", self.ledger.state.task_specs.get(run.spec_hash)
+        reason = ""
+        spec = self.ledger.state.task_specs.get(run.spec_hash)
         if report.timed_out:
             reason = f"timed out after {format_duration(spec.timeout_ms if spec else 0)}"
         elif report.exit_code != 0:
@@ -388,7 +390,8 @@ def _can_resolve(state: State, run: TaskRun) -> bool:
     """
     if not run.is_unknown:
         return False
-    node, deploy = state.nodes.get(run.node), state.deploys.get(run.deploy)
+    node = state.nodes.get(run.node)
+    deploy = state.deploys.get(run.deploy)
     return node is not None and node.status != "down" and (deploy is None or deploy.is_finished)
 
 
@@ -432,7 +435,8 @@ class TaskScheduleController(msgspec.Struct):
 
     async def run(self) -> None:
         while True:
-            state, now_ms = self.ledger.state, self.agents.cluster_time_ms()
+            state = self.ledger.state
+            now_ms = self.agents.cluster_time_ms()
             if now_ms is None or state.drill or is_rebuilding(state):
                 await asyncio.sleep(self.agents.timings.retry_delay_s)
                 continue
@@ -702,7 +706,8 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
 
 def _has_needed_other_nodes(state: State, run: TaskRun) -> bool:
     """Return True if a deploy's run may have failed only because its node was cut off."""
-    spec, deploy = state.task_specs.get(run.spec_hash), state.deploys.get(run.deploy)
+    spec = state.task_specs.get(run.spec_hash)
+    deploy = state.deploys.get(run.deploy)
     if spec is None or deploy is None:
         return False
     names = {needed.name for needed in iter_needed_services(state, spec, deploy.origin.source)}

@@ -247,7 +247,8 @@ class TaskOperations(msgspec.Struct, frozen=True):
             digest = resolved.digests[overrides.name]
             return _RunTemplate(with_default_seccomp_profile(overrides, digest, state), digest)
         name = body.task or body.service
-        task, revision = state.tasks.get(name), state.live_revision(name)
+        task = state.tasks.get(name)
+        revision = state.live_revision(name)
         if task is not None and not body.service:
             spec = _apply_overrides(state.task_specs[task.spec_hash], body, overrides)
             _check_runnable(spec, state)

@@ -98,7 +98,8 @@ class AutomaticVerificationLoop(msgspec.Struct):
         return self._ready_since.get(volume, float("inf"))
 
     async def _start_if_due(self, group: asyncio.TaskGroup, volume: str) -> None:
-        state, now = self.ledger.state, self.ledger.clock.monotonic()
+        state = self.ledger.state
+        now = self.ledger.clock.monotonic()
         snapshot = find_backup_to_verify(state, volume, self.ledger.clock.wall_ms())
         if snapshot is None or find_competing_work(state, volume, state.volumes[volume].node):
             self._ready_since.pop(volume, None)
@@ -119,7 +120,8 @@ class AutomaticVerificationLoop(msgspec.Struct):
 
     def _find_obstacle(self, state: State, volume: str, snapshot: BackupSnapshot) -> str:
         """Return why a test cannot start, or "". The text is stored, so it has no figures."""
-        record, policy = state.volumes[volume], find_backup_policy(state, volume)
+        record = state.volumes[volume]
+        policy = find_backup_policy(state, volume)
         heartbeat = self.find_heartbeat(record.node)
         if heartbeat is None or heartbeat.use is None or heartbeat.space is None:
             return f"{record.node} does not report its free disk space and memory"

@@ -92,7 +92,8 @@ def generate_backup_password(seed: bytes = b"") -> str:
 
     It is derived from `seed`, or else random.
     """
-    number, base = int.from_bytes(seed or secrets.token_bytes(64)), len(_PASSWORD_ALPHABET)
+    number = int.from_bytes(seed or secrets.token_bytes(64))
+    base = len(_PASSWORD_ALPHABET)
     chars = "".join(_PASSWORD_ALPHABET[number // base**place % base] for place in range(30))
     return "-".join(chars[start : start + 5] for start in range(0, 30, 5))
 
@@ -246,7 +247,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
 
     async def follow_job(self, volume: str, job: BackupJob) -> AsyncIterator[BackupJobProgress]:
         """Yield a job's progress, and then its result."""
-        clock, last_progress = self.ledger.clock, ""
+        clock = self.ledger.clock
+        last_progress = ""
         yield BackupJobProgress(phase="begun", volume=volume, node=job.node, message=job.kind)
         migration_warnings: tuple[str, ...] = ()
         if job.kind == "backup" and (policy := find_backup_policy(self.ledger.state, volume)):
@@ -363,7 +365,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
         state = self.ledger.state
         if state.store is None:
             raise Unprocessable(NO_STORE_MESSAGE, hint=NO_STORE_HINT)
-        record, config = state.volumes.get(volume), find_backup_policy(state, volume)
+        record = state.volumes.get(volume)
+        config = find_backup_policy(state, volume)
         if volume == IMAGES_BACKUP_KEY or (
             record is None and config is None and volume not in state.backups
         ):

@@ -119,7 +119,8 @@ JOB_WAIT_TIMEOUT_S = 600.0
 HEALTHY_TIMEOUT_S = 300.0
 """How long a service may take to become healthy on restored data before the job reports an error.
 """
-RIVAL_INTERVAL_S, RIVAL_INTERVAL_AFTER_REBUILD_S = 300.0, 30.0
+RIVAL_INTERVAL_S = 300.0
+RIVAL_INTERVAL_AFTER_REBUILD_S = 30.0
 RECENT_REBUILD_MS = 24 * 3_600_000
 """How long after a rebuild the lost cluster is most likely to return."""
 RETRY_DELAY_S = 1.0
@@ -226,7 +227,8 @@ class BackupLoop(msgspec.Struct):
     # -- scheduling --------------------------------------------------------------------------------
 
     async def _start_due_jobs(self) -> None:
-        state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
+        state = self.ledger.state
+        now_ms = self.ledger.clock.wall_ms()
         if state.store is None:
             return
         with contain("backup", "held volumes"):
@@ -373,7 +375,8 @@ class BackupLoop(msgspec.Struct):
         is_test = job.kind == "verify"
         if job.kind == "restore" and not job.seed_volume:
             if loaded.error and loaded.snapshot and not is_inconclusive(loaded):
-                end, is_test = replace(end, checked=loaded.snapshot), True
+                end = replace(end, checked=loaded.snapshot)
+                is_test = True
             elif end.checked:
                 is_test = _can_restore_clear_failed_test(self.ledger.state, volume)
         await self.ledger.propose_command(end)
@@ -387,7 +390,8 @@ class BackupLoop(msgspec.Struct):
         """Record the result of a user's test or restore like that of an automatic test, so that it
         raises or clears the alarm.
         """
-        state, has_not_run = self.ledger.state, is_inconclusive(report)
+        state = self.ledger.state
+        has_not_run = is_inconclusive(report)
         newest = state.backups[volume].newest_snapshot
         if newest is None or not state.all_nodes_support_format(VERIFICATION_FORMAT):
             return
@@ -411,7 +415,8 @@ class BackupLoop(msgspec.Struct):
                     c.SetImageNodes(image.digest, (job.node,), image.nodes)
                 )
             return report
-        snapshots, errors = None, []
+        snapshots = None
+        errors = []
         for node in assign_image_uploads(state, job.node):
             report = await self._run_on_agent(IMAGES_BACKUP_KEY, replace(job, node=node))
             if self._needs_another_node(node, report):
@@ -896,7 +901,8 @@ def build_backup_job_request(
 def _build_backup_request(
     state: State, volume: str, job: BackupJob, place: ResticRepositoryConfig, term: int
 ) -> VolumeBackupRequest:
-    record, config = state.volumes.get(volume), find_backup_policy(state, volume)
+    record = state.volumes.get(volume)
+    config = find_backup_policy(state, volume)
     if record is None or not record.node:
         raise Unprocessable(
             f"nothing to back up: volume {volume} has no data yet",
@@ -988,7 +994,8 @@ def _build_restore_request(
     # A dump is loaded by the volume's own service, so that the database gets that service's
     # password. A new preview has no service yet, and borrows the one of the original volume.
     loaded_as = job.seed_volume if job.preview else volume
-    config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
+    config = find_backup_policy(state, loaded_as)
+    record = state.volumes.get(loaded_as)
     if config is None or job.deploy or is_volume_held(state, loaded_as):
         config = find_backup_policy_in_deploys(state, loaded_as) or config
     if config and not config.deploy and config.service in services_awaiting_image_restore(state):

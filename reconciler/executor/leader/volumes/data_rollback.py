@@ -130,7 +130,8 @@ async def _check_backup(
     backups: BackupOperations, ctx: DeployContext, backup: UpgradeBackup, claimed_bytes: int
 ) -> int:
     """Return the room that a backup needs. Raises MillError if it cannot be restored."""
-    state, volume = ctx.ledger.state, backup.volume
+    state = ctx.ledger.state
+    volume = backup.volume
     job = BackupJob(
         id=backups.make_request_id(""),
         kind="restore",
@@ -196,7 +197,8 @@ async def _begin_restores(
 
 
 async def _stop_workloads(ctx: DeployContext, rollback: DataRollback) -> None:
-    ledger, changes = ctx.ledger, ctx.current_deploy_record.changes
+    ledger = ctx.ledger
+    changes = ctx.current_deploy_record.changes
 
     async def stop_service(change: ServiceChange) -> None:
         slots = tuple(range(len(change.slots)))

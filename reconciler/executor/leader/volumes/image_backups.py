@@ -61,7 +61,8 @@ def next_image_backup_or_restore(
             if nodes
             else None
         )
-    required, backed_up = images_to_back_up(state), {snapshot.id for snapshot in backups.snapshots}
+    required = images_to_back_up(state)
+    backed_up = {snapshot.id for snapshot in backups.snapshots}
     if (
         state.drill
         or not (required or backed_up)
@@ -83,7 +84,8 @@ def next_image_backup_or_restore(
 
 def _next_image_to_restore(state: State, backups: VolumeBackups, now_ms: int) -> str:
     """Return the digest of the next lost image that the store may have, or ""."""
-    required, backed_up = images_to_back_up(state), {snapshot.id for snapshot in backups.snapshots}
+    required = images_to_back_up(state)
+    backed_up = {snapshot.id for snapshot in backups.snapshots}
     lost = [
         digest
         for digest in required

@@ -108,7 +108,8 @@ def _has_data(state: State, volume: str) -> bool:
 async def _restore_held_volume(
     backups: BackupOperations, ctx: DeployContext, volume: _NewVolume
 ) -> None:
-    ledger, name = ctx.ledger, volume.name
+    ledger = ctx.ledger
+    name = volume.name
 
     def is_settled(state: State) -> bool:
         is_idle = state.backups.get(name, VolumeBackups()).job is None
@@ -145,7 +146,9 @@ async def _restore_held_volume(
 async def _restore_if_backed_up(
     backups: BackupOperations, ctx: DeployContext, volume: _NewVolume
 ) -> None:
-    ledger, name, settings = ctx.ledger, volume.name, volume.backup or VolumeBackupSpec()
+    ledger = ctx.ledger
+    name = volume.name
+    settings = volume.backup or VolumeBackupSpec()
 
     def is_settled(state: State) -> bool:
         return _has_data(state, name) or state.backups.get(name, VolumeBackups()).job is None

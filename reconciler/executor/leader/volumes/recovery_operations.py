@@ -58,7 +58,8 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
         `is_missing`: its node is up, but lacks its directory. Errors are raised before the first
         step.
         """
-        ledger, request_id = self.backups.ledger, self.backups.make_request_id(request)
+        ledger = self.backups.ledger
+        request_id = self.backups.make_request_id(request)
         record = self._require_store().volumes.get(volume)
         if record is None:
             raise volume_not_found_error(ledger.state, volume)
@@ -78,7 +79,8 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
         While volumes are held, those that this cluster has restored or backed up stay unchanged.
         So repeating the command after a failure does not take new data away from them.
         """
-        state, request_id = self._require_store(), self.backups.make_request_id(request)
+        state = self._require_store()
+        request_id = self.backups.make_request_id(request)
         held = [
             name
             for name, record in sorted(state.volumes.items())
@@ -168,7 +170,8 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
 
         `jobs` maps each volume to its job's id, or to "" if it is held and the leader starts it.
         """
-        ledger, remaining = self.backups.ledger, dict(jobs)
+        ledger = self.backups.ledger
+        remaining = dict(jobs)
         shown: dict[str, tuple[str, str]] = {}
         while remaining:
             state = ledger.state

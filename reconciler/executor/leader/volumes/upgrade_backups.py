@@ -32,7 +32,8 @@ async def back_up_before_upgrades(backups: BackupOperations, ctx: DeployContext)
     async with asyncio.TaskGroup() as group:
         for volume in list_missing_backups(ctx.ledger.state, ctx.current_deploy_record):
             group.create_task(_back_up(backups, ctx, volume))
-    state, deploy = ctx.ledger.state, ctx.current_deploy_record
+    state = ctx.ledger.state
+    deploy = ctx.current_deploy_record
     now_ms = max(state.time_ms, ctx.ledger.clock.wall_ms())
     records = tuple(
         (change.service, add_upgrade_record(state, deploy, change, now_ms))
@@ -52,7 +53,8 @@ def make_job_id(backups: BackupOperations, deploy: Deploy, volume: str) -> str:
 
 def is_ready_for_job(state: State, volume: str) -> bool:
     """Return True if a volume is not moving, and has no job that a new one must wait for."""
-    job, record = state.backups.get(volume, VolumeBackups()).job, state.volumes.get(volume)
+    job = state.backups.get(volume, VolumeBackups()).job
+    record = state.volumes.get(volume)
     return (job is None or job.is_first_in_store) and (record is None or record.move is None)
 
 
@@ -112,7 +114,8 @@ def _find_lasting_obstacle(state: State, volume: str) -> str:
 
 def _find_outage(state: State, volume: str) -> str:
     """Return what is down, if that keeps a volume from being backed up, or ""."""
-    record, policy = state.volumes.get(volume), find_backup_policy(state, volume)
+    record = state.volumes.get(volume)
+    policy = find_backup_policy(state, volume)
     if record is None or not record.node or record.move is not None:
         return ""
     if record.node not in state.nodes or state.nodes[record.node].status == "down":

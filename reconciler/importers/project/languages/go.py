@@ -42,9 +42,11 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
     main_package = programs[0] if programs else ""
     alternatives = f" (one of {', '.join(programs)})" if len(programs) > 1 else ""
     processes = read_procfile(directory)
-    build, copy = f"-o /program {shlex.quote(f'./{main_package}')}", "/program /program"
+    build = f"-o /program {shlex.quote(f'./{main_package}')}"
+    copy = "/program /program"
     if processes:  # it names programs by their packages, with or without `bin/`
-        build, copy = "-o /programs/ ./...", "/programs /app/bin"
+        build = "-o /programs/ ./..."
+        copy = "/programs /app/bin"
     program_name = posixpath.basename(main_package) if processes else "/program"
     start = processes.get("web") or (program_name and shlex.quote(program_name))
     if any(re.search(r"\bgo run\b", command) for command in processes.values()):

@@ -95,10 +95,10 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         ),
         *([f"RUN {manager} run build"] if "build" in scripts else []),
     ]
-    start_command, assumption = (
-        read_procfile(directory).get("web", "") or _nodejs_start_command(package, manager),
-        "",
+    start_command = read_procfile(directory).get("web", "") or _nodejs_start_command(
+        package, manager
     )
+    assumption = ""
     is_exported = "next" in list_npm_dependencies(package) and re.search(
         r"""output:\s*["']export""", read_tool_config(directory, "next")
     )

@@ -66,10 +66,8 @@ def plan_installation(
     base = f"node:{version}{'' if needs_build_tools else '-slim'}"
     if manager == "bun":
         version = versions.find_package_manager_version(directory, package, "bun") or "1"
-        base, steps = (
-            f"oven/bun:{version}-slim",
-            [*([_INSTALL_BUILD_TOOLS_STEP] if needs_build_tools else []), *steps],
-        )
+        base = f"oven/bun:{version}-slim"
+        steps = [*([_INSTALL_BUILD_TOOLS_STEP] if needs_build_tools else []), *steps]
     return manager, base, steps
 
 
@@ -103,14 +101,16 @@ def _nodejs_install_steps(
         ("", declared or "npm", f"{declared or 'npm'} install"),
     )
     if manager != "bun" and _uses_bun(root_files, package, locked=bool(lock)):
-        manager, install = "bun", "bun install"
+        manager = "bun"
+        install = "bun install"
     version = versions.find_package_manager_version(directory, package, manager)
     setup = ""
     if manager == "pnpm" or (manager == "npm" and version):
         setup = f"npm install -g {manager}@{version}".rstrip("@")
     elif manager == "yarn" and uses_modern_yarn(directory, package):
         # The image's Yarn 1 has the same path as Corepack's.
-        setup, needs_sources = "npm install -g --force corepack && corepack enable", True
+        setup = "npm install -g --force corepack && corepack enable"
+        needs_sources = True
         install = "yarn install --immutable" if lock else install
     elif manager == "yarn" and "." in version:
         setup = f"npm install -g --force yarn@{version}"

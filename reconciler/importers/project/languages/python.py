@@ -43,7 +43,8 @@ _NATIVE_PACKAGES = frozenset(
 """Packages that need a compiler or git to install, which slim images lack."""
 _PSYCOPG_BINARY_PACKAGES = frozenset({"psycopg[binary]", "psycopg-binary"})
 """psycopg needs the system's libpq, unless its binary variant is installed."""
-_WSGI_FRAMEWORKS_PATTERN, _ASGI_FRAMEWORKS_PATTERN = "Flask", "FastAPI|Starlette|Litestar|Quart"
+_WSGI_FRAMEWORKS_PATTERN = "Flask"
+_ASGI_FRAMEWORKS_PATTERN = "FastAPI|Starlette|Litestar|Quart"
 _APP_INSTANCE_RE = re.compile(
     r"(?m)^(\w+)\s*(?::[^=\n"
     rf"]+)?=\s*(?:\w+\.)?({_WSGI_FRAMEWORKS_PATTERN}|{_ASGI_FRAMEWORKS_PATTERN})\("

@@ -45,7 +45,8 @@ async def plan_rollback_with_data(
     ctx: RequestContext, call: PlanRollbackWithData
 ) -> RollbackWithDataPlanResponse:
     """Return the backups and the changes of a rollback with data, without starting it."""
-    state, origin = await ctx.read_cluster_state(), ctx.build_deploy_trigger("rollback")
+    state = await ctx.read_cluster_state()
+    origin = ctx.build_deploy_trigger("rollback")
     target = _choose_target(call.to, call.upgrade)
     request = DataRollbackRequest(call.name, target, origin, strategy="recreate")
     plan = plan_request(request, state)

@@ -100,7 +100,8 @@ async def find_hotfix_base(
 ) -> HotfixBaseResponse:
     """Return what a client needs before it can send a hotfix: variables may select its files."""
     plan_call = plan_calls.PlanDeploy(call.body, var=call.var, environment=call.environment)
-    request, deploys = parse_deploy_request(ctx, plan_call), ctx.server_dependencies.deploys
+    request = parse_deploy_request(ctx, plan_call)
+    deploys = ctx.server_dependencies.deploys
     reading = await cancel_on_disconnect(
         ctx.request, deploys.parse_manifest(request.files, request.variables, request.origin.token)
     )
@@ -128,7 +129,8 @@ async def rehearse_deploy(ctx: RequestContext, call: rehearsal_calls.RehearseDep
 
 async def rehearse_service(ctx: RequestContext, call: rehearsal_calls.RehearseService) -> Response:
     """Simulate a restart, rollback or scale of a service, and stream the results."""
-    name, origin = call.name, ctx.build_deploy_trigger
+    name = call.name
+    origin = ctx.build_deploy_trigger
     request: ChangeRequest
     match call.change:
         case "scale":
@@ -181,7 +183,8 @@ async def plan_source_commit(
     the repository.
     """
     source = require_source(ctx.local_cluster_state, call.name)
-    branch, commit = call.branch, call.commit
+    branch = call.branch
+    commit = call.commit
     if _SHORT_COMMIT_RE.fullmatch(commit.lower()):
         commit = await expand_commit_id(ctx, source, commit.lower())
     commit = _validate_full_commit(commit) if commit else ""
@@ -252,7 +255,8 @@ async def plan_source_rollback(
     ctx: RequestContext, call: plan_calls.PlanSourceRollback
 ) -> SourceRollbackPlanResponse:
     """Return the target and the changes of a source's rollback, without starting it."""
-    state, to = await ctx.read_cluster_state(), validate_rollback_target(call.to)
+    state = await ctx.read_cluster_state()
+    to = validate_rollback_target(call.to)
     name = require_source(state, call.name).name
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
         state,
@@ -266,10 +270,8 @@ async def plan_source_rollback(
     )
     if admitted.start.hold:  # the target may depend on the caller's rights
         to = admitted.start.hold.release or to
-    target, live = (
-        find_source_rollback_target(state, name, to, keeps_secrets=call.keep_secrets),
-        find_release_history(state, name).live,
-    )
+    target = find_source_rollback_target(state, name, to, keeps_secrets=call.keep_secrets)
+    live = find_release_history(state, name).live
     view = add_git_commits_to_plan(admitted.view, state, target.deploy.origin)
     if awaited := find_unswitched_deploy(state, name):
         warning = f"{describe_unswitched_deploy(state, awaited)}; the rollback waits for it"
@@ -289,7 +291,8 @@ async def plan_service_rollback(
     ctx: RequestContext, call: plan_calls.PlanServiceRollback
 ) -> ServiceRollbackPlanResponse:
     """Return the changes of a rollback of services, without starting it."""
-    state, origin = await ctx.read_cluster_state(), ctx.build_deploy_trigger("rollback")
+    state = await ctx.read_cluster_state()
+    origin = ctx.build_deploy_trigger("rollback")
     admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
         state,
         RollbackRequest(

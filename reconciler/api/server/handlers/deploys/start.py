@@ -82,10 +82,8 @@ async def restart_services(
 ) -> Response:
     """Start a deploy that replaces the containers of services without changing their specs."""
     names = sorted({call.name, *call.also})
-    services, key = (
-        [require_accessible_service(ctx, name) for name in names],
-        deploy_idempotency_key(ctx),
-    )
+    services = [require_accessible_service(ctx, name) for name in names]
+    key = deploy_idempotency_key(ctx)
     request = RestartRequest(
         services, ctx.build_deploy_trigger("restart"), key, strategy=STRATEGIES.get(call.strategy)
     )
@@ -97,7 +95,8 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
     name = require_accessible_service(ctx, call.name)
     also = [require_accessible_service(ctx, other) for other in call.also]
     body = call.body
-    to, reason = body.to, validate_pause_reason(body.reason or "")
+    to = body.to
+    reason = validate_pause_reason(body.reason or "")
     if to is not None and to < 1:
         raise Unprocessable(f"invalid revision {to}", hint="revisions are numbered from 1")
     key = deploy_idempotency_key(ctx)
@@ -120,8 +119,10 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
     deploys.
     """
     name = require_source(ctx.local_cluster_state, call.name).name
-    body, key = call.body, deploy_idempotency_key(ctx)
-    to, reason = validate_rollback_target(body.to), validate_pause_reason(body.reason)
+    body = call.body
+    key = deploy_idempotency_key(ctx)
+    to = validate_rollback_target(body.to)
+    reason = validate_pause_reason(body.reason)
     request = SourceRollbackRequest(
         name,
         to,

@@ -48,7 +48,8 @@ _BUILD_CONTEXT_SETTINGS = frozenset({"url", "path", "variables"})
 
 async def change_source(ctx: RequestContext, call: calls.ChangeSource) -> GitSourceResponse:
     """Change some settings of a source, and keep its keys, gates, previews and history."""
-    state, change = ctx.local_cluster_state, call.body
+    state = ctx.local_cluster_state
+    change = call.body
     current = require_source(state, call.name)
     check_all_nodes_support_format(
         DataFormatRequirement(SOURCE_CHANGES_FORMAT, "changing a source"), state
@@ -165,7 +166,8 @@ def _check_credentials_stay_on_their_host(
     current: Source, desired: Source, change: UpdateSourceRequest
 ) -> None:
     """Raise Unprocessable if a secret would go to a new host, and the request does not name it."""
-    old, new = parse_location(current.url), parse_location(desired.url)
+    old = parse_location(current.url)
+    new = parse_location(desired.url)
     if desired.secret_ref and change.secret_ref is UNSET and new.origin not in ("", old.origin):
         raise Unprocessable(
             f"cannot change the URL of source {current.name}: its secret {current.secret_ref} "

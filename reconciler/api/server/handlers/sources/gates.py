@@ -186,7 +186,8 @@ async def _plan_commit(ctx: RequestContext, source: Source, commit: str) -> Plan
 
 async def withdraw_approval(ctx: RequestContext, call: calls.WithdrawApproval) -> GitSourceResponse:
     """Withdraw a source's unused approvals."""
-    state, prefix = ctx.local_cluster_state, call.commit.lower()
+    state = ctx.local_cluster_state
+    prefix = call.commit.lower()
     source = require_source(state, call.name)
     if prefix:
         _check_commit_prefix(prefix)

@@ -185,7 +185,8 @@ async def plan_source_resume(
 ) -> SourceResumePlanResponse:
     """Return what resuming a source would end, and which commit it would release."""
     state = await ctx.read_cluster_state()
-    source, head = require_source(state, call.name), ""
+    source = require_source(state, call.name)
+    head = ""
     if source.hold and not source.is_suspended:  # a fix may have been pushed since the last poll
         head = await ctx.server_dependencies.sources.find_head(source.name)
     return _plan_resume(state, source, head)

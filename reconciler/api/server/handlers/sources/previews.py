@@ -41,10 +41,8 @@ _PULL_REQUEST_RE = re.compile(
 
 async def set_previews(ctx: RequestContext, call: calls.SetPreviews) -> GitSourceResponse:
     """Enable branch previews for a source, or change their settings."""
-    state, source = (
-        ctx.local_cluster_state,
-        require_source(ctx.local_cluster_state, call.name),
-    )
+    state = ctx.local_cluster_state
+    source = require_source(ctx.local_cluster_state, call.name)
     body = call.body
     if is_preview(state, source.name):
         raise Conflict(
@@ -91,7 +89,8 @@ async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSou
             f"previews are not enabled for source {source.name}",
             hint=f"enable them with: mill git previews {source.name} --host HOST",
         )
-    ref_name, commit = call.ref, call.commit.lower()
+    ref_name = call.ref
+    commit = call.commit.lower()
     if not ref_name:
         raise Unprocessable(
             "cannot allow a preview: no pull request or branch was given",

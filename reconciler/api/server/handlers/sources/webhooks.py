@@ -59,10 +59,8 @@ async def receive_webhook(
     unknown source and a bad signature get the same response, so that source names do not leak.
     """
     name = call.name
-    source, stored = (
-        ctx.local_cluster_state.sources.get(name),
-        ctx.local_cluster_state.secrets.get(webhook_secret_name(name)),
-    )
+    source = ctx.local_cluster_state.sources.get(name)
+    stored = ctx.local_cluster_state.secrets.get(webhook_secret_name(name))
     headers = {name.lower(): value for name, value in ctx.request.headers.items()}
     secret = (
         decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, stored)
