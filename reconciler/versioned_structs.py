@@ -78,10 +78,17 @@ def added_in_format(since: int, default: T) -> T:
     `stop_signal: str = added_in_format(2, "")`.
 
     Choose the default so that data stored without the field keeps its meaning. `since` is the first
-    format that must understand a non-default value. Use 1 if every older node may ignore the field,
-    which is never true for a field of a spec.
+    format that must understand a non-default value.
     """
     return cast(T, _AddedField(since, default))
+
+
+def ignorable_by_older_nodes(default: T) -> T:
+    """Declare an added struct field that every older node may drop, with its default.
+
+    Never use it for a field of a spec, because older nodes reject unknown spec fields.
+    """
+    return cast(T, _AddedField(1, default))
 
 
 _literal_value_formats: dict[tuple[object, object], int] = {}

@@ -12,7 +12,7 @@ import msgspec
 
 from reconciler.fsm.display_messages import reword_event_message
 from reconciler.fsm.state_records import ImmutableRecord
-from reconciler.versioned_structs import added_in_format
+from reconciler.versioned_structs import added_in_format, ignorable_by_older_nodes
 
 
 class DeployStartedEvent(
@@ -144,7 +144,7 @@ class DeployWarningEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="w
     """A warning in a deploy's event stream, which does not stop the deploy."""
 
     message: str
-    worker_run: str = added_in_format(1, "")
+    worker_run: str = ignorable_by_older_nodes("")
 
 
 class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="done"):
@@ -172,7 +172,7 @@ class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="fa
     logs: tuple[str, ...]
     success: bool = False
     volumes: tuple[str, ...] = added_in_format(12, ())
-    message: str = added_in_format(1, "")
+    message: str = ignorable_by_older_nodes("")
 
 
 NOTES: dict[str, str] = {

@@ -23,6 +23,7 @@ from reconciler.language.spec import AlarmSpec, LogExportSpec, ServiceSpec, Volu
 from reconciler.versioned_structs import (
     VersionedStruct,
     added_in_format,
+    ignorable_by_older_nodes,
     register_added_literal_values,
 )
 
@@ -79,14 +80,14 @@ class Node(ImmutableRecord, frozen=True, kw_only=True):
     log: str = ""
     draining: bool = False
     key_sha256: str = ""
-    format: int = added_in_format(1, 1)
-    version: str = added_in_format(1, "")
+    format: int = ignorable_by_older_nodes(1)
+    version: str = ignorable_by_older_nodes("")
     fault: str = added_in_format(2, "")
     keys: tuple[tuple[int, str], ...] = added_in_format(3, ())
     labels: tuple[str, ...] = added_in_format(6, ())
     cdi_devices: tuple[str, ...] = added_in_format(6, ())
     reached_by: tuple[str, ...] = added_in_format(12, ())
-    shutdown_volumes: tuple[str, ...] | None = added_in_format(1, None)
+    shutdown_volumes: tuple[str, ...] | None = ignorable_by_older_nodes(None)
     """If it drains because its machine shuts down, the volumes that are small enough to move."""
 
     @property
@@ -380,14 +381,14 @@ class Allocation(
     local_restarts: int = added_in_format(9, 0)
     failed_starts: int = added_in_format(12, 0)
     volume_folders_while_unknown: tuple[str, ...] = added_in_format(12, ())
-    vacated_ms: int = added_in_format(1, 0)
+    vacated_ms: int = ignorable_by_older_nodes(0)
     """When an uncommitted deploy began to stop this allocation, or 0. Older versions leave it 0."""
-    failures: int = added_in_format(1, 0)
+    failures: int = ignorable_by_older_nodes(0)
     standby_for: str = added_in_format(16, "")
     """The deploy for whose revert this standby was started, with `standby_secrets`; or ""."""
     standby_secrets: tuple[PinnedSecretVersion, ...] = added_in_format(16, ())
-    stop_verdict: StopVerdict | None = added_in_format(1, None)
-    unhealthy_routing: UnhealthyRouting = added_in_format(1, "")
+    stop_verdict: StopVerdict | None = ignorable_by_older_nodes(None)
+    unhealthy_routing: UnhealthyRouting = ignorable_by_older_nodes("")
 
     @property
     def is_unknown(self) -> bool:
@@ -644,13 +645,13 @@ class DeployFailure(
     has_external_cause: bool = False
     has_cluster_fault: bool = added_in_format(12, False)
     """A container failed while a link, node or daemon that it needed was failing."""
-    is_held_by_hotfix: bool = added_in_format(1, False)
+    is_held_by_hotfix: bool = ignorable_by_older_nodes(False)
     """The commit was cancelled after its builds, because it would have undone a hotfix."""
-    has_retry: bool = added_in_format(1, False)
+    has_retry: bool = ignorable_by_older_nodes(False)
     """A build or pull failed before anything ran, so the source may retry the commit once."""
-    is_repeat: bool = added_in_format(1, False)
+    is_repeat: bool = ignorable_by_older_nodes(False)
     """The automatic retry also failed to build or pull, so no second notification is sent."""
-    awaited: tuple[str, ...] = added_in_format(1, ())
+    awaited: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks or services that the deploy was waiting for when a user cancelled it."""
 
 
@@ -716,8 +717,8 @@ class SentNotification(
     at_ms: int = 0
     times: int = 1
     resolved_ms: int = 0
-    affected: tuple[str, ...] | None = added_in_format(1, None)
-    is_unreachable: bool = added_in_format(1, False)
+    affected: tuple[str, ...] | None = ignorable_by_older_nodes(None)
+    is_unreachable: bool = ignorable_by_older_nodes(False)
     """The message reported an unreachable repository, and covers no other failure of the source."""
 
     @property
@@ -778,9 +779,9 @@ class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
     secret_entries: tuple[tuple[str, str], ...] = ()
     declared_variables: tuple[str, ...] | None = added_in_format(12, None)
     """The names that the commit's manifests declare, or None if they were not recorded."""
-    discarded: tuple[str, ...] = added_in_format(1, ())
+    discarded: tuple[str, ...] = ignorable_by_older_nodes(())
     """The services and tasks whose hotfix a user has asked this deploy to discard."""
-    commit_count: int = added_in_format(1, 0)
+    commit_count: int = ignorable_by_older_nodes(0)
     """How many commits the release adds to the previous one; 0 if they were not counted."""
 
 
@@ -816,8 +817,8 @@ class HotfixRecord(ImmutableRecord, frozen=True, kw_only=True):
     files: tuple[HotfixFile, ...] = ()
     unknown_reason: str = ""
     hold: bool = added_in_format(14, False)
-    untracked_directories: tuple[str, ...] = added_in_format(1, ())
-    subject: str = added_in_format(1, "")
+    untracked_directories: tuple[str, ...] = ignorable_by_older_nodes(())
+    subject: str = ignorable_by_older_nodes("")
 
 
 class HotfixResolution(ImmutableRecord, frozen=True, since=15):
@@ -853,7 +854,7 @@ class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
     hotfix: str
     unless_digest: str = ""
     is_held: bool = False
-    comparison: HotfixComparison | None = added_in_format(1, None)
+    comparison: HotfixComparison | None = ignorable_by_older_nodes(None)
 
 
 class WatchedWorker(ImmutableRecord, frozen=True):
@@ -866,7 +867,7 @@ class WatchedWorker(ImmutableRecord, frozen=True):
 
     service: str
     recovered_ms: int = 0
-    lacks_pass: bool = added_in_format(1, False)
+    lacks_pass: bool = ignorable_by_older_nodes(False)
 
 
 class ReplicaExcuse(ImmutableRecord, frozen=True):
@@ -970,27 +971,27 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     watch_ended_early: bool = added_in_format(10, False)
     watch_interruption: str = added_in_format(12, "")
     """Why the watch ended early; "" if it did not, or an older format could not record it."""
-    waiting_since_ms: int = added_in_format(1, 0)
+    waiting_since_ms: int = ignorable_by_older_nodes(0)
     """Since when it waits for a dump, a backup or a restore, or 0."""
-    excess_errors: str = added_in_format(1, "")
+    excess_errors: str = ignorable_by_older_nodes("")
     """A description of the errors above `watch_errors` because of which the watch cannot pass."""
-    watch_passed_ms: int = added_in_format(1, 0)
+    watch_passed_ms: int = ignorable_by_older_nodes(0)
     """When the watch passed; 0 if it did not, or an older format could not record it."""
-    migrations_run: tuple[str, ...] = added_in_format(1, ())
+    migrations_run: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
-    workers_run: tuple[str, ...] = added_in_format(1, ())
+    workers_run: tuple[str, ...] = ignorable_by_older_nodes(())
     """The workers that the deploy started before it failed, which may have taken jobs."""
-    hotfixes: tuple[HotfixRecord, ...] = added_in_format(1, ())
-    missing_hotfixes: tuple[MissingHotfix, ...] = added_in_format(1, ())
+    hotfixes: tuple[HotfixRecord, ...] = ignorable_by_older_nodes(())
+    missing_hotfixes: tuple[MissingHotfix, ...] = ignorable_by_older_nodes(())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
-    watched_workers: tuple[WatchedWorker, ...] = added_in_format(1, ())
-    unhealthy_at_start: tuple[str, ...] = added_in_format(1, ())
+    watched_workers: tuple[WatchedWorker, ...] = ignorable_by_older_nodes(())
+    unhealthy_at_start: tuple[str, ...] = ignorable_by_older_nodes(())
     """The updated services whose old version was failing its probes when the deploy began."""
-    worker_excuses: WorkerExcuses | None = added_in_format(1, None)
-    carried_watch: CarriedWatch | None = added_in_format(1, None)
+    worker_excuses: WorkerExcuses | None = ignorable_by_older_nodes(None)
+    carried_watch: CarriedWatch | None = ignorable_by_older_nodes(None)
     pending_revert: PendingRevert | None = added_in_format(16, None)
     """The revert that waits for the old version. It stays set if that version does not start."""
-    kept_specs: tuple[ServiceSpec, ...] = added_in_format(1, ())
+    kept_specs: tuple[ServiceSpec, ...] = ignorable_by_older_nodes(())
     """The new specs of the services that may roll forward to them. No `apply` reads these."""
     upgrade_backups: tuple[UpgradeBackup, ...] = added_in_format(17, ())
     has_recorded_upgrades: bool = added_in_format(17, False)
@@ -1071,9 +1072,9 @@ class Token(ImmutableRecord, frozen=True, kw_only=True):
     """The only project that a `deploy` token may change; "" for all."""
     has_unverified_name: bool = added_in_format(8, False)
     """Its owner may have chosen the name at `issuer`, so it does not identify an approver."""
-    creator_id: str = added_in_format(1, "")
+    creator_id: str = ignorable_by_older_nodes("")
     """The id of the token that created this one; "" if that was not recorded."""
-    creator_name: str = added_in_format(1, "")
+    creator_name: str = ignorable_by_older_nodes("")
 
 
 UiRole = Literal["admin", "deploy", "read"]
@@ -1156,7 +1157,7 @@ class CommitApproval(ImmutableRecord, frozen=True, since=7):
     by: str
     at_ms: int
     token: str = added_in_format(10, "")
-    outlasts_later_commits: bool = added_in_format(1, False)
+    outlasts_later_commits: bool = ignorable_by_older_nodes(False)
     """The commit stays next if later commits pass the earlier stage. No `apply` reads this."""
 
 
@@ -1197,9 +1198,9 @@ class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
     retry: bool = False
     allow_empty: bool = False
     no_cache: bool = False
-    discarded_changes: tuple[str, ...] | None = added_in_format(1, None)
+    discarded_changes: tuple[str, ...] | None = ignorable_by_older_nodes(None)
     """With `--discard-hotfix`, the identities of the manual changes that ran at the request."""
-    at_ms: int = added_in_format(1, 0)
+    at_ms: int = ignorable_by_older_nodes(0)
 
 
 _DecisionKind = Literal["suspended", "hold", "failed", "cancelled", "repeat"]
@@ -1348,14 +1349,14 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     suspension: SourceSuspension | None = added_in_format(10, None)
     kept_tasks: tuple[KeptTaskVersion, ...] = added_in_format(10, ())
     resume: SourceResume | None = added_in_format(12, None)
-    rejected: tuple[str, ...] = added_in_format(1, ())
+    rejected: tuple[str, ...] = ignorable_by_older_nodes(())
     """The latest commits that failed without being quarantined, as for an invalid manifest."""
-    held_by: tuple[str, ...] = added_in_format(1, ())
+    held_by: tuple[str, ...] = ignorable_by_older_nodes(())
     """The workloads whose hotfixes are the cause of the status `held`."""
-    hotfix_comparisons: tuple[HotfixComparison, ...] = added_in_format(1, ())
-    obstacles: tuple[Obstacle, ...] = added_in_format(1, ())
+    hotfix_comparisons: tuple[HotfixComparison, ...] = ignorable_by_older_nodes(())
+    obstacles: tuple[Obstacle, ...] = ignorable_by_older_nodes(())
     """The obstacles that the last attempt to read or deploy `head` has found."""
-    sync_requests: tuple[PendingSync, ...] = added_in_format(1, ())
+    sync_requests: tuple[PendingSync, ...] = ignorable_by_older_nodes(())
     """The requests that the next fetch turns into `pending_sync`. A `commit` of "" accepts any."""
 
     @property
@@ -1553,7 +1554,7 @@ class VolumeMove(ImmutableRecord, frozen=True, kw_only=True):
     folder: str
     names: tuple[str, ...] = ()
     since_ms: int = 0
-    is_optional: bool = added_in_format(1, False)
+    is_optional: bool = ignorable_by_older_nodes(False)
     """A machine's shutdown has started it, so its failure is no fault."""
 
 
@@ -1699,7 +1700,7 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     verified_ms: int = 0
     fault: str = ""
     is_other_lineage: bool = added_in_format(10, False)
-    is_for_upgrade: bool = added_in_format(1, False)
+    is_for_upgrade: bool = ignorable_by_older_nodes(False)
 
 
 class RestoredCopy(ImmutableRecord, frozen=True, since=17):
@@ -1738,9 +1739,9 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     """The user who requested a restore."""
     is_first_in_store: bool = added_in_format(12, False)
     """The leader started this backup after a change of store. A user's job replaces it."""
-    has_given_way: bool = added_in_format(1, False)
+    has_given_way: bool = ignorable_by_older_nodes(False)
     """This dump was stopped once for a migration, at `since_ms`."""
-    warnings: tuple[str, ...] = added_in_format(1, ())
+    warnings: tuple[str, ...] = ignorable_by_older_nodes(())
     """What a finished dump leaves out, or how restored data differs from its backup."""
     deploy: str = added_in_format(17, "")
     """The upgrade, or the rollback with data, that waits for this job."""
@@ -1824,9 +1825,9 @@ class VolumeBackups(
     """Why a later test could not run."""
     cancelled_test: str = added_in_format(18, "")
     """The backup that is not tested automatically, because a user has cancelled its test."""
-    migration_tested_ms: int = added_in_format(1, 0)
+    migration_tested_ms: int = ignorable_by_older_nodes(0)
     """When a backup that follows a migration was last tested."""
-    kept_secrets: tuple[bytes, ...] = added_in_format(1, ())
+    kept_secrets: tuple[bytes, ...] = ignorable_by_older_nodes(())
     """The nonces of the secret versions that were an account's password after the last restore."""
 
     @property

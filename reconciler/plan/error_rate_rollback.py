@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from reconciler.versioned_structs import VersionedStruct, added_in_format
+from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 ERROR_WINDOW_S = 60
 """The period over which responses are counted, for the new version and for the old one."""
@@ -38,13 +38,13 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     clients: tuple[str, ...] = ()
     paths: tuple[tuple[str, int], ...] = ()
     total_requests: int = 0
-    has_other_errors: bool = added_in_format(1, False)
+    has_other_errors: bool = ignorable_by_older_nodes(False)
     """Some of the errors had no 5xx status."""
-    total_errors: int = added_in_format(1, 0)
+    total_errors: int = ignorable_by_older_nodes(0)
     """Like `total_requests`. It is reported only for a single allocation."""
-    dropped: int = added_in_format(1, 0)
+    dropped: int = ignorable_by_older_nodes(0)
     """The errors for which the service closed the connection without a response."""
-    has_hangs: bool = added_in_format(1, False)
+    has_hangs: bool = ignorable_by_older_nodes(False)
     """Some of the errors are requests that hung. Only the counts by allocation report this."""
 
 

@@ -19,6 +19,7 @@ from reconciler.versioned_structs import (
     DataFormatRequirement,
     VersionedStruct,
     added_in_format,
+    ignorable_by_older_nodes,
     min_data_format_version_for,
 )
 from tests.fsm.machine import make_cluster, make_service
@@ -48,7 +49,7 @@ class OuterRecord(VersionedStruct, frozen=True, kw_only=True):
     signal: str = added_in_format(2, "")
     parts: tuple[InnerRecord, ...] = ()
     by_name: dict[str, InnerRecord] = {}  # noqa: RUF012  # msgspec copies the default
-    comment: str = added_in_format(1, "")
+    comment: str = ignorable_by_older_nodes("")
 
 
 class Late(VersionedStruct, frozen=True, since=4):

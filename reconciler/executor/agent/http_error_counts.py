@@ -34,7 +34,7 @@ from reconciler.plan.error_rate_rollback import (
     ResponseCounts,
     merge_response_counts,
 )
-from reconciler.versioned_structs import VersionedStruct, added_in_format
+from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 MAX_ALLOCATIONS = 5_000
 """Each takes 2 to 10 KB, and more with errors. The one without traffic for longest is dropped."""
@@ -64,9 +64,9 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     new_allocs: tuple[str, ...]
     old_allocs: tuple[str, ...]
     switch_age_s: int
-    by_alloc: bool = added_in_format(1, False)
+    by_alloc: bool = ignorable_by_older_nodes(False)
     """Also report each allocation that had a request in the last minute, or is a new one."""
-    window_s: int = added_in_format(1, ERROR_WINDOW_S)
+    window_s: int = ignorable_by_older_nodes(ERROR_WINDOW_S)
     """A shorter period to count. Older nodes count the whole minute."""
 
 
@@ -79,7 +79,7 @@ class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
 
     new: ResponseCounts
     old: ResponseCounts
-    by_alloc: dict[str, ResponseCounts] = added_in_format(1, {})
+    by_alloc: dict[str, ResponseCounts] = ignorable_by_older_nodes({})
 
 
 COUNT_RESPONSES = RpcMethod(

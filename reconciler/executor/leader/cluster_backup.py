@@ -63,6 +63,7 @@ from reconciler.versioned_structs import (
     DECODE_ERRORS,
     VersionedStruct,
     added_in_format,
+    ignorable_by_older_nodes,
     min_data_format_version_for,
 )
 
@@ -109,9 +110,9 @@ class ClusterBackupHeader(VersionedStruct, frozen=True, kw_only=True):
     n: int
     r: int
     p: int
-    without: tuple[str, ...] = added_in_format(1, ())
-    receipts: str = added_in_format(1, "")
-    without_image: tuple[str, ...] = added_in_format(1, ())
+    without: tuple[str, ...] = ignorable_by_older_nodes(())
+    receipts: str = ignorable_by_older_nodes("")
+    without_image: tuple[str, ...] = ignorable_by_older_nodes(())
 
 
 class _BackupPayload(VersionedStruct, frozen=True):

@@ -17,7 +17,7 @@ from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitU
 from reconciler.fsm.state_records import BackupSnapshot, RivalCluster
 from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
-from reconciler.versioned_structs import VersionedStruct, added_in_format
+from reconciler.versioned_structs import VersionedStruct, added_in_format, ignorable_by_older_nodes
 
 AGENT_SERVICE = "mill.agent.v1.Agent"
 SESSION_METHOD = "Session"
@@ -79,7 +79,7 @@ class ProbeConfig(VersionedStruct, frozen=True, kw_only=True):
     unhealthy: int = 3
     deadline_ms: int = 60_000
     eager_ms: int = 3_000
-    host: str = added_in_format(1, "")
+    host: str = ignorable_by_older_nodes("")
     status: tuple[tuple[int, int], ...] = added_in_format(17, ())
 
 
@@ -179,21 +179,21 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     init: bool = added_in_format(3, False)
     terminal: bool = added_in_format(3, False)
     network: str = added_in_format(3, "")
-    hostname: str = added_in_format(1, "")
+    hostname: str = ignorable_by_older_nodes("")
     piped: bool = added_in_format(5, False)
     seccomp: Seccomp = added_in_format(5, "")
     host_mounts: tuple[HostMount, ...] = added_in_format(6, ())
-    cpu_max_milli: int = added_in_format(1, 0)
+    cpu_max_milli: int = ignorable_by_older_nodes(0)
     local_restarts: int = added_in_format(9, 0)
     drill: bool = added_in_format(10, False)
     """Start the container only once nothing outside the cluster can be reached from this node."""
-    depends_on: tuple[str, ...] = added_in_format(1, ())
+    depends_on: tuple[str, ...] = ignorable_by_older_nodes(())
     """The services that the start waits for. An older agent ignores this, and starts at once."""
     fresh_root: bool = added_in_format(12, False)
     """Discard the files that earlier starts wrote outside their volumes."""
     needs_permit: bool = added_in_format(12, False)
     """Start the container only with a recent StartPermit."""
-    is_preview: bool = added_in_format(1, False)
+    is_preview: bool = ignorable_by_older_nodes(False)
     """Keep the container from link-local addresses. An older agent ignores this."""
 
 
@@ -205,7 +205,7 @@ class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
     term: int
     alloc: str
     kill: bool = False
-    stop_timeout_ms: int = added_in_format(1, 0)
+    stop_timeout_ms: int = ignorable_by_older_nodes(0)
     """Applies if it is longer than the container's own. An older agent ignores this."""
 
 
@@ -294,16 +294,16 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     node_fault: bool = False
     tail: tuple[str, ...] = ()
     timed_out: bool = added_in_format(3, False)
-    volumes: tuple[str, ...] = added_in_format(1, ())
-    refuses: bool = added_in_format(1, False)
-    oom_kills: int = added_in_format(1, 0)
-    refused_forks: int = added_in_format(1, 0)
-    local_restarts: int = added_in_format(1, 0)
-    local_restart_reason: str = added_in_format(1, "")
-    was_node_full: bool = added_in_format(1, False)
+    volumes: tuple[str, ...] = ignorable_by_older_nodes(())
+    refuses: bool = ignorable_by_older_nodes(False)
+    oom_kills: int = ignorable_by_older_nodes(0)
+    refused_forks: int = ignorable_by_older_nodes(0)
+    local_restarts: int = ignorable_by_older_nodes(0)
+    local_restart_reason: str = ignorable_by_older_nodes("")
+    was_node_full: bool = ignorable_by_older_nodes(False)
     """The OOM kills happened below the container's own memory limit."""
-    stop_verdict: StopVerdict | None = added_in_format(1, None)
-    is_shutdown: bool = added_in_format(1, False)
+    stop_verdict: StopVerdict | None = ignorable_by_older_nodes(None)
+    is_shutdown: bool = ignorable_by_older_nodes(False)
     """It is `absent` because its machine is shutting down."""
 
     @property
@@ -311,9 +311,9 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
         """True if the container is starting, or runs without a result of its health check."""
         return self.phase == "starting" or (self.phase == "running" and self.healthy is None)
 
-    responds: bool = added_in_format(1, False)
+    responds: bool = ignorable_by_older_nodes(False)
     """It is not healthy, but its HTTP probes get responses, with any status and even late."""
-    is_busy: bool = added_in_format(1, False)
+    is_busy: bool = ignorable_by_older_nodes(False)
     """Its HTTP probes time out, but one of them has recently passed late."""
 
 
@@ -334,11 +334,11 @@ class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     error: str = ""
     final: bool = False
     wait_s: float = added_in_format(2, 0.0)
-    health_block: str = added_in_format(1, "")
+    health_block: str = ignorable_by_older_nodes("")
     """The image's `HEALTHCHECK` as a `health` block, once the pull is done."""
-    node_fault: bool = added_in_format(1, False)
+    node_fault: bool = ignorable_by_older_nodes(False)
     """The node's runtime or disk has failed, and not the image's source."""
-    rate_limited: bool = added_in_format(1, False)
+    rate_limited: bool = ignorable_by_older_nodes(False)
     """The registry still responded with 429 after the pull's own retries."""
 
     @property
@@ -422,7 +422,7 @@ class VolumeSpaceReport(VersionedStruct, frozen=True, kw_only=True):
     folder: str
     free_bytes: int
     used: tuple[tuple[str, int], ...] = ()
-    left: tuple[OrphanedVolumeReport, ...] = added_in_format(1, ())
+    left: tuple[OrphanedVolumeReport, ...] = ignorable_by_older_nodes(())
 
 
 class MachineUsage(VersionedStruct, frozen=True, kw_only=True):
@@ -436,9 +436,9 @@ class MachineUsage(VersionedStruct, frozen=True, kw_only=True):
     disk_free_bytes: int
     memory_bytes: int
     memory_free_bytes: int
-    file_systems: tuple[FileSystemUsage, ...] = added_in_format(1, ())
-    limits: tuple[KernelLimitUsage, ...] = added_in_format(1, ())
-    memory_users: tuple[ResourceUser, ...] = added_in_format(1, ())
+    file_systems: tuple[FileSystemUsage, ...] = ignorable_by_older_nodes(())
+    limits: tuple[KernelLimitUsage, ...] = ignorable_by_older_nodes(())
+    memory_users: tuple[ResourceUser, ...] = ignorable_by_older_nodes(())
 
 
 class TunnelStatusReport(VersionedStruct, frozen=True):
@@ -524,28 +524,28 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     log_error: str = ""
     runtime_error: str = added_in_format(2, "")
     warnings: tuple[str, ...] = added_in_format(2, ())
-    held: tuple[OccupiedPort, ...] = added_in_format(1, ())
-    number: int = added_in_format(1, 0)
-    righted: tuple[DriftCorrectionReport, ...] = added_in_format(1, ())
-    tunnels: TunnelStatusReport | None = added_in_format(1, None)
+    held: tuple[OccupiedPort, ...] = ignorable_by_older_nodes(())
+    number: int = ignorable_by_older_nodes(0)
+    righted: tuple[DriftCorrectionReport, ...] = ignorable_by_older_nodes(())
+    tunnels: TunnelStatusReport | None = ignorable_by_older_nodes(None)
     space: VolumeSpaceReport | None = added_in_format(3, None)
-    use: MachineUsage | None = added_in_format(1, None)
-    faults: tuple[MachineFault, ...] = added_in_format(1, ())
-    advisories: tuple[MachineFault, ...] = added_in_format(1, ())
-    cdi_devices: tuple[str, ...] = added_in_format(1, ())
-    log_exports: tuple[LogExportReport, ...] = added_in_format(1, ())
-    ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
-    failures: tuple[FailureReport, ...] = added_in_format(1, ())
-    closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
-    leaderless_periods: tuple[LeaderlessPeriod, ...] = added_in_format(1, ())
-    certificate_expires_ms: int = added_in_format(1, 0)
-    paused: tuple[str, ...] = added_in_format(1, ())
+    use: MachineUsage | None = ignorable_by_older_nodes(None)
+    faults: tuple[MachineFault, ...] = ignorable_by_older_nodes(())
+    advisories: tuple[MachineFault, ...] = ignorable_by_older_nodes(())
+    cdi_devices: tuple[str, ...] = ignorable_by_older_nodes(())
+    log_exports: tuple[LogExportReport, ...] = ignorable_by_older_nodes(())
+    ipv6_addresses: tuple[str, ...] = ignorable_by_older_nodes(())
+    failures: tuple[FailureReport, ...] = ignorable_by_older_nodes(())
+    closed_routes: tuple[ClosedRouteReport, ...] = ignorable_by_older_nodes(())
+    leaderless_periods: tuple[LeaderlessPeriod, ...] = ignorable_by_older_nodes(())
+    certificate_expires_ms: int = ignorable_by_older_nodes(0)
+    paused: tuple[str, ...] = ignorable_by_older_nodes(())
     """The allocations that the agent has paused, as for a backup."""
-    log_index: int | None = added_in_format(1, None)
-    links: LinkReport | None = added_in_format(1, None)
-    removed_digest: str = added_in_format(1, "")
+    log_index: int | None = ignorable_by_older_nodes(None)
+    links: LinkReport | None = ignorable_by_older_nodes(None)
+    removed_digest: str = ignorable_by_older_nodes("")
     """The image that the node has just removed."""
-    rescues: tuple[Rescue, ...] = added_in_format(1, ())
+    rescues: tuple[Rescue, ...] = ignorable_by_older_nodes(())
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):
@@ -554,9 +554,9 @@ class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True)
     node: str
     allocs: tuple[AllocReport, ...] = ()
     images: tuple[tuple[str, str], ...] = ()
-    format: int = added_in_format(1, 1)
-    version: str = added_in_format(1, "")
-    shut_down: tuple[str, ...] = added_in_format(1, ())
+    format: int = ignorable_by_older_nodes(1)
+    version: str = ignorable_by_older_nodes("")
+    shut_down: tuple[str, ...] = ignorable_by_older_nodes(())
     """The allocations that a planned shutdown has stopped, and that are not back yet."""
 
 
@@ -589,10 +589,10 @@ class LogRequest(VersionedStruct, frozen=True, kw_only=True):
     alloc: str
     tail: int = 100
     follow: bool = False
-    since: str = added_in_format(1, "")
-    previous: str = added_in_format(1, "")
-    containing: str = added_in_format(1, "")
-    blocks: bool = added_in_format(1, False)
+    since: str = ignorable_by_older_nodes("")
+    previous: str = ignorable_by_older_nodes("")
+    containing: str = ignorable_by_older_nodes("")
+    blocks: bool = ignorable_by_older_nodes(False)
     until: str = added_in_format(6, "")
     grep: str = added_in_format(6, "")
     lines_before: int = added_in_format(8, 0)
@@ -686,7 +686,7 @@ class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
     key: EncryptedSecret | None = None
     marked: bool = False
     read_only: bool = added_in_format(10, False)
-    keeps_all: bool = added_in_format(1, False)
+    keeps_all: bool = ignorable_by_older_nodes(False)
 
 
 class OpenBackupStoreRequest(VersionedStruct, frozen=True, tag="open", since=3, kw_only=True):
@@ -722,22 +722,22 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     holders: tuple[str, ...] = ()
     known: bool = False
     anew: bool = False
-    owner: str = added_in_format(1, "")
-    lines: tuple[str, ...] = added_in_format(1, ())
-    cluster: ResticRepositoryConfig | None = added_in_format(1, None)
+    owner: str = ignorable_by_older_nodes("")
+    lines: tuple[str, ...] = ignorable_by_older_nodes(())
+    cluster: ResticRepositoryConfig | None = ignorable_by_older_nodes(None)
     only_if_first: bool = added_in_format(12, False)
     """If the store already has a backup of this data, make none, and only list the backups."""
-    spared: str = added_in_format(1, "")
+    spared: str = ignorable_by_older_nodes("")
     """A backup that `keep` must not remove."""
     pause: bool = added_in_format(13, True)
     """If false, the files are read while they are in use."""
-    env: tuple[ContainerEnvVar, ...] = added_in_format(1, ())
-    files: tuple[ContainerFile, ...] = added_in_format(1, ())
+    env: tuple[ContainerEnvVar, ...] = ignorable_by_older_nodes(())
+    files: tuple[ContainerFile, ...] = ignorable_by_older_nodes(())
     """Those of `alloc`. The backup records their digests, to recognize a changed password."""
-    is_built_in_dump: bool = added_in_format(1, False)
+    is_built_in_dump: bool = ignorable_by_older_nodes(False)
     pinned: tuple[str, ...] = added_in_format(17, ())
     """The backups that upgrades keep. `keep` does not count them."""
-    is_for_upgrade: bool = added_in_format(1, False)
+    is_for_upgrade: bool = ignorable_by_older_nodes(False)
     keep_daily: int = added_in_format(18, 0)
 
 
@@ -756,7 +756,7 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     images: tuple[str, ...] = added_in_format(5, ())
     replaces: str = added_in_format(10, "")
     replaced_ms: int = added_in_format(10, 0)
-    is_first: bool = added_in_format(1, False)
+    is_first: bool = ignorable_by_older_nodes(False)
     only_list: bool = added_in_format(12, False)
     """Write nothing, and only report the rivals."""
 
@@ -800,18 +800,18 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     check: tuple[str, ...] = ()
     verify: bool = False
     lines: tuple[str, ...] = added_in_format(5, ())
-    owner: str = added_in_format(1, "")
+    owner: str = ignorable_by_older_nodes("")
     only_lines: bool = added_in_format(10, False)
     only_find: bool = added_in_format(10, False)
     is_background: bool = added_in_format(12, False)
     """Cancel the job as soon as its caller stops listening."""
-    is_command_inferred: bool = added_in_format(1, False)
+    is_command_inferred: bool = ignorable_by_older_nodes(False)
     """`command` is not the manifest's `restore_command`."""
     is_command_for_built_in_dump: bool = added_in_format(13, False)
     """`command` is a `restore_command` beside `dump`."""
-    is_other_environment: bool = added_in_format(1, False)
+    is_other_environment: bool = ignorable_by_older_nodes(False)
     """The backup is of another environment's volume."""
-    deployed_ms: int = added_in_format(1, 0)
+    deployed_ms: int = ignorable_by_older_nodes(0)
     """Since when the volume has had the service of `trial`, or 0 if that is unknown."""
     claimed_bytes: int | None = added_in_format(17, None)
     """With `only_find`: fail unless the backup fits on the disk beside this many bytes."""
@@ -830,7 +830,7 @@ class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw
     cluster: ResticRepositoryConfig
     images: tuple[str, ...]
     wanted: tuple[str, ...]
-    owner: str = added_in_format(1, "")
+    owner: str = ignorable_by_older_nodes("")
 
 
 class ImageRestoreRequest(VersionedStruct, frozen=True, tag="image", since=5, kw_only=True):
@@ -883,24 +883,24 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     snapshot: str = ""
     line: str = ""
     data: bytes = b""
-    is_latest: bool = added_in_format(1, False)
+    is_latest: bool = ignorable_by_older_nodes(False)
     """The fetched backup is the newest of a cluster that no other has replaced."""
-    problem_type: str = added_in_format(1, "")
+    problem_type: str = ignorable_by_older_nodes("")
     """The kind of `error`, if it is known."""
-    owner: str = added_in_format(1, "")
-    no_backup: bool = added_in_format(1, False)
-    is_remote: bool | None = added_in_format(1, None)
-    rivals: tuple[RivalCluster, ...] | None = added_in_format(1, None)
+    owner: str = ignorable_by_older_nodes("")
+    no_backup: bool = ignorable_by_older_nodes(False)
+    is_remote: bool | None = ignorable_by_older_nodes(None)
+    rivals: tuple[RivalCluster, ...] | None = ignorable_by_older_nodes(None)
     """The clusters that run the same workloads, if the cluster backups were listed."""
-    has_existed: bool = added_in_format(1, False)
+    has_existed: bool = ignorable_by_older_nodes(False)
     """The store that was opened is not new."""
-    needed_bytes: int = added_in_format(1, 0)
+    needed_bytes: int = ignorable_by_older_nodes(0)
     """The room that a restore needs, if the request had `claimed_bytes`."""
-    write_error: str = added_in_format(1, "")
+    write_error: str = ignorable_by_older_nodes("")
     """Why the store that was opened can only be read."""
-    is_conclusive: bool | None = added_in_format(1, None)
+    is_conclusive: bool | None = ignorable_by_older_nodes(None)
     """Whether the backup or its service caused a restore's `error`; None if that is unknown."""
-    warnings: tuple[str, ...] = added_in_format(1, ())
+    warnings: tuple[str, ...] = ignorable_by_older_nodes(())
     """What a dump leaves out, or how restored data differs from its backup."""
-    kept_secrets: tuple[bytes, ...] = added_in_format(1, ())
+    kept_secrets: tuple[bytes, ...] = ignorable_by_older_nodes(())
     """The nonces of the secrets that are an account's password in the restored data."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
-from reconciler.versioned_structs import VersionedStruct, added_in_format
+from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 FULL_DISK_DIVISOR, MAX_FULL_DISK_BYTES, MAX_FULL_DISK_INODES = 100, 16 << 20, 128
 """A file system rejects large writes before its last block is used, so this little counts as none.
@@ -66,7 +66,7 @@ class FileSystemUsage(VersionedStruct, frozen=True, kw_only=True):
     inodes: int = 0
     free_inodes: int = 0
     users: tuple[ResourceUser, ...] = ()
-    stays_nearly_full: bool = added_in_format(1, False)
+    stays_nearly_full: bool = ignorable_by_older_nodes(False)
     """It will soon block releases, and the node's cleanup does not end that."""
 
     @property
